@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack
+from itertools import count
 from pathlib import Path
 
 import pytest
@@ -12,7 +13,9 @@ import pytest
 from integration.forking import forking_popen
 from integration.harness import Clusters
 from tests.orphans import _leaves_no_process, _session_leaves_no_process
+from tests.storage.conftest import url_of
 from tests.storage.postgres_server import PostgresServer
+from tests.support.http_servers import OnDatabase, OnNodes, Servers
 
 __all__ = ["_leaves_no_process", "_session_leaves_no_process"]
 
@@ -44,3 +47,12 @@ def server() -> Iterator[PostgresServer]:
     """A PostgreSQL server for this test alone."""
     with PostgresServer() as server:
         yield server
+
+
+@pytest.fixture
+def servers(request: pytest.FixtureRequest) -> Servers:
+    """Starts servers of the HTTP API in this process. The parameter is "node" or "serve"."""
+    if request.param == "node":
+        return OnNodes()
+    dsn = request.getfixturevalue("server").dsn
+    return OnDatabase(url_of(dsn, f"store_{number}") for number in count())

@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from allsource.config.version import VERSION
-from allsource.testing.node import MemoryNode
 from integration.harness import Clusters, enable_tls, shell
 from scripts.generators.typescript_types import TYPES, served_document, types
 from tests.examples import fenced, page, replaced
 from tests.node.users import grant, listed, token_of, write_users
+from tests.support.http_servers import SERVE, SERVE_SLOW, Servers
 from tests.support.toolchains import node, run
 from tests.support.typescript import CLIENT, new_project, run_npm
 
@@ -50,8 +50,9 @@ def test_the_linter_the_compiler_and_the_unit_tests_pass() -> None:
     assert passed(run_npm("test")) > 40
 
 
-def test_the_client_works_with_a_node() -> None:
-    with MemoryNode() as store:
+@pytest.mark.parametrize("servers", ["node", SERVE], indirect=True)
+def test_the_live_tests_pass(servers: Servers) -> None:
+    with servers.in_thread(partitions=32 if servers.are_nodes else 4) as store:
         assert passed(run_npm("run", "test:live", ALLSOURCE_URLS=store.http)) > 10
 
 
@@ -95,18 +96,19 @@ def test_the_package_has_its_licence_and_no_dependency(tmp_path_factory: pytest.
         assert '"resolved"' not in (locked / "package-lock.json").read_text(), "it would pin a registry"
 
 
-def test_the_guide_and_the_readme_run(tmp_path_factory: pytest.TempPathFactory) -> None:
+@pytest.mark.parametrize("servers", ["node", SERVE_SLOW], indirect=True)
+def test_the_guide_and_the_readme_run(servers: Servers, tmp_path_factory: pytest.TempPathFactory) -> None:
     """They are compiled without the types of Node.js, as for a browser."""
     project = new_project(tmp_path_factory)
     (readme,) = fenced((CLIENT / "README.md").read_text(), "ts")
-    with MemoryNode() as store:
+    with servers.in_thread() as store:
         compile_program(
             project, "guide", with_urls("".join(GUIDE), "http://localhost:8101", [store.http] * 3)
         )
         printed = run(node(), "guide.js", cwd=project).splitlines()
     promised = re.findall(r"console\.log\(.*\); // (.+)", "".join(GUIDE))
     assert printed == [*promised, "receipt for OrderPaid"]
-    with MemoryNode() as store:
+    with servers.in_thread() as store:
         (project / "readme.js").write_text(with_urls(readme, "http://localhost:8101", [store.http] * 3))
         assert run(node(), "readme.js", cwd=project) == "1 OrderPlaced { total: 42 }\n"
 

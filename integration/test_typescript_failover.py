@@ -6,9 +6,10 @@ import asyncio
 import json
 import shutil
 import signal
+import sys
 from collections import Counter
 from collections.abc import AsyncIterator, Iterable
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -17,15 +18,19 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from playwright.async_api import async_playwright
 
-from allsource.client import Client, Context, Event
+from allsource.cli.control.ports import free_ports
+from allsource.cli.control.processes import NodeProcess, kill_all
+from allsource.client import Client, Context, Event, NewEvent
 from integration.chromium import launch_options
 from integration.harness import CLIENT_SECRET, DEADLINE_S, PATIENCE_S, Clusters
 from scripts.benchmarks.shared import add_users
 from tests.client.consuming.members import until_state
 from tests.releases.builds import FORMAT_4, build_of
+from tests.storage.postgres_server import PostgresServer
 from tests.support.samples import amount
 from tests.support.toolchains import node
 from tests.support.typescript import new_project
+from tests.waiting import until
 
 pytestmark = pytest.mark.tooling
 
@@ -215,3 +220,52 @@ async def test_a_stopped_worker_repeats_nothing_at_a_node_of_release_0_4(
     await cluster.start_all()
     async with started(project / "stopping.js", urls=[cluster.url("n1")]) as worker:
         assert await output_of(worker) == [1, 2, 3, 4]
+
+
+@pytest.mark.postgres
+@pytest.mark.usefixtures("_forks")
+async def test_a_worker_outlasts_a_kill_of_serve_and_a_crash_of_postgresql(
+    project: Path, server: PostgresServer
+) -> None:
+    """The handler waits for each fault, so that it happens within a batch, and with a backlog."""
+    (port,) = free_ports(1)
+    command = [sys.executable, "-m", "allsource", "serve", "--node", server.dsn, "--port", str(port)]
+    serve, journal = NodeProcess("serve", command, output=project / "serve.log"), project / "journal"
+    options = {"urls": f"http://127.0.0.1:{port}", "journal": str(journal), "pauseAfter": [105, 305]}
+
+    async def append_300(client: Client) -> None:
+        for number in range(30):
+            await client.append(f"order-{number}", [NewEvent.json("Placed", each) for each in range(10)])
+
+    async with Client(server.dsn, timeout_s=DEADLINE_S) as client, AsyncExitStack() as stack:
+        await append_300(client)
+        serve.start()
+        stack.callback(kill_all, [serve])
+        worker = await stack.enter_async_context(started(project / "worker.js", name="worker", **options))
+
+        assert await asyncio.wait_for(worker.stdout.readline(), DEADLINE_S) == b"paused\n"
+        kill_all([serve])
+        assert serve.exit_status == -signal.SIGKILL
+        worker.send_signal(signal.SIGUSR2)
+        await append_300(client)
+        serve.start()
+
+        assert await asyncio.wait_for(worker.stdout.readline(), DEADLINE_S) == b"paused\n"
+        await asyncio.to_thread(server.stop, gently=False)
+        worker.send_signal(signal.SIGUSR2)
+        await until(lambda: "database is unavailable" in (project / "serve.log").read_text(), pause_s=0.05)
+        await asyncio.to_thread(server.start)
+        await append_300(client)
+
+        await until(lambda: journal.read_text().count(",30,9]") >= 30, "for the last events", pause_s=0.05)
+        await until_state(client, lambda state: not state.lag)
+        worker.terminate()
+        await output_of(worker)
+        stored = sorted([(e.stream, e.version, e.json()) async for e in client.scan(prefix="order-")])
+
+    lines = [json.loads(line) for line in journal.read_text().splitlines()]
+    handled = [tuple(line[2:]) for line in lines]
+    assert sorted(set(handled)) == stored
+    assert len(handled) > len(stored) == 900, "the batch that the kill interrupted is handled again"
+    assert_in_order(handled)
+    assert_each_claim_is_consecutive(lines)

@@ -11,8 +11,8 @@ from uuid import UUID, uuid5
 
 import pytest
 
-from allsource.testing.node import MemoryNode
 from allsource.typed import EventTypes
+from tests.support.http_servers import SERVE_SLOW, Servers
 from tests.support.toolchains import node, run
 from tests.support.typescript import new_project
 
@@ -51,7 +51,8 @@ class Closed:
     pass
 
 
-def test_schema_versions_are_stored_as_python_stores_them(project: Path) -> None:
+@pytest.mark.parametrize("servers", ["node", SERVE_SLOW], indirect=True)
+def test_schema_versions_are_stored_as_python_stores_them(servers: Servers, project: Path) -> None:
     types = EventTypes(require_version=True)
     types.register("Paid", version=2)(Paid)
     types.register("Closed")(Closed)
@@ -73,7 +74,7 @@ def test_schema_versions_are_stored_as_python_stores_them(project: Path) -> None
         const events = await client.readStream("python").toArray();
         console.log(JSON.stringify(events.map((event) => event.schemaVersion)));
     """
-    with MemoryNode(partitions=1) as store, store.blocking_client(timeout_s=120) as client:
+    with servers.in_thread(partitions=1) as store, store.blocking_client(timeout_s=120) as client:
         client.append("python", ours)
         assert output_of(project, program, URL=store.http) == [2, 2, 1]
         theirs = client.read_stream("typescript").events

@@ -12,6 +12,7 @@ import aiohttp
 import pytest
 import structlog
 
+from tests.support.http_servers import Servers
 from tests.support.nodes import Nodes, settings_in
 
 PATIENCE_S = 60.0
@@ -54,9 +55,9 @@ class Follower:
 
 
 @pytest.fixture
-async def node(tmp_path: Path) -> AsyncIterator[Nodes]:
+async def node(servers: Servers, tmp_path: Path) -> AsyncIterator[Nodes]:
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
-    node = Nodes(settings_in(tmp_path, 1))
+    node = servers.in_loop(settings_in(tmp_path, 1))
     await node.start()
     await node.ready()
     yield node

@@ -37,3 +37,10 @@ def slow_after(count: int, cases: Iterable[Any]) -> list[Any]:
         case if number < count else pytest.param(case, marks=pytest.mark.slow)
         for number, case in enumerate(cases)
     ]
+
+
+def slow_unless_sampled(item: pytest.Item, one_in: int) -> None:
+    """For a collection hook: CI runs a share of these cases, and those with the marker `regression`. The
+    name of a case decides, so a new test does not change the sample of the others."""
+    if Random(item.name).randrange(one_in) and not item.get_closest_marker("regression"):
+        item.add_marker("slow")

@@ -14,10 +14,13 @@ from tests.node.users import listed, write_users
 KEY, CLIENT_KEY = "the nodes' key", "the clients' key"
 
 
+def users_of_matrix(directory: Path) -> Path:
+    return write_users(directory / "users.yaml", *(listed(name, grants) for name, grants in USERS.items()))
+
+
 def watcher(directory: Path) -> UsersWatcher:
     """A `UsersWatcher` with all the users of the matrix."""
-    file = write_users(directory / "users.yaml", *(listed(name, grants) for name, grants in USERS.items()))
-    return UsersWatcher(file, Audit(structlog.get_logger()))
+    return UsersWatcher(users_of_matrix(directory), Audit(structlog.get_logger()))
 
 
 def bearer(token: str) -> dict[str, str]:

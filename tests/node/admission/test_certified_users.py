@@ -16,9 +16,9 @@ from allsource.cli.targets import TlsFiles, find_target
 from allsource.client import AccessDenied, Client, ConnectionRefused, NewEvent, tls_context
 from allsource.cluster.protocol.certificate_names import CertificateSubject
 from allsource.config.schema import AuthSettings, NodeSettings, TlsSettings
-from allsource.node.daemon import start_node
 from tests.cluster.certificates import CLUSTER, CertificateAuthorities
 from tests.node.users import grant, listed, token_of, write_users
+from tests.support.http_servers import Servers
 from tests.support.nodes import settings_in
 from tests.waiting import until
 
@@ -31,7 +31,9 @@ def authorities(tmp_path: Path) -> CertificateAuthorities:
 
 
 @pytest.fixture
-async def node(tmp_path: Path, authorities: CertificateAuthorities) -> AsyncIterator[NodeSettings]:
+async def node(
+    servers: Servers, tmp_path: Path, authorities: CertificateAuthorities
+) -> AsyncIterator[NodeSettings]:
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     users = write_users(
         tmp_path / "users.yaml",
@@ -46,12 +48,15 @@ async def node(tmp_path: Path, authorities: CertificateAuthorities) -> AsyncIter
         tls=TlsSettings(*map(str, authorities.files("n1"))),
         auth=AuthSettings(str(users)),
     )
-    running = await start_node(settings, "n1", structlog.get_logger())
-    await until(lambda: not running.parts.participation.waits_for())
+    nodes = servers.in_loop(settings)
+    await nodes.start()
+    if servers.are_nodes:
+        await until(lambda: not nodes.running["n1"].parts.participation.waits_for())
     yield settings.nodes[0]
-    await running.stop()
+    await nodes.stop()
 
 
+@pytest.mark.needs_nodes("the native port")
 async def test_a_certificate_authenticates_as_its_user(
     node: NodeSettings, authorities: CertificateAuthorities
 ) -> None:
@@ -66,13 +71,23 @@ async def test_a_certificate_authenticates_as_its_user(
         assert len((await billing.read_stream("order-1")).events) == 1  # a token has priority
         with pytest.raises(AccessDenied, match="user billing may not"):
             await billing.append("order-1", NewEvent.json("Placed", 1))
+
+
+async def test_a_certificate_authenticates_over_http(
+    node: NodeSettings, authorities: CertificateAuthorities
+) -> None:
+    papers = authorities.certify(CertificateSubject(CLUSTER, "user", "orders"), by=authorities.clients)
+    tls = tls_context(authorities.place / "nodes-ca.pem", *papers)
     url = f"https://127.0.0.1:{node.http_port}/v1/streams"
     async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=tls)) as http:
+        body = {"events": [{"type": "Placed", "data": 1}]}
+        assert (await http.post(f"{url}/order-1/events", json=body)).status == 201
         assert (await http.get(f"{url}/order-1/events")).status == 200
         assert (await http.get(f"{url}/invoice-1/events")).status == 403
 
 
 @pytest.mark.process
+@pytest.mark.needs_nodes("the native port")
 async def test_the_command_line_presents_a_certificate(
     node: NodeSettings, authorities: CertificateAuthorities
 ) -> None:
@@ -94,14 +109,15 @@ async def test_the_command_line_presents_a_certificate(
 
 
 async def test_a_certificate_of_an_unknown_user_gives_no_access(
-    node: NodeSettings, authorities: CertificateAuthorities
+    servers: Servers, node: NodeSettings, authorities: CertificateAuthorities
 ) -> None:
     """Nor does the certificate of a user for whom the users file does not enable certificates."""
     for name in ("nobody", "billing"):
         papers = authorities.certify(CertificateSubject(CLUSTER, "user", name), by=authorities.clients)
         tls = tls_context(authorities.place / "nodes-ca.pem", *papers)
-        with pytest.raises(ConnectionRefused):
-            async with Client(f"127.0.0.1:{node.port}", secret="", tls=tls):
-                pass
+        if servers.are_nodes:
+            with pytest.raises(ConnectionRefused):
+                async with Client(f"127.0.0.1:{node.port}", secret="", tls=tls):
+                    pass
         async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=tls)) as http:
             assert (await http.get(f"https://127.0.0.1:{node.http_port}/v1")).status == 401

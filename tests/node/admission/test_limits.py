@@ -37,7 +37,9 @@ from allsource.storage.model.appends.append import append_part
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import AllsourceError, Overloaded
 from tests.node.users import grant, listed, token_of, write_users
-from tests.support.nodes import Nodes, settings_in
+from tests.support.followers import Follower, append
+from tests.support.http_servers import Servers
+from tests.support.nodes import settings_in
 from tests.waiting import until
 
 pytestmark = pytest.mark.long
@@ -141,11 +143,11 @@ def test_connections_are_counted_once_each() -> None:
 class Limited:
     """One or more nodes that know the user `orders`, whose limits the test can change."""
 
-    def __init__(self, directory: Path, nodes: int = 1, **limits: int | str) -> None:
+    def __init__(self, servers: Servers, directory: Path, nodes: int = 1, **limits: int | str) -> None:
         self.file = directory / "users.yaml"
         self.limit(**limits)
         settings = settings_in(directory, nodes, auth=AuthSettings(users_file=str(self.file)))
-        self.nodes = Nodes(settings)
+        self.nodes = servers.in_loop(settings)
 
     def limit(self, **limits: int | str) -> None:
         write_users(self.file, {**listed("orders", GRANTS), "limits": limits})
@@ -172,15 +174,16 @@ class Limited:
 
 
 @pytest.fixture
-async def node(tmp_path: Path) -> AsyncIterator[Limited]:
+async def node(servers: Servers, tmp_path: Path) -> AsyncIterator[Limited]:
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
-    limited = Limited(tmp_path, connections=3)
+    limited = Limited(servers, tmp_path, connections=3)
     await limited.nodes.start()
     await limited.nodes.ready()
     yield limited
     await limited.nodes.stop()
 
 
+@pytest.mark.needs_nodes("the native port")
 async def test_connections_to_both_apis_are_counted_together(node: Limited) -> None:
     async with AsyncExitStack() as stack:
         for _ in range(2):
@@ -200,6 +203,17 @@ async def test_connections_to_both_apis_are_counted_together(node: Limited) -> N
             await client.append("s", events(1))
 
 
+async def test_http_connections_are_limited_and_idle_subscriptions_use_no_slot(node: Limited) -> None:
+    await node.goes_by(connections=2, inflight=1)
+    async with node.http() as http, node.http() as third, http.get("/v1/subscribe") as subscription:
+        follower = Follower(subscription)
+        for number in range(3):
+            await append(http, "s", number)
+            assert await follower.events(1) == [number]
+        async with third.get("/v1/cluster") as answer:
+            assert (answer.status, (await answer.json())["limit"]) == (503, "connections")
+
+
 async def test_http_says_when_to_retry(node: Limited) -> None:
     await node.goes_by(events_per_s=10)
     async with node.http() as http:
@@ -214,6 +228,7 @@ async def test_http_says_when_to_retry(node: Limited) -> None:
             assert 'allsource_limited_total{limit="events_per_s"} 1.0' in await answer.text()
 
 
+@pytest.mark.needs_nodes("the native port")
 async def test_the_client_library_slows_down_without_errors(node: Limited) -> None:
     """The connection was opened before the limit was set."""
     async with node.client(timeout_s=30) as client:
@@ -224,6 +239,7 @@ async def test_the_client_library_slows_down_without_errors(node: Limited) -> No
         assert time.monotonic() - begun > 0.9
 
 
+@pytest.mark.needs_nodes("the native port")
 async def test_a_request_that_cannot_wait_is_told_which_limit_it_hit(node: Limited) -> None:
     await node.goes_by(events_per_s=1)
     async with node.client() as client:
@@ -233,6 +249,7 @@ async def test_a_request_that_cannot_wait_is_told_which_limit_it_hit(node: Limit
         assert caught.value.details["limit"] == "events_per_s"
 
 
+@pytest.mark.needs_nodes("the native port")
 async def test_a_consumers_probe_fails_while_another_client_has_used_up_the_rate(node: Limited) -> None:
     """Otherwise the handler's refusals would count as attempts, although its load is not the cause."""
     await node.goes_by(events_per_s=1)
@@ -244,6 +261,7 @@ async def test_a_consumers_probe_fails_while_another_client_has_used_up_the_rate
         assert await Overload("g").probe(access) is not None
 
 
+@pytest.mark.needs_nodes("the native port")
 async def test_requests_beyond_the_in_flight_limit_wait(node: Limited) -> None:
     """The limit spans both APIs. A subscription that waits for new events uses no slot."""
     await node.goes_by(inflight=1)
@@ -260,10 +278,11 @@ async def test_requests_beyond_the_in_flight_limit_wait(node: Limited) -> None:
             break
 
 
-async def test_the_tag_quota_applies_through_any_node(tmp_path: Path) -> None:
+@pytest.mark.needs_nodes("three nodes")
+async def test_the_tag_quota_applies_through_any_node(servers: Servers, tmp_path: Path) -> None:
     """The quota also holds under any leader, because the sum is stored in the log."""
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
-    limited = Limited(tmp_path, 3, tag_bytes="4KiB")
+    limited = Limited(servers, tmp_path, 3, tag_bytes="4KiB")
     await limited.nodes.start()
     await limited.nodes.ready()
     try:

@@ -27,6 +27,7 @@ from allsource.cluster.consumer_groups import coordinator
 from allsource.node.admission import watcher as watcher
 from allsource.testing.node import MemoryNode
 from tests.node.users import grant, listed, token_of, write_users
+from tests.support.http_servers import Servers
 from tests.waiting import until
 
 pytestmark = pytest.mark.long
@@ -41,18 +42,21 @@ def file(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-async def node(file: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[MemoryNode]:
+async def node(servers: Servers, file: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[MemoryNode]:
     monkeypatch.setattr(consumer_module, "BEAT_S", 0.05)
     monkeypatch.setattr(coordinator, "SETTLING_US", 100_000)
     monkeypatch.setattr(watcher, "POLL_S", 0.05)
-    with MemoryNode(users_file=file, partitions=4) as node:
+    with servers.in_thread(users_file=file, partitions=4) as node:
         yield node
 
 
 def client(node: MemoryNode, user: str, number: int = 1, **options: Any) -> Client:
+    if not isinstance(node, MemoryNode):  # users protect only the HTTP port of a database
+        return node.client(**options)
     return Client(node.address, secret=token_of(user, number).text, **options)
 
 
+@pytest.mark.needs_nodes("the native port")
 async def test_a_consumer_group_needs_grants_for_its_name_and_its_streams(node: MemoryNode) -> None:
     handled: list[int] = []
     async with client(node, "orders") as orders, client(node, "billing") as billing:
@@ -94,7 +98,7 @@ async def test_a_web_socket_shows_what_its_user_may_read(node: MemoryNode) -> No
 async def test_a_subscription_from_a_time_reads_only_what_its_user_may_read(node: MemoryNode) -> None:
     token = {"Authorization": f"Bearer {token_of('billing').text}"}
     async with (
-        Client(node.address, secret=node.secret) as anybody,
+        node.client() as anybody,
         aiohttp.ClientSession(headers=token) as http,
     ):
         for number in range(40):
@@ -120,7 +124,7 @@ async def events_of(socket: aiohttp.ClientWebSocketResponse, count: int) -> list
     return found
 
 
-async def test_a_user_who_loses_a_grant_is_cut_off(node: MemoryNode, file: Path) -> None:
+async def test_a_user_who_loses_a_grant_is_cut_off(servers: Servers, node: MemoryNode, file: Path) -> None:
     """The user's subscriptions end, and its next request is rejected. Other users are not affected."""
     token = {"Authorization": f"Bearer {token_of('billing').text}"}
     async with (
@@ -135,11 +139,14 @@ async def test_a_user_who_loses_a_grant_is_cut_off(node: MemoryNode, file: Path)
         write_users(file, listed("orders", ORDERS), listed("billing", BILLING[1:]))
         while (await asyncio.wait_for(socket.receive(), 60)).type is not aiohttp.WSMsgType.CLOSED:
             pass
-        with pytest.raises(AccessDenied, match=r"user billing .* the role read on stream 'order-1'"):
-            await billing.read_stream("order-1")
+        assert (await http.get(f"{node.http}/v1/streams/order-1/events")).status == 403
+        if servers.are_nodes:
+            with pytest.raises(AccessDenied, match=r"user billing .* the role read on stream 'order-1'"):
+                await billing.read_stream("order-1")
         await orders.append("order-1", NewEvent.json("Placed", 2))
 
 
+@pytest.mark.needs_nodes("the native port")
 async def test_a_token_is_rotated_without_downtime(node: MemoryNode, file: Path) -> None:
     async with client(node, "orders") as old:
         write_users(file, listed("orders", ORDERS, (1, 2)))

@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any, cast, get_args
 
 import pytest
 import structlog
+from aiohttp import ClientSession
 from aiohttp.test_utils import TestClient, TestServer
 
 from allsource.cluster.budgets.fair_share import FairShares
@@ -33,7 +34,8 @@ from allsource.storage.model.errors import AccessDenied, AllsourceError
 from tests.node.admission.matrix import REQUESTS, ROUTES, USERS, Route, Row
 from tests.node.users import token_of
 from tests.support.http_app import StubBackups, StubCheckpoints, StubScavenging
-from tests.support.tokens import CLIENT_KEY, KEY, bearer, watcher
+from tests.support.http_servers import Servers
+from tests.support.tokens import CLIENT_KEY, KEY, bearer, users_of_matrix, watcher
 from tests.toy_service import ToyService
 from tests.waiting import until
 
@@ -46,6 +48,8 @@ OF_OPERATORS = (
     *("/v1/backup", "/v1/cut", "/v1/checkpoints", "/v1/scavenge", "/metrics"),
 )
 """The prefixes of the paths that require the role `admin` or `ops`."""
+NEED_NODES = ("/v1/cluster/", "/v1/backup", "/v1/cut", "/v1/checkpoints", "/v1/scavenge")
+"""The prefixes of the paths for which `allsource serve` gives every user `needs_nodes`."""
 
 
 # -- the matrix is complete
@@ -162,10 +166,21 @@ def http_app(
     )
 
 
+@pytest.fixture(scope="module")
+def served(servers: Servers, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """The URL of `allsource serve` with the users of the matrix. A node's application runs over stubs."""
+    if servers.are_nodes:
+        yield ""
+        return
+    users = users_of_matrix(tmp_path_factory.mktemp("users"))
+    with servers.in_thread(partitions=2, users_file=users, secret=CLIENT_KEY) as server:
+        yield server.http
+
+
 @pytest.fixture
-async def http(tmp_path: Path) -> AsyncIterator[TestClient[Any, Any]]:
+async def http(served: str, tmp_path: Path) -> AsyncIterator[Any]:
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
-    async with TestClient(TestServer(http_app(tmp_path))) as client:
+    async with ClientSession(served) if served else TestClient(TestServer(http_app(tmp_path))) as client:
         yield client
 
 
@@ -185,10 +200,13 @@ async def status(http: TestClient[Any, Any], row: Route, headers: dict[str, str]
 
 @pytest.mark.long
 @pytest.mark.parametrize("row", ROUTES, ids=lambda row: f"{row.route} {row.url}")
-async def test_a_route_follows_the_matrix(http: TestClient[Any, Any], row: Route) -> None:
+async def test_a_route_follows_the_matrix(servers: Servers, http: TestClient[Any, Any], row: Route) -> None:
     answered = {name: await status(http, row, bearer(token_of(name).text)) for name in USERS}
+    if not servers.are_nodes and row.url.startswith(NEED_NODES):
+        assert set(answered.values()) == {501}, answered
+        return
     assert {name for name, found in answered.items() if found != 403} == row.who, answered
-    assert not {401, 500} & set(answered.values()), answered
+    assert not {401, 500, *(() if servers.are_nodes else (501, 503))} & set(answered.values()), answered
 
 
 @pytest.mark.long
@@ -213,14 +231,19 @@ async def test_a_route_requires_authentication(http: TestClient[Any, Any], row: 
 @pytest.mark.long
 @pytest.mark.parametrize("row", ROUTES, ids=lambda row: f"{row.route} {row.url}")
 async def test_the_client_secret_allows_the_routes_that_applications_need(
-    http: TestClient[Any, Any], row: Route
+    servers: Servers, http: TestClient[Any, Any], row: Route
 ) -> None:
     may = not row.route.partition(" ")[2].startswith(OF_OPERATORS)
-    assert (await status(http, row, bearer(CLIENT_KEY)) != 403) == may
+    answered = await status(http, row, bearer(CLIENT_KEY))
+    if not servers.are_nodes and row.url.startswith(NEED_NODES):
+        assert answered == 501
+    else:
+        assert (answered != 403) == may
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("row", ROUTES, ids=lambda row: f"{row.route} {row.url}")
+@pytest.mark.needs_nodes("the cluster secret")
 async def test_a_signature_with_the_cluster_secret_allows_everything(
     http: TestClient[Any, Any], row: Route
 ) -> None:
@@ -305,6 +328,7 @@ async def test_a_token_revoked_while_its_request_is_queued_has_no_effect(tmp_pat
     assert share.in_flight == 0
 
 
+@pytest.mark.needs_nodes("the cluster secret")
 async def test_a_signature_is_valid_for_one_request_and_a_few_minutes(http: TestClient[Any, Any]) -> None:
     """An eavesdropper cannot use the signature for anything else."""
     path, now = "/v1/partitions/1/events?limit=1", int(time.time())
@@ -330,6 +354,7 @@ async def test_the_probes_need_no_authentication(http: TestClient[Any, Any], pro
         assert (await http.get(probe.partition(" ")[2], headers=headers)).status == 200
 
 
+@pytest.mark.needs_nodes("the membership")
 async def test_a_denied_attempt_at_an_operator_action_is_audited(http: TestClient[Any, Any]) -> None:
     with structlog.testing.capture_logs() as logs:
         answer = await http.post("/v1/cluster/remove", headers=bearer(token_of("writer").text), json={})

@@ -18,10 +18,11 @@ from allsource.client import AccessDenied, Client, ConnectionRefused, NewEvent, 
 from allsource.cluster.protocol.certificate_names import CertificateSubject
 from allsource.config.admin_key import SIGNATURE_HEADER
 from allsource.config.schema import AuthSettings, TlsSettings
-from allsource.node.daemon import RunningNode, start_node
+from allsource.node.daemon import RunningNode
 from allsource.node.observe.insecure_callers import SOURCES_MAX, InsecureCallers
 from tests.cluster.certificates import CLUSTER, CertificateAuthorities
 from tests.node.users import grant, listed, token_of, write_users
+from tests.support.http_servers import Servers
 from tests.support.nodes import settings_in
 from tests.waiting import until
 
@@ -74,18 +75,25 @@ class Running:
 
 
 @asynccontextmanager
-async def running(directory: Path, mode: str, anonymous: str | None) -> AsyncIterator[Running]:
+async def running(
+    servers: Servers, directory: Path, mode: str, anonymous: str | None
+) -> AsyncIterator[Running]:
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     one = Running(directory, mode, anonymous)
-    one.node = await start_node(one.settings, "n1", structlog.get_logger())
+    nodes = servers.in_loop(one.settings)
+    await nodes.start()
+    one.node = nodes.running["n1"]
     try:
-        await until(lambda: not one.node.parts.participation.waits_for())
+        if servers.are_nodes:
+            await until(lambda: not one.node.parts.participation.waits_for())
         yield one
     finally:
         await one.node.stop()
 
 
-async def test_anonymous_callers_have_the_access_that_they_have_without_users(tmp_path: Path) -> None:
+async def test_anonymous_callers_have_the_access_that_they_have_without_users(
+    servers: Servers, tmp_path: Path
+) -> None:
     requests = [
         ("/v1/streams/invoice-1/events", APPEND),
         ("/v1/streams/invoice-1/events", None),
@@ -99,15 +107,17 @@ async def test_anonymous_callers_have_the_access_that_they_have_without_users(tm
     ]
     answers = []
     for name, anonymous in (("before", None), ("during", "allow")):
-        async with running(tmp_path / name, "allow", anonymous) as node:
+        async with running(servers, tmp_path / name, "allow", anonymous) as node:
             answers.append([await node.ask(*request) for request in requests])
     assert answers[0] == answers[1]
     assert answers[1][0][1] == ""
-    assert answers[1][5] == (403, "not_signed")
+    assert answers[1][5] == ((403, "not_signed") if servers.are_nodes else (501, "needs_nodes"))
 
 
-async def test_a_presented_credential_never_falls_back_to_anonymous_access(tmp_path: Path) -> None:
-    async with running(tmp_path, "prefer", "allow") as node:
+async def test_a_presented_credential_never_falls_back_to_anonymous_access(
+    servers: Servers, tmp_path: Path
+) -> None:
+    async with running(servers, tmp_path, "prefer", "allow") as node:
         path = "/v1/streams/invoice-1/events"
         for tls in (None, node.tls):
             for wrong in (
@@ -121,6 +131,8 @@ async def test_a_presented_credential_never_falls_back_to_anonymous_access(tmp_p
                 assert await node.ask(path, APPEND, tls, wrong) == (401, "unauthorized"), wrong
             assert await node.ask(path, APPEND, tls, bearer(TOKEN)) == (403, "access_denied")
             assert (await node.ask("/v1/streams/order-1/events", APPEND, tls, bearer(TOKEN)))[1] == ""
+            if not servers.are_nodes:
+                continue
             with pytest.raises(ConnectionRefused):
                 async with Client(node.address, secret=token_of("orders", 2).text, tls=tls):
                     pass
@@ -132,13 +144,17 @@ async def test_a_presented_credential_never_falls_back_to_anonymous_access(tmp_p
         papers = authorities.certify(CertificateSubject(CLUSTER, "user", "gone"), by=authorities.clients)
         certified = tls_context(authorities.place / "nodes-ca.pem", *papers)
         assert await node.ask(path, APPEND, certified) == (401, "unauthorized")
-        assert "anonymous_http" not in node.calls("total")
+        if servers.are_nodes:
+            assert "anonymous_http" not in node.calls("total")
 
 
-async def test_the_client_secret_keeps_its_access_to_checkpoints_until_the_last_step(tmp_path) -> None:
+@pytest.mark.needs_nodes("checkpoints")
+async def test_the_client_secret_keeps_its_access_to_checkpoints_until_the_last_step(
+    servers: Servers, tmp_path
+) -> None:
     """`allsource checkpoint --node` sends it, and works with it in a cluster without users."""
     for anonymous, status, counted in (("allow", 200, {"anonymous_http": 1}), ("refuse", 403, {})):
-        async with running(tmp_path / anonymous, "", anonymous) as node:
+        async with running(servers, tmp_path / anonymous, "", anonymous) as node:
             secret = bearer(node.settings.client_secret)
             assert (await node.ask("/v1/checkpoints", None, node.tls, secret))[0] == status
             assert await node.ask("/v1/checkpoints", None, node.tls, bearer("x")) == (401, "unauthorized")
@@ -148,11 +164,13 @@ async def test_the_client_secret_keeps_its_access_to_checkpoints_until_the_last_
 
 @pytest.mark.parametrize(("mode", "anonymous"), [("", ""), ("require", "refuse")])
 async def test_the_defaults_reject_plain_and_anonymous_callers(
-    tmp_path: Path, mode: str, anonymous: str
+    servers: Servers, tmp_path: Path, mode: str, anonymous: str
 ) -> None:
-    async with running(tmp_path, mode, anonymous) as node:
+    async with running(servers, tmp_path, mode, anonymous) as node:
         assert await node.ask("/v1", headers=bearer(TOKEN)) == (400, "tls_needed")
         assert await node.ask("/v1", tls=node.tls) == (401, "unauthorized")
+        if not servers.are_nodes:
+            return
         with pytest.raises(ConnectionRefused):
             async with Client(node.address, secret=TOKEN):
                 pass
@@ -161,8 +179,11 @@ async def test_the_defaults_reject_plain_and_anonymous_callers(
         assert node.calls("total") == {}
 
 
-async def test_callers_are_counted_while_a_stricter_mode_would_reject_them(tmp_path: Path) -> None:
-    async with running(tmp_path, "prefer", "allow") as node:
+@pytest.mark.needs_nodes("the native port")
+async def test_callers_are_counted_while_a_stricter_mode_would_reject_them(
+    servers: Servers, tmp_path: Path
+) -> None:
+    async with running(servers, tmp_path, "prefer", "allow") as node:
         await node.ask("/health/ready", tls=node.tls)
         await node.ask("/v1", tls=node.tls, headers=bearer(TOKEN))
         async with Client(node.address, secret=TOKEN, tls=node.tls):
@@ -181,8 +202,8 @@ async def test_callers_are_counted_while_a_stricter_mode_would_reject_them(tmp_p
         await until(lambda: node.calls("open") == {})
 
 
-async def test_the_http_port_frees_the_slots_of_both_kinds(tmp_path: Path) -> None:
-    async with running(tmp_path, "allow", "allow") as node:
+async def test_the_http_port_frees_the_slots_of_both_kinds(servers: Servers, tmp_path: Path) -> None:
+    async with running(servers, tmp_path, "allow", "allow") as node:
         listener: Any = node.node.parts.http._http_listener
         listener.connections_max = 4
         stalled = []

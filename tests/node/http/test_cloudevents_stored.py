@@ -15,7 +15,7 @@ from allsource.node.http.cloudevents.attributes import BATCH, STRUCTURED, event_
 from allsource.node.http.cloudevents.outgoing import cloud_event
 from allsource.storage.model.events import BINARY, JSON, Event
 from tests.seeds import draw_seed
-from tests.support.nodes import Nodes, settings_in
+from tests.support.nodes import settings_in
 
 EVENT = {"specversion": "1.0", "id": "1", "source": "/s", "type": "T"}
 TRACES = [
@@ -26,10 +26,10 @@ TRACES = [
 
 
 @pytest.fixture
-async def node(tmp_path):
+async def node(servers, tmp_path):
     """A node whose pages are shorter than a batch."""
     settings = settings_in(tmp_path, 1)
-    nodes = Nodes(replace(settings, limits=replace(settings.limits, read_events_max=2)))
+    nodes = servers.in_loop(replace(settings, limits=replace(settings.limits, read_events_max=2)))
     await nodes.start()
     await nodes.ready()
     yield nodes

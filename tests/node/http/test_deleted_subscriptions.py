@@ -7,13 +7,12 @@ import aiohttp
 import pytest
 
 from allsource import NewEvent
-from allsource.testing.node import MemoryNode
 from tests.support.followers import messages
 
 
 @pytest.fixture
-async def http():
-    with MemoryNode(partitions=1) as node:
+async def http(servers):
+    with servers.in_thread(partitions=1) as node:
         async with node.client() as client, aiohttp.ClientSession(node.http) as session:
             for stream in "abc":
                 await client.append(stream, [NewEvent.json("E", 1), NewEvent.json("E", 2)])
@@ -22,6 +21,7 @@ async def http():
             yield session
 
 
+@pytest.mark.regression
 async def test_a_message_takes_the_place_of_the_deleted_events(http):
     found = await messages(http)
     assert [one.kind for one in found] == ["event", "event", "deleted", "event", "event", "caught-up"]

@@ -22,8 +22,8 @@ from allsource.node.http.bodies import COMPACT_RETRIES, MSGPACK, MSGPACK_VALUES
 from allsource.node.http.clock import CLOCK_HEADER
 from allsource.storage.model.chunks import unpack_chunks
 from allsource.storage.model.errors import OutcomeUnknown, Overloaded, WrongExpectedVersion
-from allsource.testing.node import MemoryNode
 from tests.node.users import grant, listed, token_of, write_users
+from tests.support.http_servers import Servers
 from tests.support.tokens import bearer
 from tests.toy_service import ToyService
 from tests.waiting import until
@@ -207,9 +207,10 @@ async def test_an_append_whose_turn_comes_after_the_timeout_is_not_submitted(htt
     assert len(service.seen) <= 1
 
 
-async def test_a_node_orders_a_full_batch_after_the_callers_clock_and_counts_it() -> None:
+@pytest.mark.regression
+async def test_a_node_orders_a_full_batch_after_the_callers_clock_and_counts_it(servers: Servers) -> None:
     items = [item(f"s-{n % 100}", expected_version=n // 100) for n in range(APPENDS_MAX)]
-    with MemoryNode() as node:
+    with servers.in_thread() as node:
         async with node.client(timeout_s=60) as client, aiohttp.ClientSession(node.http) as http:
             first = await http.post(PATH, json={"appends": [item("a")]}, params={"timeout": "60s"})
             seen_us = int(first.headers[CLOCK_HEADER]) + 2_000_000
@@ -227,10 +228,10 @@ async def test_a_node_orders_a_full_batch_after_the_callers_clock_and_counts_it(
     assert f'allsource_http_batched_appends_total{{status="201"}} {APPENDS_MAX + 1}' in metrics
 
 
-async def test_grants_and_limits_apply_to_each_append(tmp_path: Path) -> None:
+async def test_grants_and_limits_apply_to_each_append(servers: Servers, tmp_path: Path) -> None:
     user = listed("shop", [grant("append", streams="order-*")]) | {"limits": {"events_per_s": 1}}
     items = [item("invoice-1"), item("order-1", *[EVENT] * 1000), item("order-2")]
-    with MemoryNode(users_file=write_users(tmp_path / "users.yaml", user)) as node:
+    with servers.in_thread(users_file=write_users(tmp_path / "users.yaml", user)) as node:
         async with aiohttp.ClientSession(node.http, headers=bearer(token_of("shop").text)) as http:
             outcomes = await send(http, *items, timeout="60s")
     assert statuses(outcomes) == [403, 201, 503]

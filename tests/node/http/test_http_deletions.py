@@ -19,6 +19,7 @@ from allsource.storage.model.deletion.deletions import TYPES, deletion
 from allsource.storage.model.expected import NEVER_MET
 from allsource.storage.model.partition import deletions_stream, partition_of
 from tests.node.users import grant, listed, token_of, write_users
+from tests.support.http_servers import Servers
 from tests.support.nodes import Nodes, settings_in
 
 USERS = {
@@ -70,9 +71,9 @@ class Shop:
 
 
 @pytest.fixture
-async def shop(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[Shop]:
+async def shop(servers: Servers, tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[Shop]:
     users = write_users(tmp_path / "users.yaml", *(listed(name, grants) for name, grants in USERS.items()))
-    nodes = Nodes(
+    nodes = servers.in_loop(
         settings_in(
             tmp_path,
             getattr(request, "param", 1),
@@ -167,6 +168,7 @@ async def test_bad_requests_change_nothing(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("shop", [3], indirect=True)
+@pytest.mark.needs_nodes("three nodes")
 async def test_every_node_checks_the_role_and_audits_once_on_both_ports(shop: Shop) -> None:
     """Two of the three nodes forward the request."""
     for node in shop.nodes.running:
@@ -196,6 +198,7 @@ async def test_every_node_checks_the_role_and_audits_once_on_both_ports(shop: Sh
     assert MARKER not in json.dumps(records)
 
 
+@pytest.mark.needs_nodes("the stream $audit")
 async def test_a_burst_of_deletions_is_audited_completely(shop: Shop) -> None:
     count = 7 * AT_ONCE
     await asyncio.gather(*(shop.client.truncate("{t}-s", 2) for _ in range(count)))
@@ -204,6 +207,7 @@ async def test_a_burst_of_deletions_is_audited_completely(shop: Shop) -> None:
     assert not any("missing" in one for one in records)
 
 
+@pytest.mark.needs_nodes("the native port")
 async def test_a_reader_without_ops_gets_deletion_notices(shop: Shop) -> None:
     await shop.client.delete("{t}-s")
     async with shop.client_of("ada") as client, client.subscribe(notices=True) as events:

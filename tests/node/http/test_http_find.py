@@ -20,6 +20,7 @@ from allsource.storage.model.labels import Match
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.partition import partition_of, partition_of_tag
 from tests.node.users import grant, listed, token_of, write_users
+from tests.support.http_servers import Servers
 from tests.support.nodes import Nodes, settings_in
 
 USERS = {
@@ -56,7 +57,7 @@ class Shop(NamedTuple):
 
 
 @pytest.fixture
-async def shop(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[Shop]:
+async def shop(servers: Servers, tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[Shop]:
     users = write_users(tmp_path / "users.yaml", *(listed(name, grants) for name, grants in USERS.items()))
     settings = settings_in(
         tmp_path,
@@ -66,7 +67,7 @@ async def shop(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[
         durability="os",
         auth=AuthSettings(users_file=str(users)),
     )
-    nodes = Nodes(settings)
+    nodes = servers.in_loop(settings)
     await nodes.start()
     try:
         await nodes.ready()
@@ -93,7 +94,8 @@ async def test_every_format_has_the_labels(shop: Shop) -> None:
     assert sum(len(page.labels) for page in pages) == len(STREAMS) - 1, "an erased label is not sent"
 
 
-async def test_pages_follow_their_cursor_and_the_grants(shop: Shop) -> None:
+@pytest.mark.regression
+async def test_pages_follow_their_cursor_and_the_grants(servers: Servers, shop: Shop) -> None:
     for user, visible in (
         ("ada", STREAMS),
         ("orders", [*STREAMS[:3:2], STREAMS[5]]),
@@ -107,12 +109,29 @@ async def test_pages_follow_their_cursor_and_the_grants(shop: Shop) -> None:
                 streams += [event["stream"] for event in page["events"]]
                 query["from"] = page["next_from"]
             assert streams == wanted
+        if not servers.are_nodes:
+            continue
         async with shop.client_of(user) as client:
             assert [event.stream async for event in client.find([LABEL], limit=2)] == visible[:2]
             in_tag = [event.stream async for event in client.find([LABEL], tag="t")]
             assert in_tag == [stream for stream in visible if "{t}" in stream]
     _, page = await shop.ask("/v1/events", label=[LABEL, "x"], type=["O", "S"], not_type="O", tag="t")
     assert [event["stream"] for event in page["events"]] == ["seat-{t}"]
+
+
+@pytest.mark.regression
+@pytest.mark.parametrize("tag", [{}, {"tag": "u"}], ids=["partitions", "tag"])
+async def test_a_search_passes_over_pages_of_hidden_events(shop: Shop, tag: dict[str, str]) -> None:
+    for _ in range(2):
+        for stream, count in (("invoice-{u}", 30), ("order-{u}", 3), ("invoice-{u}", 30)):
+            await shop.client.append(stream, [NewEvent.json("T", n) for n in range(count)], labels=["y"])
+    for direction, versions in (("forward", [1, 2, 3, 4, 5, 6]), ("backward", [6, 5, 4, 3, 2, 1])):
+        found, query = [], {"label": "y", "limit": 2, "direction": direction, **tag}
+        while query.get("from", "") is not None:
+            _, page = await shop.ask("/v1/events", user="orders", **query)
+            found += [(event["stream"], event["version"]) for event in page["events"]]
+            query["from"] = page["next_from"]
+        assert found == [("order-{u}", version) for version in versions]
 
 
 async def test_a_query_reports_only_the_numbers_that_its_page_covers(shop: Shop) -> None:
@@ -139,6 +158,11 @@ async def test_bad_requests_are_rejected(shop: Shop) -> None:
     assert (await shop.ask("/v1/tags/t/events", query="[]", type="S"))[0] == 400
     for body in ({}, {"labels": []}, {"labels": "x"}, {"labels": ["x"], "dryrun": True}):
         assert (await shop.ask("/v1/erasures", body))[0] == 400
+    assert await shop.found() == STREAMS
+
+
+@pytest.mark.needs_nodes("the native port")
+async def test_bad_native_requests_are_rejected(shop: Shop) -> None:
     elsewhere = (partition_of_tag("t", PARTITIONS) + 1) % PARTITIONS
     for request, kind in (
         (FindEvents(0, ()), FoundPage),
@@ -164,12 +188,16 @@ async def test_an_erasure_says_if_it_leaves_ended_timers(shop: Shop) -> None:
     assert "skips_ended_timers" not in (await shop.ask("/v1/erasures", body))[1]
 
 
-async def test_an_erasure_follows_the_grants_and_is_audited_without_the_label(shop: Shop) -> None:
+@pytest.mark.regression
+async def test_an_erasure_follows_the_grants_and_is_audited_without_the_label(
+    servers: Servers, shop: Shop
+) -> None:
     body = {"labels": [LABEL]}
     assert (await shop.ask("/v1/erasures", body, "careful"))[0] == 403
-    async with shop.client_of("careful") as client:
-        with pytest.raises(AccessDenied):
-            await client.erase_by_label([LABEL], dry_run=True)
+    if servers.are_nodes:
+        async with shop.client_of("careful") as client:
+            with pytest.raises(AccessDenied):
+                await client.erase_by_label([LABEL], dry_run=True)
     planned = await shop.ask("/v1/erasures", {**body, "dry_run": True})
     assert planned == (200, {"dry_run": True, "events": 6, "streams": dict.fromkeys(STREAMS, 1)})
     assert await shop.found() == STREAMS
@@ -180,6 +208,8 @@ async def test_an_erasure_follows_the_grants_and_is_audited_without_the_label(sh
     assert (await shop.ask("/v1/erasures", body))[1]["events"] == 3
     assert await shop.found() == []
 
+    if not servers.are_nodes:  # only they store $audit
+        return
     records: list[bytes] = []
     async with asyncio.timeout(30):
         while sum(b'"done"' in record for record in records) < len(STREAMS):
@@ -193,6 +223,7 @@ async def test_an_erasure_follows_the_grants_and_is_audited_without_the_label(sh
 
 @pytest.mark.long
 @pytest.mark.parametrize("shop", [3], indirect=True)
+@pytest.mark.needs_nodes("three nodes")
 async def test_a_search_is_forwarded_with_its_scope_and_fails_without_a_partition(shop: Shop) -> None:
     _, page = await shop.ask("/v1/events", user="orders", label=LABEL)
     assert [event["stream"] for event in page["events"]] == ["order-1", "order-2", "order-3{t}"]

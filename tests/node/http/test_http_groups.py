@@ -16,7 +16,6 @@ from allsource.node.http.groups.store import ServiceStore
 from allsource.storage.groups import parked_index as parked
 from allsource.storage.model.errors import NoOwner
 from allsource.storage.model.stream_names import groups
-from allsource.testing.node import MemoryNode
 from tests.node.users import grant, listed, token_of, write_users
 from tests.support.consumers import Running
 from tests.waiting import DEADLINE_S, until
@@ -66,11 +65,11 @@ class Api:
 
 
 @pytest.fixture
-def node(tmp_path, monkeypatch):
+def node(servers, tmp_path, monkeypatch):
     monkeypatch.setattr(consumer, "BEAT_S", 0.05)
     monkeypatch.setattr(coordinator, "SETTLING_US", 100_000)
     users = write_users(tmp_path / "users.yaml", *(listed(*one) for one in USERS.items()))
-    with MemoryNode(partitions=PARTITIONS, users_file=users) as node:
+    with servers.in_thread(partitions=PARTITIONS, users_file=users) as node:
         yield node
 
 

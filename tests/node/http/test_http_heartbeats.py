@@ -11,7 +11,6 @@ import pytest
 from allsource.node.http.subscriptions import heartbeat, subscribe
 from allsource.storage.model.reads.subscriptions import Delivery
 from allsource.storage.subscriptions.subscription import Subscription
-from allsource.testing.node import MemoryNode
 from tests.support.followers import PATIENCE_S, Follower, append
 from tests.support.nodes import running
 
@@ -22,8 +21,8 @@ def _quick(monkeypatch):
 
 
 @pytest.fixture(scope="module")
-def node():
-    with MemoryNode(partitions=2) as node:
+def node(servers):
+    with servers.in_thread(partitions=2) as node:
         yield node
 
 

@@ -20,8 +20,9 @@ from allsource.storage.model.chunks import pack_events
 from allsource.storage.reading import ids
 from allsource.testing.node import MemoryNode
 from tests.node.users import grant, listed, token_of, write_users
+from tests.support.http_servers import Servers
 from tests.support.imports import Commands
-from tests.support.nodes import Nodes, settings_in
+from tests.support.nodes import settings_in
 
 USERS = {
     "ada": [grant("read")],
@@ -59,12 +60,13 @@ class Store:
 
 
 @pytest.fixture
-async def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Store]:
-    """Each page of a scan examines only one part."""
+async def store(servers: Servers, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Store]:
+    """Each page of a scan examines only one part, or 20 rows of a database."""
+    monkeypatch.setattr("allsource.database.listings.SCANNED_MAX", 20)
     monkeypatch.setattr(ids, "WORK_BYTES", 1)
     users = write_users(tmp_path / "users.yaml", *(listed(name, grants) for name, grants in USERS.items()))
     auth = AuthSettings(users_file=str(users))
-    nodes = Nodes(settings_in(tmp_path, 1, partitions=3, durability="os", auth=auth))
+    nodes = servers.in_loop(settings_in(tmp_path, 1, partitions=3, durability="os", auth=auth))
     await nodes.start()
     try:
         await nodes.ready()

@@ -9,7 +9,6 @@ import pytest
 
 from allsource.node.http.queries import FORM, PARAMETERS_MAX
 from allsource.storage.model.labels import LABELS_MAX, MATCH_TYPES_MAX, MATCHES_MAX
-from allsource.testing.node import MemoryNode
 from tests.support.followers import Follower
 
 TYPES = [f"{'é' * 100}{number}" for number in range(MATCH_TYPES_MAX)]
@@ -18,8 +17,8 @@ FILTER = [("type", name) for name in TYPES]
 
 
 @pytest.fixture(scope="module")
-def node():
-    with MemoryNode(partitions=1) as node:
+def node(servers):
+    with servers.in_thread(partitions=1) as node:
         yield node
 
 

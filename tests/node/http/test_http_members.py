@@ -38,7 +38,6 @@ from allsource.node.http.subscriptions.feed import ServiceFeed
 from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.model.stream_names.groups import REPLAY_BEGUN, parked_stream
 from allsource.storage.subscriptions import ordered as ordered_reads
-from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import until_state
 from tests.node.users import grant, listed, token_of, write_users
 from tests.support.http_workers import HttpWorker, call
@@ -67,8 +66,8 @@ def users(tmp_path):
 
 
 @pytest.fixture
-def node(users):
-    with MemoryNode(partitions=PARTITIONS, users_file=users) as node:
+def node(servers, users):
+    with servers.in_thread(partitions=PARTITIONS, users_file=users) as node:
         yield node
 
 

@@ -11,16 +11,16 @@ from aiohttp.test_utils import TestClient, TestServer
 
 from allsource.client import InvalidRequest, NewEvent
 from tests.support.http_app import http_app
-from tests.support.nodes import Nodes, settings_in
+from tests.support.nodes import settings_in
 
 BODY = {"events": [{"type": "T", "data": 1}]}
 
 
 @pytest.fixture
-async def node(tmp_path):
+async def node(servers, tmp_path):
     """A node that allows reserved names."""
     settings = settings_in(tmp_path, 1)
-    nodes = Nodes(replace(settings, limits=replace(settings.limits, reserved_streams="allow")))
+    nodes = servers.in_loop(replace(settings, limits=replace(settings.limits, reserved_streams="allow")))
     await nodes.start()
     await nodes.ready()
     yield nodes
@@ -47,7 +47,8 @@ async def test_an_invalid_id_is_rejected(url):
         assert (await http.get(url)).status == 400
 
 
-async def test_a_dot_stream_is_not_created_but_an_existing_one_stays_usable(node):
+@pytest.mark.regression
+async def test_a_dot_stream_is_not_created_but_an_existing_one_stays_usable(servers, node):
     assert (await node.http("n1", "/v1/streams/-/events?id=..", BODY))[0] == 201
     await node.stop()
     node.settings = replace(node.settings, limits=replace(node.settings.limits, reserved_streams="refuse"))
@@ -55,8 +56,9 @@ async def test_a_dot_stream_is_not_created_but_an_existing_one_stays_usable(node
     await node.ready()
 
     async with node.client() as client:
-        with pytest.raises(InvalidRequest, match="reserved_streams"):
-            await client.append(".", NewEvent.json("T", 1))
+        if servers.are_nodes:  # the client of a database does not know the server's settings
+            with pytest.raises(InvalidRequest, match="reserved_streams"):
+                await client.append(".", NewEvent.json("T", 1))
         await client.append("..", NewEvent.json("T", 2))
     assert (await node.http("n1", "/v1/append", {"streams": [{"stream": ".", **BODY}]}))[0] == 400
     assert (await node.http("n1", "/v1/streams/-/events?id=..", BODY))[1]["last_version"] == 3

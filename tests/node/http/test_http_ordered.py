@@ -21,6 +21,7 @@ from allsource.node.http.subscriptions import heartbeat, subscribe
 from allsource.storage.model.times import as_microseconds, read_time
 from allsource.testing.node import MemoryNode
 from tests.support.followers import Follower, messages
+from tests.support.http_servers import Servers
 
 
 @pytest.fixture
@@ -29,8 +30,8 @@ def prefix() -> str:
 
 
 @pytest.fixture(scope="module")
-def node() -> Iterator[MemoryNode]:
-    with MemoryNode(partitions=8) as node:
+def node(servers: Servers) -> Iterator[MemoryNode]:
+    with servers.in_thread(partitions=8) as node:
         yield node
 
 

@@ -15,7 +15,7 @@ from allsource.config.values import Networks
 from allsource.node.http.app import Access, Health, make_app
 from allsource.node.http.guards import Hosts
 from allsource.node.http.proxies import Proxies
-from tests.support.nodes import Nodes, settings_in
+from tests.support.nodes import settings_in
 from tests.toy_service import ToyService
 
 PUBLIC = "https://events.example.org/store"
@@ -139,8 +139,10 @@ def test_the_setting_takes_only_addresses_and_networks(text):
         Networks().parse(text)
 
 
-async def test_a_node_trusts_the_proxies_in_its_settings(tmp_path):
-    nodes = Nodes(replace(settings_in(tmp_path, 1), http=HttpSettings(trusted_proxies=("127.0.0.1",))))
+async def test_a_node_trusts_the_proxies_in_its_settings(servers, tmp_path):
+    nodes = servers.in_loop(
+        replace(settings_in(tmp_path, 1), http=HttpSettings(trusted_proxies=("127.0.0.1",)))
+    )
     await nodes.start()
     try:
         url = f"http://127.0.0.1:{nodes.settings.nodes[0].http_port}/v1"

@@ -40,7 +40,6 @@ from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import UpgradeRequired
 from allsource.storage.model.partition import RECEIPT_MARKS, partition_of
 from allsource.storage.model.stream_names import groups
-from allsource.testing.node import MemoryNode
 from tests.support import cluster_routes, http_app
 from tests.support.doubling_proxy import doubling_proxy
 from tests.support.typescript import CLIENT
@@ -299,10 +298,10 @@ def test_every_writing_route_has_a_check():
 
 
 @pytest.fixture(scope="module")
-def node():
+def node(servers):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(coordinator, "SETTLING_US", 100_000)
-        with MemoryNode(partitions=PARTITIONS) as node:
+        with servers.in_thread(partitions=PARTITIONS) as node:
             yield node
 
 
@@ -545,14 +544,21 @@ async def test_a_copy_of_a_join_names_a_member_of_another_node(monkeypatch):
 
 
 @pytest.mark.parametrize("events", [0, 1])
-async def test_an_erasure_by_label_has_a_receipt_that_is_not_an_event(scene, without_memory, events):
+async def test_an_erasure_by_label_has_a_receipt_that_is_not_an_event(
+    servers, scene, without_memory, events
+):
     body = {"labels": [scene.name]}
     await scene.ask("POST", "/v1/erasures", body)  # it stores the barriers for the timers of other tests
+    barriers = 0
+    if not servers.are_nodes:  # a database that has timers stores another one each time
+        before = sum(await scene.ends())
+        await scene.ask("POST", "/v1/erasures", body)
+        barriers = sum(await scene.ends()) - before
     if events:
         await scene.append(labels=[scene.name])
     before = sum(await scene.ends())
     assert (await _keyed(scene, "POST", "/v1/erasures", body))[1]["events"] == events
-    assert sum(await scene.ends()) == before + events
+    assert sum(await scene.ends()) == before + barriers + events
     await scene.append(labels=[scene.name])
     assert (await _keyed(scene, "POST", "/v1/erasures", body))[1]["events"] == 0
     assert (await _keyed(scene, "POST", "/v1/erasures", {"labels": ["x"]}))[1][

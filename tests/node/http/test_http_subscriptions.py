@@ -15,9 +15,9 @@ from allsource.node.http.connection import HttpConnection
 from allsource.node.http.subscriptions import feed, heartbeat, transports
 from allsource.node.http.subscriptions import subscribe as module
 from allsource.storage.model.partition import partition_of
-from allsource.testing.node import MemoryNode
 from tests.node.users import grant, listed, token_of, write_users
 from tests.support.followers import PATIENCE_S, Follower, append, http, node
+from tests.support.http_servers import Servers, long_polls_of
 from tests.support.nodes import Nodes
 from tests.support.tokens import bearer
 from tests.waiting import until
@@ -148,13 +148,10 @@ async def test_the_cursor_moves_without_events(
 
 
 async def test_a_disconnected_client_leaves_no_state(node: Nodes, http: aiohttp.ClientSession) -> None:
-    member = node.running["n1"].parts.participation.member
-    assert member is not None
-    long_polls = member.service.long_polls
     async with http.get("/v1/subscribe") as answer:
         await Follower(answer).next()
-        await until(lambda: long_polls.count == 8, "a read that waits for each partition")
-    await until(lambda: long_polls.count == 0, "its reads to be forgotten")
+        await until(lambda: long_polls_of(node) == 8, "a read that waits for each partition")
+    await until(lambda: long_polls_of(node) == 0, "its reads to be forgotten")
 
 
 async def test_subscriptions_leave_connection_slots_for_other_requests(
@@ -321,17 +318,14 @@ async def test_no_long_poll_runs_for_a_websocket_without_credit(
 ) -> None:
     monkeypatch.setattr(module, "UNWANTED_S", 0.05)
     monkeypatch.setattr(feed, "WAIT_MS", 600_000)
-    member = node.running["n1"].parts.participation.member
-    assert member is not None
-    long_polls = member.service.long_polls
     await append(http, "s", 1, 2, 3)
     async with http.ws_connect("/v1/subscribe?grant=1") as socket:
         for number in (1, 2):
             assert await messages(socket, 1) == [number]
-            await until(lambda: long_polls.count == 0, "its reads to be forgotten")
+            await until(lambda: long_polls_of(node) == 0, "its reads to be forgotten")
             await socket.send_json({"grant": 1})
         assert await messages(socket, 1) == [3]
-        await until(lambda: long_polls.count == 8, "a read that waits for each partition")
+        await until(lambda: long_polls_of(node) == 8, "a read that waits for each partition")
 
 
 @pytest.mark.parametrize(("size", "grows"), [(10, True), (1350, False)])
@@ -355,11 +349,13 @@ async def test_only_pages_of_small_events_grow(
     assert (limits[0], max(limits)) == (100, 1000 if grows else 100)
 
 
-async def test_pages_do_not_grow_under_a_rate_limit(tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_pages_do_not_grow_under_a_rate_limit(
+    servers: Servers, tmp_path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     limits, fetch = [], feed.fetch
     monkeypatch.setattr(feed, "fetch", lambda ask, read: limits.append(read.limit) or fetch(ask, read))
     user = listed("shop", [grant("append", "read", streams="*")]) | {"limits": {"events_per_s": 1_000_000}}
-    with MemoryNode(users_file=write_users(tmp_path / "users.yaml", user)) as lone:
+    with servers.in_thread(users_file=write_users(tmp_path / "users.yaml", user)) as lone:
         async with aiohttp.ClientSession(lone.http, headers=bearer(token_of("shop").text)) as http:
             await append(http, "s", *range(700))
             async with http.get("/v1/subscribe?stream=s") as answer:
@@ -393,9 +389,7 @@ async def test_an_unexpected_message_closes_a_websocket(
             while not socket.closed:
                 await socket.receive()
     assert socket.close_code == 1003
-    member = node.running["n1"].parts.participation.member
-    assert member is not None
-    await until(lambda: member.service.long_polls.count == 0, "its reads to be forgotten")
+    await until(lambda: long_polls_of(node) == 0, "its reads to be forgotten")
 
 
 @pytest.mark.parametrize("dropped", ["Connection", "Sec-WebSocket-Version", "Sec-WebSocket-Key"])

@@ -11,14 +11,14 @@ import pytest
 
 from allsource.client import Client, NewEvent, Timer
 from allsource.storage.model.events import BINARY
-from allsource.testing.node import MemoryNode
+from tests.support.http_servers import Servers
 
 DUE = datetime(2100, 1, 1, tzinfo=UTC)
 
 
 @pytest.fixture
-async def served() -> AsyncIterator[tuple[Client, aiohttp.ClientSession]]:
-    with MemoryNode() as node:
+async def served(servers: Servers) -> AsyncIterator[tuple[Client, aiohttp.ClientSession]]:
+    with servers.in_thread() as node:
         async with node.client(timeout_s=60) as client, aiohttp.ClientSession(node.http) as http:
             yield client, http
 

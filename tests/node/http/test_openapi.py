@@ -26,7 +26,8 @@ from allsource.node.http.shapes import Removed
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.stream_names.groups import CREATED, PARKED, parked_stream
 from tests.support.http_app import closed, http_app
-from tests.support.nodes import Nodes, settings_in
+from tests.support.http_servers import Servers
+from tests.support.nodes import settings_in
 from tests.toy_service import ToyService
 
 VARIES = {"created_at", "path", "size_bytes", "taken", "timestamp", "token", "updated_at"}
@@ -149,10 +150,10 @@ def is_timeout(text: str) -> bool:
 
 
 @pytest.fixture
-async def node(tmp_path: Path) -> AsyncIterator[str]:
+async def node(servers: Servers, tmp_path: Path) -> AsyncIterator[str]:
     """The address of a new node."""
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
-    nodes = Nodes(settings_in(tmp_path, 1, partitions=32))
+    nodes = servers.in_loop(settings_in(tmp_path, 1, partitions=32))
     await nodes.start()
     await nodes.ready()
     yield f"http://127.0.0.1:{nodes.settings.nodes[0].http_port}"
@@ -187,7 +188,7 @@ async def member_with_a_batch(http: aiohttp.ClientSession, operation: Operation)
     return path
 
 
-async def test_the_examples_match_real_responses(node: str) -> None:
+async def test_the_examples_match_real_responses(servers: Servers, node: str) -> None:
     """The examples run in the order of the routes, because later ones read what earlier ones append."""
     compared = 0
     async with aiohttp.ClientSession(node) as http:
@@ -228,10 +229,15 @@ async def test_the_examples_match_real_responses(node: str) -> None:
             status, body = answer.status, await answer.json()
             if path.endswith("/members"):
                 await http.delete(f"/v1/groups/billing/members/{body['member']}")
+            if not servers.are_nodes and path not in told["paths"]:
+                assert (status, body["error"]) == (501, "needs_nodes"), route
+                continue
             assert status in operation.responses, (route, body)
             content = told["paths"][path][method.lower()]["responses"][str(status)]["content"]
             schema = content["application/json"]["schema"]
             jsonschema.validate(body, closed({**schema, "components": told["components"]}))
+            if not servers.are_nodes and path == "/v1/cluster":  # the example is the status of a cluster
+                continue
             if shown := operation.responses[status].example:
                 compared += 1
                 assert same(shown, body), (route, json.dumps(body))

@@ -32,7 +32,8 @@ from schemathesis.specs.openapi.checks import AcceptedNegativeData
 from allsource.config.admin_key import SIGNATURE_HEADER, signature
 from tests.seeds import draw_seed
 from tests.support import cluster_routes as members
-from tests.support.nodes import Nodes, settings_in
+from tests.support.http_servers import Servers
+from tests.support.nodes import settings_in
 from tests.support.samples import sample
 
 pytestmark = pytest.mark.long
@@ -181,10 +182,12 @@ efforts = pytest.mark.parametrize(
 
 
 @efforts
-async def test_a_node_conforms_to_its_description(tmp_path: Path, effort: RequestCounts) -> None:
+async def test_a_node_conforms_to_its_description(
+    servers: Servers, tmp_path: Path, effort: RequestCounts
+) -> None:
     """Excludes subscriptions, which never end, and membership changes."""
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
-    nodes = Nodes(settings_in(tmp_path, 1, durability="os"))
+    nodes = servers.in_loop(settings_in(tmp_path, 1, durability="os"))
     await nodes.start()
     try:
         await nodes.ready()
