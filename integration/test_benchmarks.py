@@ -18,7 +18,7 @@ from xml.etree import ElementTree
 
 import pytest
 
-from integration.deploy.tools import ROOT, attempt, run, unavailable, wait_for
+from integration.deploy.tools import ROOT, TOOLS, attempt, run, unavailable, wait_for
 from scripts.bench import NAMES, main
 from scripts.benchmarks.manual.blocks import markers
 from scripts.benchmarks.manual.tables import tables
@@ -66,7 +66,8 @@ def system_of(name: str):
 
 
 @pytest.mark.parametrize("name", slow_after(1, dict.fromkeys(["redis", *SYSTEMS])))
-def test_a_system_is_measured_and_published(name, scratch, tmp_path):
+def test_a_system_is_measured_and_published(name, scratch, tmp_path, monkeypatch):
+    monkeypatch.setenv("PATH", str(TOOLS / "bin"), prepend=os.pathsep)
     if name == "etcd" and not find_spec("aetcd"):
         pytest.skip("needs etcd and its client aetcd, which the lock file does not have")
     system, page = system_of(name), tmp_path / "page.md"

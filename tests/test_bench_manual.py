@@ -60,11 +60,17 @@ def test_the_readme_has_the_figures_of_the_manual():
     assert "one writer" in figures
 
 
-def test_the_figures_of_the_readme_name_their_machine():
-    recorded = {row["run"]: row["value"] for row in rows_of(block(PAGE.read_text(), MACHINE))}
-    figures = readme.figures(PAGE.read_text().replace(recorded["processor"], "Z80, 1 core"))
-    assert "Z80, 1 core" in figures
-    assert recorded["disk"] in figures
+def test_the_figures_of_the_readme_name_their_machine(tmp_path):
+    page, recorded = Page(tmp_path / "page.md"), FACTS | {"software": "CPython 3.11.1"}
+    page.path.write_text(with_blocks(MACHINE, "peers", "subscriptions", text=views.subscriptions(REPLAY)))
+    page.record(recorded)
+    machine, replay = readme.figures(page.path.read_text()).split("\n\n")
+    assert machine == f"Machine: Z80. Software: CPython 3.11.1. Disk: {FACTS['disk']}."
+    assert "Z80" not in replay
+    page.write("peers", *page.differences(recorded | {"processor": "6502 @ 1.0MHz", "disk": "ext4"}))
+    machine, replay = readme.figures(page.path.read_text()).split("\n\n")
+    assert machine == "Machine: 6502 @ 1.0MHz. Software: CPython 3.11.1. Disk: ext4."
+    assert "Z80" in replay
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,8 @@ import pytest
 
 from allsource.cli.bench.events import Events
 from scripts.benchmarks.manual.blocks import markers
-from scripts.benchmarks.peers import command, report, workloads
+from scripts.benchmarks.manual.tables import tables
+from scripts.benchmarks.peers import command, jetstream, report, workloads
 from scripts.benchmarks.peers.redis import Connection
 from scripts.benchmarks.peers.report import BLOCK, Results
 from scripts.benchmarks.peers.system import Conflict, System
@@ -155,6 +156,23 @@ def test_the_table_has_medians_and_ranges():
         "| 64 writers (appends/s) | **2,000** (1,000 to 9,000) | **4,010** (4,010 to 4,010) |",
         "| failover (ms, lower is better) | 52 | - |",
     ]
+
+
+def test_the_first_table_has_only_the_systems_that_fsync_on_a_majority():
+    weaker = Results("weaker", "Fast.", {"writers": [1]}, syncs_on_majority=False)
+    first, second, _ = tables(report.section([weaker, *RESULTS], "run"))
+    assert (list(first[0])[1:], list(second[0])[1:]) == (["ours", "A & B"], ["weaker"])
+    others = [name for name, system in command.SYSTEMS.items() if not system.syncs_on_majority]
+    assert others == ["redis", "redis-multiplexed"]
+
+
+@pytest.mark.parametrize(("version", "syncs"), [((2, 9), False), ((2, 10), True), ((3, 0), True)])
+def test_nats_is_measured_only_if_it_can_fsync_each_append(version, syncs, monkeypatch, capsys):
+    monkeypatch.setattr(jetstream, "find_program", lambda *_: "nats-server")
+    monkeypatch.setattr(jetstream, "version_of", lambda _: version)
+    found = command.available(["nats"])
+    assert bool(found) == syncs
+    assert "{}.{},".format(*version) in (found[0].description if syncs else capsys.readouterr().err)
 
 
 def test_the_bars_are_proportional_to_the_medians_and_labelled():

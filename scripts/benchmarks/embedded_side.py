@@ -45,6 +45,7 @@ WORKLOADS = {
     "writer": Workload("fsync, one writer", DURABLE, 1, 1),
     "writers": Workload("fsync, 64 writers", DURABLE, 64, 1),
     "batches": Workload("fsync, batches of 1000", DURABLE, 1, 1000),
+    "memory": Workload("memory, one writer", "memory://", 1, 1),
     "queries-400": Workload("memory, batches of 400, queries", "memory://", 1, 400, True),
     "queries-1000": Workload("memory, batches of 1000, queries", "memory://", 1, 1000, True),
 }

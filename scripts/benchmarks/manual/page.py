@@ -89,10 +89,12 @@ class Page:
         page = self.path.read_text()
         found = tables(block(page, MACHINE)) if has_block(page, MACHINE) else []
         recorded = {row.get("run"): row.get("value", "") for rows in found for row in rows}
+        if recorded.get("processor") != now["processor"]:
+            recorded.pop("disk", None)  # another machine has another disk, whatever its file system
         # The time of an fdatasync differs in every run.
         other = [
             f"{name.capitalize()}: {value}."
             for name, value in now.items()
             if recorded.get(name, "").partition("; fdatasync")[0] != value.partition("; fdatasync")[0]
         ]
-        return [" ".join(["Measured in a separate run.", *other])] if other else []
+        return [" ".join([readme.SEPARATE_RUN, *other])] if other else []

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 
-from scripts.benchmarks.manual.blocks import block
-from scripts.benchmarks.manual.tables import markdown, number, rows_of, shown
+from scripts.benchmarks.manual.blocks import block, has_block
+from scripts.benchmarks.manual.tables import markdown, number, rows_of, shown, tables
 
 BLOCK = "figures"
+SEPARATE_RUN = "Measured in a separate run."
 _WORKLOADS = {
     "batches of 1000 (events/s)": "events/s in batches of 1000",
     "64 writers (appends/s)": "single appends/s, 64 writers",
@@ -16,9 +18,26 @@ _WORKLOADS = {
 }
 
 
-def _machine(page: str) -> str:
+def _run_of(page: str, name: str) -> dict[str, str]:
+    """The facts of a block's run: those of the page, except what `Page.differences` has noted."""
     run = {row["run"]: row["value"] for row in rows_of(block(page, "machine"))}
+    remark = (
+        block(page, name).partition(SEPARATE_RUN)[2].partition("\n")[0] if has_block(page, name) else ""
+    )
+    noted = re.findall(r"(\w+): (.+?)\.(?= \w+: |$)", remark)
+    return run | {fact.lower(): value for fact, value in noted}
+
+
+def _machine(page: str) -> str:
+    run = _run_of(page, "peers")
     return f"Machine: {run['processor']}. Software: {run['software']}. Disk: {run['disk']}."
+
+
+def _line(page: str, name: str, text: str) -> str:
+    """A list item with a block's figure. It names the processor if that is not the one of `_machine`."""
+    processor = _run_of(page, name)["processor"]
+    is_same = processor == _run_of(page, "peers")["processor"]
+    return f"- {text}." if is_same else f"- {text} (on {processor.partition(',')[0]})."
 
 
 def _peers(page: str) -> str:
@@ -43,33 +62,46 @@ def _peers(page: str) -> str:
     return f"{markdown(rows)}\n\nWith one writer, {who} ahead of allsource."
 
 
+def _redis(page: str) -> str:
+    rows = {row.pop("workload"): row for row in tables(block(page, "peers"))[1]}
+    batches, many, one = (
+        shown(max(number(cell) for cell in rows[workload].values())) for workload in _WORKLOADS
+    )
+    return f"- Redis, which waits for no replica's fsync, reaches {batches}, {many} and {one}."
+
+
 def _lists(page: str) -> str:
     rows = {row["workload"]: row for row in rows_of(block(page, "three-nodes"))}
     share = rows["lists of 1000 `NewEvent`, eight in flight"]["rate, relative to `EventBatch`"]
-    return f"- The batches are passed as an `EventBatch`. Lists of `NewEvent` reach {share} of that rate."
+    return _line(
+        page, "three-nodes", f"Batches use `EventBatch`. Lists of `NewEvent` reach {share} of that rate"
+    )
 
 
 def _in_memory(page: str) -> str:
     rows = {
         (row["store"], row["events as"], row["per append"]): row for row in rows_of(block(page, "bulk"))
     }
-    row = rows["embedded, in memory", "`EventBatch`", "1000"]
-    return (
-        f"- Embedded and in memory, it stores {row['events/s']} events/s in batches of 1000, beside queries"
-        f" with a p99 of {row['query p99']}."
+    row = rows["embedded, in memory", "`EventBatch`", "400"]
+    text = (
+        f"Embedded and in memory, allsource stores {row['events/s']} events/s in batches of 400, beside"
+        f" queries with a p99 of {row['query p99']}"
     )
+    return _line(page, "bulk", text)
 
 
 def _replay(page: str) -> str:
-    return f"- A subscription to three nodes replays {rows_of(block(page, 'subscriptions'))[0]['result']}."
+    rate = rows_of(block(page, "subscriptions"))[0]["result"]
+    return _line(page, "subscriptions", f"A subscription to three nodes replays {rate}")
 
 
 def _growth(page: str) -> str:
     row = rows_of(block(page, "growth"))[-1]
-    return (
-        f"- With {row['events stored']} events stored, a failover takes {row['failover']} and a restart"
-        f" {row['restart']}."
+    text = (
+        f"With {row['events stored']} events stored, a failover takes {row['failover']} and a restart"
+        f" {row['restart']}"
     )
+    return _line(page, "growth", text)
 
 
 def _recorded(page: str, *parts: Callable[[str], str]) -> Iterator[str]:
@@ -80,6 +112,6 @@ def _recorded(page: str, *parts: Callable[[str], str]) -> Iterator[str]:
 
 def figures(page: str) -> str:
     """The README's block. It leaves out what the page has no figure for."""
-    lines = "\n".join(_recorded(page, _lists, _in_memory, _replay, _growth))
+    lines = "\n".join(_recorded(page, _redis, _lists, _in_memory, _replay, _growth))
     results = "\n\n".join([*_recorded(page, _peers), lines]).strip()
     return "\n\n".join([*_recorded(page, _machine), results]) if results else "Not measured."

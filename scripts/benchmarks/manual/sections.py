@@ -67,7 +67,7 @@ SECTIONS = {
         "scripts/bench.py headline --store memory rocksdb node-rocksdb",
         views.bulk,
         usual="--seconds 2",
-        quick="--seconds 0.1 --batch 1000",
+        quick="--seconds 0.1 --batch 400",
         long="--seconds 5",
     ),
     "embedded": Section(

@@ -5,9 +5,11 @@ workloads from this process. The medians go into `--page`, between its markers, 
 `--print-only` writes neither. `--seconds` is the duration of each workload after its warm-up. The data is
 in the temporary directory ($TMPDIR), which must be on the disk that you want to measure.
 
-A system whose server or client library is missing is skipped. Servers are found on the PATH. As root,
-PostgreSQL runs as `nobody`, who must be able to reach its programs and $TMPDIR. The status is 1 if a system
-fails or returns a wrong result, and the page then says so. The command needs Linux.
+A system whose server or client library is missing is skipped, and so is a NATS before 2.10, which cannot
+fsync each append. Servers are found on the PATH.
+
+As root, PostgreSQL runs as `nobody`, who must be able to reach its programs and $TMPDIR. The status is 1 if
+a system fails or returns a wrong result, and the page then says so. The command needs Linux.
 """
 
 from __future__ import annotations
@@ -30,17 +32,17 @@ from scripts.benchmarks.peers.jetstream import JetStream
 from scripts.benchmarks.peers.postgres import Postgres
 from scripts.benchmarks.peers.product import Allsource
 from scripts.benchmarks.peers.redis import MultiplexedRedis, Redis
-from scripts.benchmarks.peers.report import BLOCK, CHART, Results, chart, section, table
+from scripts.benchmarks.peers.report import BLOCK, CHART, Results, chart, section, tables
 from scripts.benchmarks.peers.system import System, Unavailable
 from scripts.benchmarks.peers.workloads import WORKLOADS, Round
 
 SYSTEMS: dict[str, type[System]] = {
     "allsource": Allsource,
-    "redis": Redis,
-    "redis-multiplexed": MultiplexedRedis,
+    "etcd": Etcd,
     "postgres": Postgres,
     "nats": JetStream,
-    "etcd": Etcd,
+    "redis": Redis,
+    "redis-multiplexed": MultiplexedRedis,
 }
 _GRACE_S = 120
 """How long a workload may take beyond its duration, before it counts as failed."""
@@ -77,7 +79,10 @@ async def compare(
     systems: Sequence[System], keys: Sequence[str], rounds: int, seconds: float
 ) -> list[Results]:
     """Run all rounds. A round in which a system fails gives no figures for that system."""
-    events, results = Events(), {one: Results(one.name, one.description) for one in systems}
+    events = Events()
+    results = {
+        one: Results(one.name, one.description, syncs_on_majority=one.syncs_on_majority) for one in systems
+    }
     for number in range(rounds):
         first = number % len(systems)
         for system in [*systems[first:], *systems[:first]]:
@@ -117,7 +122,7 @@ async def run(
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # Redis gets 1024 connections
     results = await compare(systems, [key for key in WORKLOADS if key in workload], rounds, seconds)
-    echo(table(results))
+    echo(tables(results))
     if not print_only and any(one.figures for one in results):
         publish(Page(page), results, rounds, seconds)
     return int(any(one.failures for one in results))

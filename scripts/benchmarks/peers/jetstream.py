@@ -16,6 +16,7 @@ from scripts.benchmarks.peers.system import (
     Conflict,
     Servers,
     System,
+    Unavailable,
     find_program,
     require_library,
     version_of,
@@ -23,8 +24,12 @@ from scripts.benchmarks.peers.system import (
 
 _STREAM = "EVENTS"
 _WRONG_LAST_SEQUENCE = 10071
+_SUBJECT_BUSY = 10164
+"""The server is still applying an append to the subject, which it may have acknowledged already."""
+_ATTEMPTS_MAX = 10_000
 _ID_BYTES = 16
 _TIMEOUT_S = 30
+_INSTALL = "run `scripts/deploy-tools --all`, and put .tools/bin first on the PATH"
 
 
 class JetStream(System):
@@ -32,19 +37,19 @@ class JetStream(System):
     unsupported = ("batches",)
 
     def __init__(self) -> None:
-        self._program = find_program("nats-server", "apt install nats-server", Path("/usr/sbin"))
+        self._program = find_program("nats-server", _INSTALL, Path("/usr/sbin"))
         require_library("nats", "nats-py")
         major, minor = version_of(self._program)
-        self._syncs = (major, minor) >= (2, 10)
-        if self._syncs:
-            durability = "`sync_interval: always` makes the servers fsync each append."
-        else:
-            self.name = "NATS, no fsync"
-            durability = "**An acknowledgement does not wait for an fsync** (`sync_interval` needs 2.10)."
+        if (major, minor) < (2, 10):
+            raise Unavailable(
+                f"{self._program} has version {major}.{minor}, and an fsync for each append needs 2.10 or"
+                f" later: {_INSTALL}"
+            )
         self.description = (
-            f"JetStream {major}.{minor}, three servers and one stream with three replicas. {durability} A"
+            f"JetStream {major}.{minor}, three servers and one stream with three replicas."
+            " `sync_interval: always` makes the servers fsync each append, which is not the default. A"
             " header checks the subject's last sequence number. The client is nats-py, connected to the"
-            " leader. It has no atomic batch, and reads a subject with one direct get for each event,"
+            " leader. It sends no atomic batches, and reads a subject with one direct get for each event,"
             " without a quorum check. Deduplication is off."
         )
 
@@ -57,11 +62,10 @@ class JetStream(System):
         urls = {f"nats{number}": f"nats://{LOOPBACK}:{ports[number]}" for number in range(SERVERS)}
         routes = [f"nats://{LOOPBACK}:{port}" for port in ports[SERVERS:]]
         for name, port, route_port in zip(urls, ports, ports[SERVERS:], strict=False):
-            sync = {"sync_interval": "always"} if self._syncs else {}
             config = {
                 "server_name": name,
                 "listen": f"{LOOPBACK}:{port}",
-                "jetstream": {"store_dir": str(directory / name), **sync},
+                "jetstream": {"store_dir": str(directory / name), "sync_interval": "always"},
                 "cluster": {"name": "bench", "listen": f"{LOOPBACK}:{route_port}", "routes": routes},
             }
             (path := directory / f"{name}.conf").write_text(json.dumps(config, indent=2))
@@ -97,12 +101,16 @@ class JetStream(System):
     async def append(self, worker: int, stream: str, version: int, kind: str, data: bytes) -> int:
         payload = b"%b%b %b" % (os.urandom(_ID_BYTES), kind.encode(), data)  # cheaper than more headers
         expected = {"Nats-Expected-Last-Subject-Sequence": str(version)}
-        try:
-            return (await self._js.publish(f"events.{stream}", payload, _TIMEOUT_S, headers=expected)).seq
-        except self._api_error as error:
-            if error.err_code == _WRONG_LAST_SEQUENCE:
-                raise Conflict(stream) from error
-            raise
+        subject = f"events.{stream}"
+        for _ in range(_ATTEMPTS_MAX):
+            try:
+                return (await self._js.publish(subject, payload, _TIMEOUT_S, headers=expected)).seq
+            except self._api_error as error:
+                if error.err_code == _WRONG_LAST_SEQUENCE:
+                    raise Conflict(stream) from error
+                if error.err_code != _SUBJECT_BUSY:
+                    raise
+        raise TimeoutError(f"{subject} is still busy after {_ATTEMPTS_MAX} attempts")
 
     async def read(self, worker: int, stream: str, limit: int) -> Sequence[Any]:
         from nats.js.errors import NotFoundError

@@ -117,6 +117,7 @@ def _resolve(futures: list[asyncio.Future[Any]], replies: list[Any]) -> None:
 
 class Redis(System):
     name = "Redis"
+    syncs_on_majority = False
     unsupported = ("failover",)
     connections = WORKERS_MAX
 

@@ -14,6 +14,8 @@ from scripts.benchmarks.peers.workloads import WORKLOADS
 
 BLOCK = "peers"
 CHART = "peers.svg"
+MAJORITY = "These systems acknowledge an append after an fsync on a majority:"
+WEAKER = "These systems have a weaker guarantee, because they do not wait for a replica's fsync:"
 
 _PANEL_WIDTH, _LABEL_WIDTH, _BAR_WIDTH, _ROW_HEIGHT, _MARGIN = 400, 125, 195, 20, 16
 # The chart has its own background, because the theme of a page can differ from the reader's preference.
@@ -38,6 +40,7 @@ class Results:
     figures: dict[str, list[float]] = field(default_factory=dict)
     """For each workload, the figure of each round."""
     failures: list[str] = field(default_factory=list)
+    syncs_on_majority: bool = True
 
 
 def _measured(results: Sequence[Results]) -> list[str]:
@@ -62,14 +65,23 @@ def table(results: Sequence[Results]) -> str:
     return markdown_table(["workload", *(one.name for one in results)], rows)
 
 
+def tables(results: Sequence[Results]) -> str:
+    """A table of the systems that fsync on a majority, and then one of the others."""
+    groups = {
+        MAJORITY: [one for one in results if one.syncs_on_majority],
+        WEAKER: [one for one in results if not one.syncs_on_majority],
+    }
+    return "\n\n".join(f"{title}\n\n{table(group)}" for title, group in groups.items() if group)
+
+
 def section(results: Sequence[Results], command: str) -> str:
     """The generated part of the page."""
     systems = markdown_table(["system", "setup and guarantees"], [[r.name, r.description] for r in results])
     return "\n\n".join(
         [
-            f"![A bar chart of the table below]({CHART})",
+            f"![A bar chart of the tables below]({CHART})",
             f"`{command}`: the median, and the range of the rounds.",
-            table(results),
+            tables(results),
             *(f"{one.name} failed in {failure}" for one in results for failure in one.failures),
             systems,
         ]

@@ -42,6 +42,8 @@ class System(ABC):
     """The version, the guarantees and the client, in Markdown."""
     unsupported: tuple[str, ...] = ()
     """The workloads that it cannot run."""
+    syncs_on_majority = True
+    """Whether an acknowledgement waits for an fsync on a majority of the servers."""
 
     @abstractmethod
     def __init__(self) -> None:
