@@ -29,7 +29,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 def pytest_itemcollected(item: pytest.Item) -> None:
     if hasattr(item, "callspec") and item.callspec.params.get("servers") == "serve":
-        slow_unless_sampled(item, one_in=6)
+        slow_unless_sampled(item, one_in=8)
 
 
 @pytest.fixture

@@ -58,7 +58,7 @@ UNTOLD = re.compile(
     r"|got `float` - at `\$\.(batch|count|index|attempts|backoff|lease)"
     r"|got `float` - at `\$\.policies"
     # For JSON Schema, 1.0 is an integer.
-    r"|not -?\d+\.0|Expected `int`, got `float` - at `\$\.(cut|before|versions|partition|position)"
+    r"|not -?\d+\.0|Expected `int`, got `float` - at `\$\.(cut|before|version|partition|position)"
 )
 """Reasons for rejecting a request that the schemas allow."""
 ANYTHING = re.compile("")
