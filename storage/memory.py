@@ -11,7 +11,6 @@ record until the next sync.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -52,7 +51,7 @@ from allsource.storage.model.recovery.verification import audit
 _CLOSED = "this storage was closed"
 
 
-class _Undo(msgspec.Struct, frozen=True):
+class _Undo(msgspec.Struct, frozen=True, gc=False):
     """The state of one partition before a write."""
 
     partition: int
@@ -75,7 +74,7 @@ class MemoryStorage:
         self.has_deletions = self.has_format_4 = self.has_format_5 = False
         self._logs = [_MemoryLog(state=PartitionState(p)) for p in range(partition_count + 1)]
         self._meta: dict[str, bytes] = {}
-        self._unsynced: deque[list[_Undo]] = deque()
+        self._unsynced: list[list[_Undo]] = []
         self._closed = False
 
     # -- writing
@@ -114,9 +113,7 @@ class MemoryStorage:
 
     def sync(self) -> None:
         self._check_open()
-        # Pop one by one, because the writing thread may append concurrently.
-        for _ in range(len(self._unsynced)):
-            self._unsynced.popleft()
+        self._unsynced.clear()  # atomic, so the writing thread may append concurrently
 
     def drop(self, *partitions: int, meta: Mapping[str, bytes] | None = None) -> None:
         self.write([PartitionWrite(partition, HardState(), truncate_from=1) for partition in partitions])

@@ -210,7 +210,7 @@ class LogRepository(EventStreamRepository):
         self._writer = LogWriter(
             lambda: self._still(storage),
             self._sync,
-            self._ends,
+            self._stored_end,
             self._scavenger.window_start_us,
             self._timers_changed,
         )
@@ -324,23 +324,17 @@ class LogRepository(EventStreamRepository):
         self._sync.check_loop()
         self._scavenger.resume()
         self._firing.resume()
-        decision: Decision
         scan = TimerScan() if may_change_timers(request) else None
-        if is_queued := partition in self._turns.busy:
-            decision, timestamp_us = Unfinished(0), 0
-        else:
+        decision, timestamp_us = None, 0
+        if partition not in self._turns.busy:
             decision, timestamp_us = self._decide(partition, request, checked, 0, scan)
-        if isinstance(decision, Unfinished):
-            async with self._turns.take(partition):
-                checked_to = 0
-                while isinstance(decision, Unfinished):
-                    if not is_queued:
-                        await asyncio.sleep(0)
-                    self._still(storage)
-                    is_queued, checked_to = False, max(checked_to, decision.checked_to)
-                    decision, timestamp_us = self._decide(partition, request, checked, checked_to, scan)
         if not isinstance(decision, NewAppend):
-            return await self._without_write(storage, partition, request, decision)
+            if decision is None or isinstance(decision, Unfinished):
+                decision, timestamp_us = await self._decide_in_turn(
+                    partition, request, checked, decision, scan
+                )
+            if not isinstance(decision, NewAppend):
+                return await self._without_write(storage, partition, request, decision)
         if (refusal := storage.pressure()) and refusal.applies_to(request):
             raise refusal.as_error(partition)
         # The delays of timers count from the timestamp.
@@ -353,6 +347,26 @@ class LogRepository(EventStreamRepository):
         if stored.index > durable[partition]:
             durable[partition], positions[partition] = stored.index, next_position
         return result_of(stored, duplicate=False)
+
+    async def _decide_in_turn(
+        self,
+        partition: int,
+        request: AppendRequest,
+        checked: Sequence[CheckedEvents],
+        decision: Decision | None,
+        scan: TimerScan | None,
+    ) -> tuple[NewAppend | DuplicateIds | ExpectationFailed, int]:
+        """Decide in steps, after the partition's earlier appends. `decision` is that of a first step."""
+        storage, checked_to = self._storage, 0
+        async with self._turns.take(partition):
+            while True:
+                if isinstance(decision, Unfinished):
+                    checked_to = max(checked_to, decision.checked_to)
+                    await asyncio.sleep(0)
+                self._still(storage)
+                decision, timestamp_us = self._decide(partition, request, checked, checked_to, scan)
+                if not isinstance(decision, Unfinished):
+                    return decision, timestamp_us
 
     async def _without_write(
         self,
@@ -383,7 +397,6 @@ class LogRepository(EventStreamRepository):
     ) -> tuple[Decision, int]:
         """One step of deciding an append, and the timestamp that it gets if it is new."""
         writer = self._writer
-        self._stored_end(partition)
         log = writer.view(partition)
         while True:
             decision = decide(request, checked, log, checked_to=checked_to)

@@ -11,7 +11,8 @@ repository has no such cache, and a read decodes the heads of a whole entry, so 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Generator
+from types import coroutine
 
 import msgspec
 
@@ -33,7 +34,13 @@ WRITE_BYTES_MAX = 1 << 20
 _TERM = 1  # a single writer needs one term; a log from a node continues in its last term
 
 
-class _Batch(msgspec.Struct):
+@coroutine
+def _next_iteration() -> Generator[None, None, None]:
+    """`asyncio.sleep(0)`, with one frame instead of two."""
+    yield
+
+
+class _Batch(msgspec.Struct, gc=False):
     """The appends that will form one entry."""
 
     index: int
@@ -72,16 +79,17 @@ class LogWriter:
         self,
         storage: Callable[[], Storage],
         sync: GroupSync,
-        ends: Mapping[int, PartitionState],
+        end_of: Callable[[int], PartitionState],
         window_start_us: Callable[[], int],
         on_timers: Callable[[int], None],
     ) -> None:
-        """`storage` raises if nothing may be written any more. `ends` must have the end of a partition's
-        log before its first append, and each write advances it. `on_timers` receives a partition whose
-        timers a write changed."""
+        """`storage` raises if nothing may be written any more. `end_of` returns the end of a partition's
+        log, which each write advances. `on_timers` receives a partition whose timers a write changed."""
         self._storage = storage
         self._sync = sync
-        self._ends = ends
+        self._end_of = end_of
+        self._ends: dict[int, PartitionState] = {}
+        """The result of `end_of` for each partition that has a view."""
         self._window_start_us = window_start_us
         self._on_timers = on_timers
         self._views: dict[int, LogView] = {}
@@ -93,6 +101,7 @@ class LogWriter:
         """The log against which the partition's next append is decided."""
         view = self._views.get(partition)
         if view is None:
+            self._ends[partition] = self._end_of(partition)
             view = LogView(self._storage(), partition, self._window_start_us, self._lineage)
             self._views[partition] = view
         return view
@@ -140,7 +149,7 @@ class LogWriter:
         if write.done is None:
             self._yielding += 1
             try:
-                await asyncio.sleep(0)  # a loop of appends must not starve other tasks; `flush` runs first
+                await _next_iteration()  # a loop of appends must not starve others; `flush` runs first
             finally:
                 self._yielding -= 1
         else:

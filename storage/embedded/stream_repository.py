@@ -355,9 +355,13 @@ class EventStreamRepository(ABC):
         A `Rejected` error, such as `WrongExpectedVersion` or `DiskFull`, means that nothing was written.
         After `OutcomeUnknown`, reopen the repository and retry with the same ids.
         """
-        parts = queries.stream_appends(
-            appends, stream, events, expected_version, labels, timers, cancel_timers
-        )
+        parts: Sequence[Any] = appends
+        is_named = stream is not None or events is not None or expected_version is not None
+        has_options = labels != () or timers != () or cancel_timers != ()
+        if is_named or has_options or not appends or type(appends[0]) is not StreamAppend:
+            parts = queries.stream_appends(
+                appends, stream, events, expected_version, labels, timers, cancel_timers
+            )
         if timeout_s is None:
             return await self._append_parts("appends", parts, expected_tag, marks, fail_if, compare)
         async with self._call(timeout_s, writes=True):
