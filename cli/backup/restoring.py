@@ -1,4 +1,14 @@
-"""Chooses the backup and the point that `allsource restore DEST` returns to, and reads the logs."""
+"""Chooses the backup and the point that `allsource restore DEST` returns to, and reads the logs.
+
+`BackupRestore.__init__` makes all decisions before anything is written:
+
+1. Choose the backup, and the entry at which each partition ends (rule 130).
+2. Find the deletions after that point, also in newer backups (rule 127).
+3. Reconstruct the timer records that scavenging has removed (rule 131).
+4. List the missing versions, and the groups that still need them (rules 128 and 129).
+
+The base class then writes the logs, which it gets from the last methods of this class.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +70,8 @@ class BackupRestore(Restore):
         self._events_read = 0
         self.warnings: list[str] = []
         self._passed_over = ""
-        """The first backup that reaches the point, if a wrong clock may have dated it."""
+        """The id of a backup that seems to reach the point, but is not used because a wrong clock may have
+        dated it."""
         ids = archive.complete(backup_id)
         if backup_id is None and (lost := archive.lost()):
             raise Corrupt(f"the manifest of the newest backup, {lost[-1]}, is missing; {_ADVICE}")
@@ -120,6 +131,8 @@ class BackupRestore(Restore):
             end = segment.end
 
     def _point(self, until_us: int | None, rewind_groups: bool | None) -> RestorePoint:
+        """The restore point for `_ends`. Unless those are the backup's own cut, consumer groups are rewound
+        by a margin."""
         manifest = self.manifest
         ends = tuple(self._partial.get(p, end).index for p, end in enumerate(self._ends))
         if until_us is None:
@@ -170,8 +183,8 @@ class BackupRestore(Restore):
             self.warnings.append(f"{problem} that the backup lacks. Their outputs may be missing")
 
     def _choose(self, ids: list[str], until_us: int | None) -> Manifest:
-        """An older backup is preferred for a point in time, because less of it was scavenged. Its logs and
-        its own time must both reach that point, since either can be ahead."""
+        """The oldest backup that reaches `until_us`, because the least of it was scavenged; otherwise the
+        newest. Both its logs and its own time must reach that point, since either clock can be ahead."""
         if until_us is not None:
             chosen: Manifest | None = None
             for backup_id in ids:
@@ -189,7 +202,8 @@ class BackupRestore(Restore):
             raise Corrupt(f"{error.message}; {_ADVICE}") from None
 
     def _check_readable(self, until_us: int | None) -> None:
-        """Restoring an archived file takes hours, so the operator must learn of all of them at once."""
+        """Raise `Archived` if needed files are in cold storage. Thawing takes hours, so all are reported at
+        once."""
         needed = [
             segment
             for log in self.manifest.logs
@@ -223,8 +237,9 @@ class BackupRestore(Restore):
         return end
 
     def _complete_until(self, until_us: int, rewind_groups: bool | None) -> int:
-        """A time before which nothing was written that the restore omits. After a wrong clock, the user
-        decides, because a long rewind can store deleted outputs again."""
+        """The time up to which the restore omits nothing: `until_us`, unless a clock was ahead and dated
+        earlier events after it. That raises `InvalidRequest` without `rewind_groups`, because a long rewind
+        can store deleted outputs again."""
         complete_us, findings = until_us, dict[int, str]()
         for partition, end in enumerate(self._ends):
             for clock_us, dated_us in self._periods_ahead(partition, until_us):
@@ -247,8 +262,8 @@ class BackupRestore(Restore):
         return complete_us
 
     def _periods_ahead(self, partition: int, until_us: int) -> list[tuple[int, int]]:
-        """The clock's time and the log's timestamp wherever the first omitted record existed before its
-        own timestamp."""
+        """Evidence that the first omitted entry was written earlier than its timestamp says, as `(clock's
+        time, log's time)` pairs."""
         later = [each for each in self.manifest.logs[partition] if each.end.timestamp_us > until_us]
         if not later:
             return []
@@ -384,6 +399,8 @@ class BackupRestore(Restore):
         return by_backup
 
     def _read_later(self, partition: int, manifests: list[Manifest], undelete: bool) -> LaterDeletions:
+        """Read a partition's entries after the point: in the restored backup up to its last deletion, and
+        in newer backups only the files with deletions."""
         later, end = LaterDeletions(partition, len(self._ends), undelete=undelete), self._ends[partition]
         own = self.manifest.logs[partition]
         last = max((segment.end.index for segment in own if _deletes_after(segment, end)), default=0)
@@ -442,6 +459,8 @@ class BackupRestore(Restore):
     # -- `Restore`
 
     def _inputs(self) -> list[str]:
+        """Texts that identify what is restored, which must be equal on all nodes and when a restore
+        resumes."""
         timers = [
             f"{partition}: {len(records)} timer records" for partition, records in self._timers.items()
         ]
@@ -463,6 +482,7 @@ class BackupRestore(Restore):
         return self.manifest.end(partition).next_position - 1
 
     def _committed(self, partition: int, after: Entry | None) -> Iterator[list[Entry]]:
+        """The entries to write after `after`, with placeholders filled in, in batches."""
         last, total = self.point.ends[partition], max(1, self.manifest.events)
         written = after.index if after else 0
         self._events_read += after.next_position - 1 if after else 0

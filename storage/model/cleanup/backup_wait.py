@@ -10,38 +10,42 @@ from allsource.storage.model.stream_names.snapshots import is_snapshot_stream
 LAST_BACKUP = "last-backup"
 """A key of `Storage.put_meta`: the instant of the newest complete backup, in microseconds since 1970."""
 UNDATED = 1
-"""The time of a backup that only shows that the cluster takes backups."""
+"""Stands in for the time of a backup if that is unknown. It still shows that the cluster takes backups."""
 _FREE_SPACE_FACTOR = 4
 
 
 class BackupWait(NamedTuple):
-    """The deletion records that wait."""
+    """Selects the deletion records that scavenging must not clear yet."""
 
     period_us: range
-    """Their timestamps."""
+    """Only records with these timestamps can wait."""
 
     def holds(self, command: Deletion, state: DeletionState) -> bool:
-        """Whether a record of that period waits."""
+        """Whether a record within that period waits: it is a user's deletion or truncation, and not of
+        snapshots."""
         if state.by_retention or is_snapshot_stream(command.stream):
             return False
         return command.deletes_events
 
 
 def newest_backup(known_us: int, reported_us: int, now_us: int) -> int:
-    """Which of two times of a backup to keep; 0 is none. A time after `now_us` is from a clock that was
-    ahead, and only shows that the cluster takes backups."""
+    """The later of two backup times, where 0 means no backup. A time in the future comes from a wrong
+    clock, so any valid time is preferred to it."""
     return max(known_us, reported_us, key=lambda at_us: (at_us > 0, at_us <= now_us, at_us))
 
 
 def reported_backup(backup_us: int, sent_us: int, now_us: int) -> int:
-    """The time of a backup that a node has reported at `sent_us` by its clock, which may also have dated
-    the backup. Neither a clock that is ahead nor a late message makes the backup newer, which would end the
-    wait of later deletions."""
+    """Correct the backup time in a peer's message, which the peer's clock has dated `sent_us`.
+
+    If that clock is ahead of ours, the time moves back by the difference. It never moves forward, because a
+    backup that seems too new would end the wait of deletions that it lacks.
+    """
     return max(UNDATED, backup_us - max(0, sent_us - now_us))
 
 
 def waiting_period(backup_us: int, now_us: int, wait_us: int) -> range:
-    """`BackupWait.period_us`. A clock that was ahead neither ends the wait nor makes it unbounded."""
+    """The timestamps of the deletions that wait: those since the backup, and within `wait_us` of now. A
+    backup time in the future is ignored."""
     return range(max(backup_us if backup_us <= now_us else 0, now_us - wait_us), now_us + wait_us)
 
 

@@ -35,8 +35,8 @@ _STREAMS_AT_ONCE = 128
 
 
 class Progress(NamedTuple):
-    """How far a round has come. A round that continues there leaves out what lies before, so a complete
-    one must follow. Any value is safe, even after the policies have changed."""
+    """How far a round has come. Resuming from any value is safe, even after the policies have changed: it
+    only skips streams, which the next complete round examines."""
 
     policy: int
     """An index into the policies."""
@@ -51,7 +51,7 @@ class GroupPosition(NamedTuple):
     group: str
     position: int
     scope: int = 0
-    """The streams that it follows (`groups.scope_of`); by default all."""
+    """The prefix of the streams that it follows, as a length and a checksum; 0 for all streams."""
     generation: int = 0
     """The generation of its mark. Within one generation, the scope stays and the position only grows."""
     parked: Mapping[str, Sequence[int]] = {}
@@ -249,10 +249,11 @@ class RetentionPlanner:
                     yield from self._partition(place, bounds[partition], limits)
 
     def _partition(self, start: Progress, bound: int, limits: _Limits) -> Iterator[Expired | None]:
+        """Yield what has expired under one policy in one partition, from `start` on."""
         number, partition, after = self.progress = start
         store, policy = self._store, self.policies[number]
         prefix = policy.prefix
-        empty_below, lowest = self._empty_below.get((partition, prefix), 0), bound + 1
+        empty_below, lowest_live_head = self._empty_below.get((partition, prefix), 0), bound + 1
         while heads := store.streams(partition, prefix=prefix, after=after, limit=_STREAMS_AT_ONCE):
             after = heads[-1][0]
             for name, head in heads:
@@ -264,11 +265,11 @@ class RetentionPlanner:
                         yield None
                         continue
                     yield stream.expired(prefix, limits)
-                lowest = min(lowest, head.index)
+                lowest_live_head = min(lowest_live_head, head.index)
             self.progress = Progress(number, partition, after)
             yield None
         if not start.after:
-            self._empty_below[partition, prefix] = lowest
+            self._empty_below[partition, prefix] = lowest_live_head
         yield None  # a search that finds no stream takes time too
 
 
@@ -317,6 +318,8 @@ class _LiveVersions:
         self.first = state_at(store, partition, name, bound)[0].first_version
 
     def expired(self, prefix: str, limits: _Limits) -> Expired | None:
+        """The stream's truncation under the strictest limit, less what groups still need; None if none is
+        due (rule 108)."""
         head, first = self._head, self.first
         oldest = _slice(self._store, self._partition, self._name, first)
         if oldest is None:
@@ -375,5 +378,6 @@ class _LiveVersions:
 
 
 def _slice(store: RetentionLog, partition: int, stream: str, version: int) -> StreamSlice | None:
+    """The index row of the part with this version, or of the next part."""
     slices = store.slices(partition, stream, version, forward=True, slices_max=1)
     return slices[0] if slices else None

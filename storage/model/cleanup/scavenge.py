@@ -16,6 +16,9 @@ The first two passes stop before a record that waits for a backup (rule 117). Th
 wait are cleared ahead of the cursor, so that erasures and retention still take effect.
 
 Every step is idempotent and stores its progress atomically with its changes, so a crash only repeats work.
+
+Each pass first *collects* the indexes of the affected entries, and then rewrites them with `_scavenged`. A
+`piece` is an index row that locates one part, here usually a deletion record.
 """
 
 from __future__ import annotations
@@ -108,7 +111,7 @@ class ScavengeProgress(NamedTuple):
     forgotten: int = 0
     """The last version of the deletion stream whose event ids are removed."""
     pruned: int = 0
-    """The last log index whose mark moves have displaced the earlier ones."""
+    """The log index up to which moves of marks were examined, and the moves that they supersede removed."""
     timers: int = 0
     """The same for timer records."""
 
@@ -180,7 +183,8 @@ class Scavenge:
         self._stream = deletions_stream(partition, store.partition_count)
         self._forget_until_us = forget_until_us
         self._until_us = {"pruned": prune_until_us, "timers": prune_until_us}
-        """By the cursor of each pruning pass."""
+        """For each pruning pass, by its field in `ScavengeProgress`, the time up to which it examines
+        entries."""
         if not is_thorough:
             self._until_us["timers"] = min(prune_until_us, forget_until_us)
         elif barrier := pending_barrier(store, partition, bound):  # its leader's clock may be ahead
@@ -198,9 +202,10 @@ class Scavenge:
         """By stream, the first version that the newest collected deletion by a user leaves."""
         self._wait = wait
         self._current = DeletionView(store, partition, bound)
-        """The states before the first record that waits."""
+        """The deletion states by which data is cleared: those before the first record that waits for a
+        backup."""
         self._ahead: dict[str, DeletionState] = {}
-        """The states that replace those while later records are cleared."""
+        """By stream, the state that overrides `_current` during `_clear_ahead`."""
         self._expired = DeletionView(store, partition, 0)
         """The states as of the newest record that is outside the deduplication window."""
         self._fork_ends = [fork.after for fork in forks_in(store.load(partition).configurations)]
@@ -220,6 +225,7 @@ class Scavenge:
     # -- finding the affected entries
 
     def _find_waiting(self, wait: BackupWait) -> Iterator[None]:
+        """Move `_current` back to before the first record that waits for a backup."""
         for piece in self._records_after(self.progress.cleared):
             record = self._record_at(piece) if piece.timestamp_us in wait.period_us else None
             if record and wait.holds(*record):
@@ -228,6 +234,7 @@ class Scavenge:
             yield
 
     def _clear_ahead(self, wait: BackupWait) -> Iterator[None]:
+        """Clear for the records after the cursor that do not wait themselves. The cursor does not move."""
         records = self._records_after(max(self.examined, self.progress.cleared))
         while True:
             indexes, last = set[int](), 0
@@ -271,12 +278,14 @@ class Scavenge:
             version = committed[-1].first_version
 
     def _record_at(self, piece: StreamSlice) -> tuple[Deletion, DeletionState] | None:
-        """None if a later record has superseded it."""
+        """The deletion record at this index row; None if scavenging has removed it."""
         entry = self._entry(piece.index)
         chunks = entry.chunks(entry.located_parts()[piece.part])
         return record_in(chunks[0]) if chunks else None
 
     def _follow_records(self, *, forgets: bool) -> Iterator[None]:
+        """Run the pass that forgets, or else the one that clears, over the deletion records after its
+        cursor."""
         done = self.progress.forgotten if forgets else self.progress.cleared
         indexes: set[int] = set()
         while True:
@@ -339,6 +348,7 @@ class Scavenge:
     def _indexes_of(
         self, stream: str, ranges: Iterable[tuple[int, int]]
     ) -> Generator[None, None, set[int]]:
+        """The indexes of the entries that hold these versions of a stream."""
         indexes: set[int] = set()
         for version, last in ranges:
             while version <= last:
@@ -398,6 +408,8 @@ class Scavenge:
             yield
 
     def _prune(self, cursor: str) -> Iterator[None]:
+        """Run a pruning pass. `cursor` is its field in `ScavengeProgress`: `pruned` for marks, or
+        `timers`."""
         store, partition, pruned = self._store, self._partition, self._pruned
         indexes: set[int] = set()
         examined, is_last, has_more = 0, pruned[cursor] == self._bound, False
@@ -426,6 +438,7 @@ class Scavenge:
     # -- rewriting them
 
     def _rewrite(self, indexes: Iterable[int]) -> Iterator[None]:
+        """Scavenge the entries at these indexes, and store them in steps of bounded work."""
         changed: list[Entry] = []
         current, expired = self._current, self._expired
         size, end = 0, current.end_of_step() + expired.work
@@ -501,6 +514,7 @@ class Scavenge:
     def _append(
         self, entry: Entry, ordinal: int, append: Append, located: Sequence[LocatedPart]
     ) -> NewAppend:
+        """One append without its obsolete marks, timer records and data."""
         stays = sets_position(append.marks) or archives(append.marks)
         marks = tuple(
             mark
@@ -510,15 +524,17 @@ class Scavenge:
             or not self._is_superseded(mark.name, entry.index, ordinal)
             or (mark.name.startswith(DELETION_MARKS) and self._is_needed(entry, ordinal, located[0]))
         )
+        # A deletion record that stays also keeps its empty timer record.
         if append.timers and marks and marks[0].name.startswith(DELETION_MARKS):
             marks = tuple(mark for mark in append.marks if mark in marks or _leaves_no_timers(mark))
         names = {mark.name for mark in marks} if append.timers else ()
         parts, timers = append.parts, tuple(record for record in append.timers if record.mark in names)
+        # A deletion record goes with its mark.
         is_record = bool(parts) and parts[0].stream.startswith(DELETIONS)
         if is_record and not (marks and marks[0].name.startswith(DELETION_MARKS)):
             gone = _hollow(parts[0]) if parts[0].first_version == 1 else filler(1)
             return NewAppend(append_with((gone,), marks, timers), ())
-        # All or none, so that a retry gets the whole result.
+        # An append's parts are forgotten together, so that a retry gets the whole result.
         forgotten = (
             self._is_forgotten(part) and not self._ends_at_fork(part, entry.index) for part in parts
         )
@@ -534,6 +550,8 @@ class Scavenge:
         return NewAppend(append_with(tuple(part for part, _ in cleared), marks, timers), data)
 
     def _is_superseded(self, name: str, index: int, ordinal: int) -> bool:
+        """Whether a later move of the mark, within the range that its pass has reached, replaces this
+        one."""
         if own := stream_mark_of(name):
             name, bound = own, max(self._pruned["timers"], self._timers_cleared.get(own, 0))
         else:
@@ -549,6 +567,8 @@ class Scavenge:
         return not command.only_truncates and (entry.index, ordinal) not in self._replaced
 
     def _is_forgotten(self, part: Part) -> bool:
+        """Whether a part was deleted before the window, and is not its stream's first or last deleted one
+        (rule 113)."""
         if is_filler(part):
             return True
         first_version = self._state_of(part, self._expired).first_version

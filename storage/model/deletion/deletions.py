@@ -107,7 +107,8 @@ class Deletion(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_f
 
     @property
     def cancels_timers(self) -> bool:
-        """Whether it cancels all timers of the stream: it removes all events, whichever they are."""
+        """Whether it cancels all timers of the stream, as the deletion or erasure of a whole stream does
+        (rule 125)."""
         return self.operation == "delete" or (self.operation == "erase" and not self.versions)
 
     @property
@@ -153,8 +154,7 @@ class DeletionState(msgspec.Struct, frozen=True, omit_defaults=True):
     errors_only: bool = False
     """Whether an erased event loses only its error (`stored_errors`), as in the streams of a group."""
     remembered_from_us: int = 0
-    """The deduplication window begins no earlier than this. An import with the original times dates a
-    record by the events around it (`deleted_parts.Remembered`)."""
+    """The window begins no earlier than this. An import sets it if it backdates the record (rule 134)."""
     is_barrier: bool = False
     """Whether the record is a `timer_barrier`."""
     expired_from: int = 0
@@ -187,7 +187,7 @@ class DeletionState(msgspec.Struct, frozen=True, omit_defaults=True):
         return _WithArchive(*msgspec.structs.astuple(self), bitmaps=lru_cache(_CACHED_BLOCKS)(bitmaps))
 
     def with_erased(self, earlier: Iterable[tuple[int, int]]) -> DeletionState:
-        """The state without an archive, given the ranges that earlier records have archived."""
+        """The state with these ranges added to `erased`, and without an archive."""
         erased = _from_version(merged([*self.erased, *earlier]), self.first_version)
         return DeletionState(self.first_version, self.deleted_at, self.forever, erased)
 
@@ -196,8 +196,8 @@ class DeletionState(msgspec.Struct, frozen=True, omit_defaults=True):
         return msgspec.json.encode(self)
 
     def head_version(self, version: int) -> int:
-        """The version that `decision.DecisionLog.head` reports for a stream whose newest event has
-        `version`."""
+        """The stream's newest `version`, negated if the stream is deleted. Appends are decided on this
+        value."""
         return -version if version <= self.deleted_at else version
 
     def check_readable(self, stream: str, version: int) -> None:
@@ -226,7 +226,8 @@ class DeletionState(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def blanked(self, chunk: Chunk, first_version: int, *, may_grow: bool = True) -> Chunk:
         """The chunk without the data and metadata of its deleted and erased events. Returns `chunk` itself
-        if that changes nothing. Raises `Corrupt`."""
+        if that changes nothing. Raises `Corrupt`. A stored error is replaced by a fixed text instead, which
+        without `may_grow` is the shortest one."""
         if not self.blanks(first_version, first_version + chunk.count - 1):
             return chunk
         stored = unpack_chunk(chunk)
@@ -401,8 +402,9 @@ def command_in(chunks: Sequence[Chunk]) -> Deletion:
 
 
 def erases_errors(command: Deletion) -> bool:
-    """Whether the command removes stored errors from a group's stream. Its record can archive all of its
-    versions, and so has log format 5: release 0.4 would erase the whole events."""
+    """Whether the command removes stored errors from a group's stream (rule 107). It must be small enough
+    to be archived whole. That raises the log format to 5, and so locks out release 0.4, which would erase
+    the whole events."""
     if command.operation != "erase" or not command.stream.startswith(GROUPS) or command.timer_labels:
         return False
     check_stream_id(command.stream)
@@ -628,7 +630,8 @@ def _memory_of(states: list[bytes]) -> int:
 def head_of(
     store: DeletionLookup, partition: int, stream: str, records: DeletionRecords | None = None
 ) -> tuple[int, int]:
-    """`decision.DecisionLog.head` for everything in the store, committed or not. Raises `Corrupt`."""
+    """A stream's `head_version`, and the log index of its last change, committed or not. Raises
+    `Corrupt`."""
     head = store.head(partition, stream)
     if head is None:
         return 0, 0
@@ -648,7 +651,7 @@ class DeletionView:
         self._records = records or DeletionRecords(store, partition)
         self.lookups = self._records.lookups
         self.work = 0
-        """The work of its `lookups` so far, and of those in the index of marks."""
+        """The cost of its lookups so far. Callers pause when it has grown by a step's worth."""
         self._states: Recent[str, DeletionState] = Recent(_CACHED_STATES)
 
     def end_of_step(self) -> int:

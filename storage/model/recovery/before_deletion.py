@@ -12,14 +12,14 @@ from allsource.storage.model.times import rfc3339
 
 
 class UserDeletion(NamedTuple):
-    """The record of a `delete` or `truncate` that retention has not made. Later ones are greater."""
+    """The record of a user's `delete` or `truncate`. Instances sort in the order of the log."""
 
     timestamp_us: int
     log_index: int
     ordinal: int
     """The number of its append in the log entry."""
     first_version: int
-    """The first version that it leaves."""
+    """The stream's first remaining version after it."""
     operation: str
 
     def describe(self, stream: str) -> str:
@@ -40,7 +40,8 @@ def user_deletions(entry: Entry, stream: str) -> Iterator[UserDeletion]:
 
 
 def _is_by_user(command: Deletion, state: DeletionState) -> bool:
-    """A record without a label counts as a user's, if it may have deleted anything (rule 109)."""
+    """Whether a user has deleted events with this record. A record of release 0.8 or earlier does not say,
+    and counts as a user's if it may have deleted any (rule 109)."""
     if state.by_user is not None or state.by_retention:
         return bool(state.by_user)
     return command.operation == "delete" or (
@@ -49,7 +50,8 @@ def _is_by_user(command: Deletion, state: DeletionState) -> bool:
 
 
 def newest_of(deletions: Iterable[UserDeletion]) -> UserDeletion:
-    """The newest deletion that has removed events. A repetition of it has removed none."""
+    """The newest deletion that has removed events. Of several that leave the same first version, only the
+    earliest has."""
     *earlier, newest = sorted(deletions)
     while earlier and earlier[-1].first_version == newest.first_version:
         newest = earlier.pop()
@@ -57,8 +59,9 @@ def newest_of(deletions: Iterable[UserDeletion]) -> UserDeletion:
 
 
 def appends_before(entry: Entry, deletion: UserDeletion, stream: str) -> Entry | None:
-    """The deletion's entry up to the deletion, if that part has events of the stream. Appends that arrive
-    together share an entry. Raises `Corrupt`."""
+    """A copy of the deletion's entry with only the appends before the deletion; None if they have no events
+    of the stream. Concurrent appends share an entry, so dropping the whole entry could lose the stream's
+    last events. Raises `Corrupt`."""
     appends = entry.appends[: deletion.ordinal]
     if not any(part.stream == stream for append in appends for part in append.parts):
         return None

@@ -1,13 +1,13 @@
 """What a restore to an earlier point does about the deletions that came after it (rules 127 and 128).
 
-Such a deletion concerns the restored log in two ways. It must stay in effect, unless the operator asks to
-undo it. And scavenging may have removed its events before the backup copied them, so that the log lacks
-events and also the record that explains why. In both cases the restore appends deletion records. Readers,
-subscribers and scavenging then treat the missing events like any other deleted ones. A truncation would
-also hide the earlier events, so an undone deletion erases the missing ones after those (`placeholders`).
+The restored log lacks the records of those deletions, so the restore appends new ones:
 
-Scavenging may also have removed a stream's last versions before the point without a trace. The stream then
-continues at the last version that it can have had, so that no version from before the point is reused.
+- Without `undelete`, the deletions stay in effect, and are recorded again.
+- With `undelete`, only the events that were scavenged before the backup are missing. Those at the start of
+  a stream are recorded as truncated. Those after a readable event become erased placeholders.
+
+Scavenging may also have removed a stream's last versions before the point without a trace. The versions
+that it may have had there are its *tail*. The stream continues after them, so that no version is reused.
 """
 
 from __future__ import annotations
@@ -78,9 +78,9 @@ class _RestoredStream:
     removed: list[tuple[int, int]] = field(default_factory=list)
     """The ranges of versions that scavenging has removed."""
     forgotten: list[Forgotten] = field(default_factory=list)
-    """Those of them that have no hollow part."""
+    """The removed ranges of which not even a hollow part is left."""
     blank: list[int] = field(default_factory=list)
-    """The versions whose data it has removed from a chunk that stays."""
+    """The versions that are still in a chunk, but without their data."""
 
 
 class LaterDeletions:
@@ -106,6 +106,7 @@ class LaterDeletions:
         self._next_versions: dict[str, int] = {}
         """By stream, the first version that the backup holds after the point."""
         self._next_numbers: dict[str, int] = {}
+        """By tag, the first number that the backup holds after the point."""
         self._numbers: dict[str, int] = {}
         """By tag, the last restored number."""
         self._placeholders = Placeholders()
@@ -123,6 +124,7 @@ class LaterDeletions:
                 if not state.is_notice:  # the restored cluster removes stored errors again
                     continue
                 self.states[command.stream] = state
+                # Track the unused numbers of this tag, from number 1 and position 1 on.
                 self._placeholders.tags[tag_of(command.stream)] = 1, 1
                 self._archived.setdefault(command.stream, []).extend(state.archived)
                 self.only_truncates &= command.only_truncates
@@ -156,6 +158,8 @@ class LaterDeletions:
                 self._numbers[tag] = part.first_tag_number + part.count - 1
 
     def _read_part(self, entry: Entry, located: LocatedPart) -> None:
+        """Advance a stream past its next part, and note the versions that scavenging has removed before it
+        or in it."""
         part = located.part
         stream = self._streams.setdefault(part.stream, _RestoredStream())
         if versions := range(stream.version + 1, part.first_version):
@@ -177,8 +181,8 @@ class LaterDeletions:
         return [missing for missing in candidates if missing.deleted or missing.erased]
 
     def extended(self) -> list[str]:
-        """The streams that continue after their last part. Nothing need be missing from them, because a
-        deletion before the point may cover those versions."""
+        """The streams with a tail. They are not `missing` anything if a deletion before the point covers
+        it."""
         return sorted(filter(self._tail, self._streams))
 
     def filled(self, entry: Entry) -> list[Entry]:
@@ -187,7 +191,9 @@ class LaterDeletions:
 
     @cached_property
     def _first_versions(self) -> dict[str, int]:
-        """The first readable version of each stream. The removed ones after it get placeholders."""
+        """The first readable version of each stream. Computing it also places the placeholders for later
+        removed versions. If some find no room, their stream begins after them, and the placement is
+        repeated."""
         firsts = {
             name: self._first_held(name, each.state.first_version) for name, each in self._streams.items()
         }
@@ -219,6 +225,7 @@ class LaterDeletions:
         )
 
     def _removed(self, name: str) -> list[tuple[int, int]]:
+        """The ranges of versions that scavenging has removed, including the tail."""
         tail = self._tail(name)
         return self._streams[name].removed + ([(tail[0], tail[-1])] if tail else [])
 
@@ -227,6 +234,7 @@ class LaterDeletions:
         return range(self._streams[name].version + 1, self._last_version(name) + 1)
 
     def _blanked_later(self, name: str) -> list[int]:
+        """The versions without data that no deletion before the point explains."""
         state = self._state_of(name)
         return [blank for blank in self._streams[name].blank if not state.blanks(blank, blank)]
 
@@ -256,7 +264,8 @@ class LaterDeletions:
         return max(stream.version, self._next_versions.get(name, 1) - 1)
 
     def appends(self, event_ids: Iterator[bytes]) -> Iterator[NewAppend]:
-        """The appends that record what is missing, to follow the restored log."""
+        """The appends to add after the restored log: for each stream, the parts for its tail, and then the
+        deletion records for what is missing."""
         number, tag_numbers, blocks = self._record_count, dict(self._numbers), dict(self._blocks)
         for name, deleted, erased in map(self._missing_in, sorted(self._streams)):
             stream, version = self._streams[name], self._last_version(name)
@@ -295,7 +304,7 @@ class LaterDeletions:
 
 
 def _over_limit(forgotten: list[Forgotten]) -> list[Forgotten]:
-    """The longest ranges, without which the others stay within `FORGOTTEN_MAX`."""
+    """The longest ranges, which must be dropped so that the others fit into `FORGOTTEN_MAX`."""
     ordered = sorted(forgotten, key=lambda each: len(each.versions))
     totals = accumulate(len(each.versions) for each in ordered)
     return [each for each, total in zip(ordered, totals, strict=True) if total > FORGOTTEN_MAX]
