@@ -10,7 +10,8 @@ Modules
     batches     lets concurrent calls share a statement
     appends     orders appends, and batches the small ones
     store       the repository, with the requests that it can serve itself
-    pages       pages of events, and the lag of a group
+    pages       pages of events
+    lag         the lag of a group
     listings    the pages that only `export` and searches by id need, and timers
     long_polls  one polling loop for all subscriptions
     tails       the statement of that loop, and the pages that it serves

@@ -15,7 +15,7 @@ from functools import cache
 from time import monotonic
 from typing import Any, NamedTuple
 
-from allsource.cluster.protocol.requests import FindEvents, FoundPage, Lag, ReadLag
+from allsource.cluster.protocol.requests import FindEvents, FoundPage
 from allsource.database.store import Store
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.chunks import PLAIN, Chunk
@@ -24,9 +24,8 @@ from allsource.storage.model.deletion.retention import SUSPENDED
 from allsource.storage.model.errors import NotFound
 from allsource.storage.model.events import Event
 from allsource.storage.model.packing import pack
-from allsource.storage.model.partition import DELETIONS, GROUPS, POLICY_STREAM, SYSTEM_PREFIX
+from allsource.storage.model.partition import DELETIONS, GROUPS, POLICY_STREAM
 from allsource.storage.model.reads.finding import Found, Scope
-from allsource.storage.model.reads.notices import is_record, only_notices
 from allsource.storage.model.reads.pages import (
     ChunkSlice,
     Page,
@@ -41,7 +40,6 @@ from allsource.storage.model.reads.pages import (
     TagPage,
 )
 from allsource.storage.model.reads.subscriptions import EventSource
-from allsource.storage.model.stream_names.groups import is_bookkeeping
 from allsource.storage.model.times import as_datetime, as_microseconds
 from allsource.storage.postgres.deleting import STREAM_STATES, state_in
 from allsource.storage.postgres.lookups import last_until
@@ -53,8 +51,6 @@ _LATEST_US = 1 << 57
 """Later than any event."""
 _RESTRICTED_SEARCH_S = 0.5
 """How long a search passes over the streams that its user may not read, before it returns an empty page."""
-_COUNTED_MAX = 2000
-"""Beyond this many events of a partition, a lag is an estimate."""
 
 _NO_STREAM = "NULL::timestamptz, NULL::timestamptz, NULL::bytea"
 _SOURCES = {
@@ -94,17 +90,17 @@ _STREAM_RANGES = f"""
                          ELSE least(start, newest) END
              OFFSET 0) AS bounds (low, high)
 """
-_IS_RECORD = f"starts_with(stream_id, '{DELETIONS}')"
-_IS_WANTED = f"""
+IS_RECORD = f"starts_with(stream_id, '{DELETIONS}')"
+IS_WANTED = f"""
     stream_id ^@ ANY ($5::text[]) AND event_type <> ALL ($7::text[])
         AND (cardinality($6::text[]) = 0 OR event_type = ANY ($6))
-    OR $8 AND {_IS_RECORD} AND payload ->> 'stream' ^@ ANY ($5)
+    OR $8 AND {IS_RECORD} AND payload ->> 'stream' ^@ ANY ($5)
         AND NOT payload ->> 'stream' ^@ ANY (ARRAY['{GROUPS}', '{DELETIONS}'])"""
 """`storage.reading.filters.Filter` in SQL."""
 
 
 @cache
-def _statement(kind: str, forward: bool, has_period: bool, has_data: bool, has_labels: bool) -> str:
+def _statement(kind: str, forward: bool, has_period: bool, has_labels: bool) -> str:
     """The statement for the arguments that `_scan` passes."""
     key, number, head = _SOURCES[kind]
     low, high = ("$3::bigint", "newest") if forward else ("1::bigint", "least($3::bigint, newest)")
@@ -112,8 +108,7 @@ def _statement(kind: str, forward: bool, has_period: bool, has_data: bool, has_l
         low = f"greatest({low}, {last_until(key, number, '< $9')} + 1)"
         high = f"least({high}, {last_until(key, number, '<= $10')})"
     order = number if forward else f"{number} DESC"
-    is_sent = "wanted" if has_data else f"wanted AND {_IS_RECORD}"
-    size = f"CASE WHEN {is_sent} THEN octet_length(data) + octet_length(metadata_bytes) ELSE 0 END"
+    size = "CASE WHEN wanted THEN octet_length(data) + octet_length(metadata_bytes) ELSE 0 END"
     return f"""
         SELECT ({LAST_POSITION}), newest, low, high,
                CASE WHEN taken IS NULL OR taken = 0 THEN created_at END,
@@ -126,12 +121,12 @@ def _statement(kind: str, forward: bool, has_period: bool, has_data: bool, has_l
             SELECT * FROM (
                 SELECT stream_id, version, partition_id, position, timestamp, id, event_type, encoding,
                        tag_number, {labels_column(has_labels)} AS labels, wanted,
-                       CASE WHEN {is_sent} THEN data ELSE '' END AS data,
-                       CASE WHEN {is_sent} THEN metadata_bytes ELSE '' END AS metadata_bytes,
+                       CASE WHEN wanted THEN data ELSE '' END AS data,
+                       CASE WHEN wanted THEN metadata_bytes ELSE '' END AS metadata_bytes,
                        row_number() OVER walk AS ordinal, lead(false, 1, true) OVER walk AS is_last,
                        sum(wanted::integer) OVER walk - wanted::integer AS taken,
                        sum({size}) OVER walk - {size} AS taken_bytes
-                FROM (SELECT *, ({_IS_WANTED}) IS TRUE AS wanted FROM events
+                FROM (SELECT *, ({IS_WANTED}) IS TRUE AS wanted FROM events
                       WHERE {key} AND {number} BETWEEN low AND high ORDER BY {order} LIMIT {SCANNED_MAX}
                 ) AS scanned
                 WINDOW walk AS (ORDER BY {order} ROWS UNBOUNDED PRECEDING)) AS walked
@@ -155,7 +150,7 @@ class _Scan(NamedTuple):
     reached_us: int
 
 
-async def _scan(store: Store, read: PageRead, *, has_data: bool = True) -> _Scan:
+async def _scan(store: Store, read: PageRead) -> _Scan:
     source, forward = store.source_of(read), read.forward
     prefixes, notices, since_us, until_us = [""], False, 0, getattr(read, "until_us", 0)
     if isinstance(read, ReadPartition):
@@ -164,7 +159,7 @@ async def _scan(store: Store, read: PageRead, *, has_data: bool = True) -> _Scan
     start = read[1] or (1 if forward else NUMBER_MAX)
     rows = await store.with_labels(
         lambda has_labels: store.fetch(
-            _statement(source.kind, forward, bool(period), has_data, has_labels),
+            _statement(source.kind, forward, bool(period), has_labels),
             *(source.partition, source.name, start, read.limit),
             *(prefixes, read.types, read.not_types, notices, *period),
         )
@@ -318,26 +313,6 @@ async def _search_within(scope: Scope, store: Store, read: FindEvents) -> Found:
     last = events[-1]
     following = (last.tag_number if read.tag else last.position) + (1 if read.forward else -1)
     return found._replace(events=events, next_from=following, next_us=last.timestamp_us)
-
-
-async def lag(store: Store, read: ReadLag) -> Lag:
-    """Count the first part of a backlog, and estimate the rest from it."""
-    filters = {
-        name: getattr(read, name) for name in ("prefix", "prefixes", "types", "not_types", "notices")
-    }
-    backlog = ReadPartition(read.partition, read.position + 1, _COUNTED_MAX, **filters)
-    scan = await _scan(store, backlog, has_data=False)
-    events = [event for event in scan.events if not is_bookkeeping(event.stream, event.type)]
-    if read.notices:
-        events = only_notices(events)
-    elif not read.prefix.startswith(SYSTEM_PREFIX):
-        events = [event for event in events if not is_record(event)]
-    oldest_us = events[0].timestamp_us if events else 0
-    if not scan.next_from:
-        return Lag(read.partition, scan.newest, len(events), True, oldest_us)
-    share = len(events) / (scan.next_from - backlog.from_position)
-    estimate = max(1, round(share * (scan.newest - read.position)))
-    return Lag(read.partition, scan.newest, estimate, False, oldest_us or scan.reached_us)
 
 
 def packed(events: Sequence[Event]) -> tuple[Slices, SliceLabels]:

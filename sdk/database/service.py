@@ -22,6 +22,7 @@ from allsource.database import listings, pages
 from allsource.database.appends import Appends
 from allsource.database.batches import LOOKUPS_MAX, READ_S, Batches
 from allsource.database.heartbeats import Heartbeats
+from allsource.database.lag import count_lag
 from allsource.database.long_polls import LongPolls
 from allsource.database.queues import CallQueue, Tasks
 from allsource.database.store import Store
@@ -50,7 +51,7 @@ READS: dict[type, Callable[[Store, Any], Coroutine[Any, Any, Result]]] = {
     requests.ListStreams: Store.streams_page,
     requests.LookupIds: Store.ids_page,
     requests.ReadDeleted: listings.deleted_page,
-    requests.ReadLag: pages.lag,
+    requests.ReadLag: count_lag,
     requests.ReadStats: Store.stats_page,
     requests.ReadTimers: listings.timers_page,
     DescribeTimers: Store.describe_timers,

@@ -332,10 +332,10 @@ function consumerGroups(cluster, partitions, { groups }) {
 }
 
 /** @returns {Warning[]} The problems of one group. */
-export function groupWarnings({ group, status, lag, parked, last_error: error, retries = [], oldest_unhandled_age_s: age }) {
+export function groupWarnings({ group, status, lag, lag_is_exact: isExact, parked, last_error: error, retries = [], oldest_unhandled_age_s: age }) {
   const warning = (problem, text, verb) =>
     ({ level: "warn", title: `Consumer group “${group}” ${problem}`, steps: [{ text, command: about(verb, group) }] });
-  const waiting = `${plural(lag, "event")} to handle`;
+  const waiting = `${isExact === false ? "an estimated " : ""}${plural(lag, "event")} to handle`;
   const retryMs = retries.length ? Date.now() - Date.parse(retries[0].since) : 0;
   const progress =
     status === "paused" ? lag > 0 && warning(`is paused with ${waiting}`, "To let it continue:", "resume")

@@ -82,7 +82,7 @@ export function groupTable(groups) {
       group.ordered && h("div", { class: "hint" }, "Ordered"),
     ],
     statusBadge(group),
-    count(group.lag),
+    `${group.lag_is_exact === false ? "about " : ""}${count(group.lag)}`,
     sparkline(record(group)),
     oldestOf(group),
     h("span", { class: group.parked ? "group-parked" : "muted" }, count(group.parked)),
