@@ -33,7 +33,7 @@ from allsource.client.arguments import database_of, seeds
 from allsource.client.client import without_maintenance
 from allsource.config.load import ConfigFault, load_settings
 from allsource.config.schema import Settings
-from allsource.config.server import lists_nodes
+from allsource.config.server import is_server_file, lists_nodes
 from allsource.config.text_file import NotText, read_text_file, trimmed
 from allsource.config.values import written_address
 from allsource.storage.model.errors import InvalidRequest
@@ -256,7 +256,7 @@ def find_target(
         )
     elif config is None and not given and tls_files.cert is None:  # with credentials, --node needs no file
         config = find_config(example=False)
-    known = _target_of(load_settings(config, as_client=True)) if config is not None else None
+    known = _target_in(config) if config is not None else None
     if tls_files.cert is not None and tls_files.ca is None:
         raise click.UsageError("--cert needs --ca, the CA certificates for verifying the nodes")
     is_certified = tls_files.cert is not None and not given
@@ -296,6 +296,18 @@ def given_secret(file: Path | None = None) -> str:
     if not secret:
         raise click.UsageError(f"{file} holds no token or secret: it is empty")
     return secret
+
+
+def _target_in(config: Path) -> Target:
+    try:
+        return _target_of(load_settings(config, as_client=True))
+    except ConfigFault:
+        if not is_server_file(config):
+            raise
+    raise click.UsageError(
+        f"{config} has the settings of `allsource serve`, and names no store. Without --config, pass the"
+        f" database as --node or in ${NODE_VARIABLE}"
+    )
 
 
 def _target_of(settings: Settings) -> Target:

@@ -36,6 +36,7 @@ async def database_view(url: str, counting_s: float) -> dict[str, Any]:
 async def store_view(store: Store) -> dict[str, Any]:
     """The part of the status whose cost does not grow with the store."""
     ((version, events_bytes, stored_bytes),) = await store.fetch(_SERVER)
+    stored = await store.stored_policies()
     view = {
         **await store.identity(),
         "server_version": version,
@@ -43,8 +44,9 @@ async def store_view(store: Store) -> dict[str, Any]:
         "stored_bytes": stored_bytes,
         "refuses_writes": await _why_no_writes(store),
         "timers_late_ms": await timers.late_ms(store.fetch),
+        "policies_version": stored.version,
     }
-    if (stored := await store.stored_policies()).suspended:
+    if stored.suspended:
         view["suspended_policies"] = [policy.as_json() for policy in stored.policies]
     return view
 

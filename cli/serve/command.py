@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import click
@@ -9,6 +10,7 @@ import click
 from allsource.cli.config_file import CONFIG_VARIABLE, EXISTING_FILE, LOCAL_CONFIG, find_config
 from allsource.cli.database import require_store
 from allsource.cli.loop import run_loop
+from allsource.cli.output import note
 from allsource.cli.targets import NODE_VARIABLE, nodes_in_environment
 from allsource.client.arguments import database_of
 from allsource.config.file_permissions import exposures
@@ -73,8 +75,12 @@ def serve(
 
 
 def _default_config() -> Path | None:
+    """A cluster's file in the directory is passed over. One that the variable names fails to load."""
     file = find_config(example=False)
-    return None if file is None or lists_nodes(file) else file
+    if file is None or os.environ.get(CONFIG_VARIABLE) or not lists_nodes(file):
+        return file
+    note(f"allsource: warning: {file} is a cluster's config file, so its users and settings do not apply")
+    return None
 
 
 def _require_users(settings: ServerSettings, host: str) -> None:

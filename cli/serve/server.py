@@ -28,7 +28,7 @@ from allsource.node.assembly import clock_us
 from allsource.node.daemon import LEAVE_TIMEOUT_S, Signals, raise_descriptors, tune_memory
 from allsource.node.http.app import Administration, Health, make_app
 from allsource.node.http.bodies import MSGPACK_VALUES
-from allsource.node.http.database import refusing_changes
+from allsource.node.http.database import explaining_outages, refusing_changes
 from allsource.node.http.listener import ListenerLimits
 from allsource.node.http.server import HttpServer
 from allsource.node.http_access import access_of, insecure_callers, log_new_certificates, report_reloads
@@ -109,6 +109,7 @@ class Server:
             database=status.describe,
         )
         app[MSGPACK_VALUES] = settings.http.msgpack_data == "values"
+        app.middlewares.append(explaining_outages(lambda: status.outage))
         if self.service.read_only:
             app.middlewares.append(refusing_changes)
         return app

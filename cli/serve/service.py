@@ -13,6 +13,7 @@ from functools import partial
 from time import monotonic, time_ns
 from typing import Any, TypeVar
 
+from allsource.client.arguments import ReadAllTimers
 from allsource.client.errors import ClientClosed
 from allsource.client.inflight import InflightLimit
 from allsource.cluster.protocol.requests import (
@@ -21,8 +22,10 @@ from allsource.cluster.protocol.requests import (
     DescribeCluster,
     PageRead,
     ReadStream,
+    ReadTimers,
     Request,
     Result,
+    TimersPage,
 )
 from allsource.config.schema import Limits
 from allsource.database.dispatch import DatabaseDispatcher
@@ -44,6 +47,7 @@ from allsource.storage.model.errors import (
     Overloaded,
     QueueFull,
     ShuttingDown,
+    StorageFault,
     Unavailable,
 )
 from allsource.storage.model.expected import ANY, NEVER_MET, NO_STREAM
@@ -57,6 +61,7 @@ from allsource.storage.model.partition import (
 from allsource.storage.model.reads.pages import Page
 from allsource.storage.postgres.group_commit import SmallAppend
 from allsource.storage.postgres.scavenging import preview
+from allsource.storage.postgres.timers import MAY_FIRE
 
 _T = TypeVar("_T")
 _OPEN_S = 5.0
@@ -70,6 +75,10 @@ class _ServedStore(Store):
         if self._only_reads:  # a command that only reads would still migrate an old schema
             await connection.execute("SET TRANSACTION READ ONLY")
         await super()._prepare(connection)
+        if not (self._only_reads or await connection.fetchval(f"SELECT {MAY_FIRE}")):
+            raise StorageFault(
+                f"this role may not append to {self.target.description}; pass --read-only to read it"
+            )
 
     def as_small(self, request: AppendRequest, partition: int) -> SmallAppend | None:
         return None if self._reserved_in(request) else super().as_small(request, partition)
@@ -138,6 +147,12 @@ class DatabaseService:
         user: str = "",
     ) -> None:
         """See `node.requests.internal.Submit`."""
+        if type(request) is ReadTimers and not request.stream:
+            # The routes ask every partition. One table has the timers of all, so the first lists them.
+            if request.partition:
+                reply(TimersPage(request.partition, 0, (), ""))
+                return
+            request = ReadAllTimers(*request)
         try:
             partition = self._validated_partition(request, user)
             if isinstance(request, PageRead) and request.waits:
@@ -152,7 +167,7 @@ class DatabaseService:
         else:
             if isinstance(request, PageRead) and request.history is not None:
                 future.add_done_callback(self._count_deleted)
-            future.add_done_callback(lambda _: reply(self._outcome_of(future)))
+            future.add_done_callback(lambda _: reply(self._outcome_of(request, future)))
 
     def on_drain(self, source: RequestSource) -> None:
         """End the long polls of a subscriber that has gone."""
@@ -161,7 +176,7 @@ class DatabaseService:
                 future.cancel()
 
     def _validated_partition(self, request: Any, user: str) -> int:
-        if isinstance(request, DescribeCluster):
+        if isinstance(request, DescribeCluster | ReadAllTimers):
             return -1
         if isinstance(request, ReadStream) and request.stream == AUDIT_STREAM:
             raise NeedsNodes(
@@ -205,7 +220,7 @@ class DatabaseService:
         future.add_done_callback(end)
         source.release_slots(1)
 
-    def _outcome_of(self, future: asyncio.Future[Result]) -> Result | AllsourceError:
+    def _outcome_of(self, request: Request, future: asyncio.Future[Result]) -> Result | AllsourceError:
         if future.cancelled():
             return Unavailable("the subscriber has gone")
         if (error := future.exception()) is None:
@@ -218,7 +233,8 @@ class DatabaseService:
             error = ShuttingDown("this server is stopping; nothing was changed")
         elif error.details.get("reason") == "moved":
             error = StoreMoved(error.message)
-        self._instruments.refused(error)
+        if isinstance(request, AppendRequest) or isinstance(error, Unavailable):
+            self._instruments.refused(error)  # a read's other errors, such as `NotFound`, are its result
         return error
 
     def _count(self, began: float, size: int, future: asyncio.Future[Result]) -> None:

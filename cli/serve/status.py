@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from time import monotonic
 
 import msgspec
@@ -31,8 +31,8 @@ from allsource.storage.model.errors import AllsourceError, Unavailable
 
 PROBE_EVERY_S = 2.0
 PROBE_TIMEOUT_S = 5.0
-HOLDS_EVERY_S, _HOLDS_SHARE = 10.0, 0.02
-"""The shortest pause between two counts of the holds, and the share of the time that counting may take."""
+HOLDS_PAUSE_S, HOLDS_PAUSE_MAX_S, _HOLDS_PAUSE_FACTOR = 10.0, 120.0, 50
+"""The bounds of the pause after a count of the holds, and its ratio to the count's duration."""
 
 _STORE = ("cluster", "store")
 """The labels that a worker gives the same metrics, so that the alert rules cover both."""
@@ -65,6 +65,8 @@ class ServerStatus:
 
     def __init__(self, service: DatabaseService, log: FilteringBoundLogger) -> None:
         self.founding_id = ""
+        self.outage = ""
+        """Why the last probe has failed, or empty."""
         self.certificates, self.reloads = CertificateWatch(NAME), Reloads(NAME)
         self.connection_limits = ConnectionLimits(NAME, log.warning)
         self._service, self._log = service, log
@@ -74,7 +76,8 @@ class ServerStatus:
         """Lets the callers of `describe` use only one connection."""
         self._groups = GroupStates(service.partitions)
         self._holds: list[Hold] | None = None
-        self._are_holds_wanted = asyncio.Event()
+        self._are_holds_wanted, self._have_policies_changed = asyncio.Event(), asyncio.Event()
+        self._policies_version = 0
 
     async def describe(self, timeout_s: float) -> DatabaseView:
         """Read the status. Raises `Unavailable` during an outage."""
@@ -87,6 +90,9 @@ class ServerStatus:
                 view = await self._service.with_store(store_view)
         except TimeoutError:
             raise Unavailable(f"{self._service.description} did not respond in {timeout_s:g} s") from None
+        if view["policies_version"] != self._policies_version:
+            self._policies_version, self._holds = view["policies_version"], None
+            self._have_policies_changed.set()
         sources = self.certificates, self.reloads, self.connection_limits
         view |= {
             "version": VERSION,
@@ -101,13 +107,13 @@ class ServerStatus:
         try:
             view = await self._read(PROBE_TIMEOUT_S)
         except AllsourceError as error:
-            if self._view is not None or not self.founding_id:
+            if not self.outage:
                 self._log.warning("the database is unavailable", reason=error.message)
-            self._view = None
+            self._view, self.outage = None, error.message
             return
-        if self._view is None and self.founding_id:
+        if self.outage:
             self._log.info("the database is available again")
-        self._view, self.founding_id = view, view.founding_id
+        self._view, self.outage, self.founding_id = view, "", view.founding_id
 
     async def keep_probing(self) -> None:
         """Probe until cancelled."""
@@ -119,15 +125,17 @@ class ServerStatus:
         """Count what groups hold back from retention, after each request for it, until cancelled."""
         while await self._are_holds_wanted.wait():
             self._are_holds_wanted.clear()
-            began = monotonic()
+            self._have_policies_changed.clear()
+            began, holds, pause_s = monotonic(), None, HOLDS_PAUSE_S
             try:
-                self._holds = await self._service.with_store(retention_holds)
+                holds = await self._service.with_store(retention_holds)
+                pause_s = max(pause_s, _HOLDS_PAUSE_FACTOR * (monotonic() - began))
             except AllsourceError as error:
-                self._holds = None
                 self._log.warning("cannot count the events that groups hold back", reason=error.message)
-                await asyncio.sleep(HOLDS_EVERY_S)
-            else:
-                await asyncio.sleep(max(HOLDS_EVERY_S, (monotonic() - began) / _HOLDS_SHARE))
+            self._holds = None if self._have_policies_changed.is_set() else holds
+            with suppress(TimeoutError):
+                async with asyncio.timeout(min(pause_s, HOLDS_PAUSE_MAX_S)):
+                    await self._have_policies_changed.wait()
 
     def reads_wait_for(self) -> list[str]:
         """Why the server cannot serve reads. The probes are public, so the details are only in the log."""

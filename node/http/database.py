@@ -9,7 +9,7 @@ from typing import Annotated, Any
 
 import msgspec
 from aiohttp import web
-from aiohttp.typedefs import Handler
+from aiohttp.typedefs import Handler, Middleware
 from msgspec import Meta
 
 from allsource.cluster.membership.status import ClusterWarning, RetentionHold
@@ -48,7 +48,7 @@ class DatabaseView(msgspec.Struct, frozen=True, kw_only=True):
     stored_bytes: Annotated[int | None, Meta(description="The size of all tables and indexes.")]
     timers_late_ms: Annotated[int | None, Meta(description="How long the oldest pending timer is overdue.")]
     retention_holds: Annotated[
-        list[RetentionHold] | None, Meta(description="Also null until they have been counted.")
+        list[RetentionHold] | None, Meta(description="Also null until counted. They can be minutes old.")
     ]
     suspended_policies: Annotated[
         list[dict[str, Any]] | None, Meta(description="Also null unless a restore has suspended retention.")
@@ -98,6 +98,21 @@ async def refusing_changes(request: web.Request, handler: Handler) -> web.Stream
     if operation is not None and operation.takes_key and operation.name not in _MAY_ONLY_READ:
         raise ReadOnly(READ_ONLY)
     return await handler(request)
+
+
+def explaining_outages(outage: Callable[[], str]) -> Middleware:
+    """The middleware that gives a 503 the database's reason, which `outage` returns while there is one."""
+
+    @web.middleware
+    async def explain(request: web.Request, handler: Handler) -> web.StreamResponse:
+        try:
+            return await handler(request)
+        except Unavailable as error:
+            if type(error) is Unavailable and (reason := outage()):
+                raise Unavailable(reason) from error
+            raise
+
+    return explain
 
 
 def routes_that_need_nodes() -> Iterator[web.RouteDef]:

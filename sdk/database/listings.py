@@ -25,10 +25,16 @@ from allsource.storage.postgres.searching import LAST_POSITION, PAGE_BYTES
 from allsource.storage.postgres.tables import EVENT_COLUMNS, labelled_events_of, labels_column
 
 PARTS_MAX = 1000
+EARLIEST_MAX = 1000
+"""The streams in a page of timers by time."""
 
 _TIMER_SIZES = f"""
-    SELECT stream_id, octet_length(record) FROM timers
+    SELECT stream_id, octet_length(record), stream_id FROM timers
     WHERE stream_id > $1 AND (queued_us IS NOT NULL OR $2) ORDER BY stream_id LIMIT {SCANNED_MAX}
+"""
+_TIMER_SIZES_BY_TIME = """
+    SELECT stream_id, octet_length(record), queued_us || ' ' || stream_id FROM timers
+    WHERE (queued_us, stream_id) > ($1, $2) ORDER BY queued_us, stream_id LIMIT $3
 """
 _END = "SELECT last_position, last_timestamp_us FROM partitions WHERE partition_id = $1"
 _TIMERS = f"""
@@ -96,14 +102,20 @@ def _position(read: ReadTimers, end: int, next_append: int | None, appends: list
 
 async def _timer_streams(store: Store, read: ReadTimers) -> tuple[list[str], str]:
     """The streams of a page, and the `after` of the next one. The table does not store partitions."""
-    needs_ended = read.at_position is not None or read.fired_after is not None
-    rows, names, size = await store.fetch(_TIMER_SIZES, read.after, needs_ended), [], 0
-    for name, record_bytes in rows:
+    if read.by_time:
+        queued_us, _, stream = read.after.partition(" ")
+        limit = EARLIEST_MAX
+        rows = await store.fetch(_TIMER_SIZES_BY_TIME, int(queued_us or 0), stream, limit)
+    else:
+        needs_ended = read.at_position is not None or read.fired_after is not None
+        limit, rows = SCANNED_MAX, await store.fetch(_TIMER_SIZES, read.after, needs_ended)
+    names, size = [], 0
+    for name, record_bytes, after in rows:
         if isinstance(read, ReadAllTimers) or partition_of(name, store.partition_count) == read.partition:
             names.append(name)
             if (size := size + record_bytes) >= PAGE_BYTES:
-                return names, name
-    return names, rows[-1][0] if len(rows) == SCANNED_MAX else ""
+                return names, after
+    return names, rows[-1][2] if len(rows) == limit else ""
 
 
 async def deleted_page(store: Store, read: ReadDeleted) -> DeletedPage:

@@ -8,10 +8,11 @@ import aiohttp
 import pytest
 from openapi_spec_validator import validate
 
-from allsource import Client, NewEvent, RetentionPolicy, Timer
+from allsource import AllsourceError, Client, NewEvent, RetentionPolicy, Timer
 from allsource.cli.serve import status
 from allsource.client.client import without_maintenance
 from allsource.config.schema import Limits
+from allsource.database import listings
 from allsource.node import group_states
 from allsource.storage.model.partition import partition_of
 from allsource.storage.postgres.driver import connect
@@ -31,8 +32,7 @@ POLICIES = {"policies": [{"prefix": "order-", "max_count": 1}]}
 @pytest.fixture
 async def http(monkeypatch):
     monkeypatch.setattr(status, "PROBE_EVERY_S", 0.1)
-    monkeypatch.setattr(status, "HOLDS_EVERY_S", 0.1)
-    monkeypatch.setattr(status, "_HOLDS_SHARE", 1)
+    monkeypatch.setattr(status, "HOLDS_PAUSE_MAX_S", 0.1)
     monkeypatch.setattr(group_states, "REFRESH_S", 0.1)
     monkeypatch.setattr(group_states, "PAUSE_MAX_S", 0.1)
     async with aiohttp.ClientSession() as session:
@@ -98,6 +98,19 @@ async def test_it_fires_timers_and_runs_retention(own_url, ask):
         await until_response(ask, server, "GET /v1/streams/order-1", lambda _, it: it["first_version"] == 3)
 
 
+async def test_the_earliest_timers_are_listed_whatever_their_streams_are_called(own_url, ask, monkeypatch):
+    monkeypatch.setattr(listings, "PAGE_BYTES", 1)
+    streams = [f"{{t}} {letter}".ljust(128, "x") for letter in "edcba"]
+    async with serving(own_url) as server, Client(own_url, timeout_s=DEADLINE_S) as client:
+        for year, stream in enumerate(streams, 2100):
+            timer = Timer("t", datetime(year, 1, 1, tzinfo=UTC), NewEvent.json("Due"))
+            await client.append(stream, [], timers=[timer])
+        for limit in (3, 9):
+            _, listed = await ask(server, "GET /v1/timers", limit=limit)
+            assert [timer["stream"] for timer in listed["timers"]] == streams[:limit]
+            assert listed["complete"] == (limit == 9)
+
+
 async def test_a_worker_joins_again_at_another_server_and_both_report_its_group(own_url, ask):
     async with serving(own_url) as first, serving(own_url) as second:
         for _ in range(3):
@@ -115,7 +128,10 @@ async def test_a_worker_joins_again_at_another_server_and_both_report_its_group(
         for name, value in (("group_events_behind", 3), ("group_members", 1), ("retention_held_events", 2)):
             assert f"allsource_{name}{labels} {value}.0" in metrics
         assert "allsource_events_total 3.0" in metrics
+        assert 'allsource_rejections_total{reason="not_found"} 0.0' in metrics
         assert "allsource_partition" not in metrics
+        await ask(first, "PUT /v1/retention", {"policies": []})
+        assert not (await ask(second, "GET /v1/cluster"))[1]["retention_holds"]
 
         await ask(first, f"DELETE /v1/groups/g/members/{member}")
         member = (await ask(second, members, {**wanted, "replaces": member}))[1]["member"]
@@ -187,6 +203,8 @@ async def test_read_only_writes_nothing_and_works_for_a_reader_and_on_a_standby(
         await check_only_reads(primary.dsn, http, ask)
         await check_only_reads(primary.dsn.replace("postgres@", "support@"), http, ask)
         assert primary.psql(next_transaction) == before
+        with pytest.raises(AllsourceError, match="--read-only"):
+            await serving(primary.dsn.replace("postgres@", "support@")).__aenter__()
         with primary.standby() as standby:
             await check_only_reads(standby.dsn, http, ask)
 
@@ -199,7 +217,12 @@ async def test_an_outage_gives_503_and_a_subscription_continues(own_url, postgre
         postgres_server.stop(gently=False)
         try:
             await until_response(ask, server, "GET /health/ready", lambda code, _: code == 503)
-            for route, body in ((append, EVENT), ("GET /v1/streams/a", None), ("GET /v1/cluster", None)):
+            for route, body in (
+                (append, EVENT),
+                ("GET /v1/streams/a", None),
+                ("GET /v1/cluster", None),
+                ("GET /v1/log", None),
+            ):
                 code, error = await ask(server, route, body, timeout="2s")
                 assert (code, error["definite"]) == (503, True)
                 assert parse_target(own_url).description in error["message"]

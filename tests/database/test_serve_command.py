@@ -74,6 +74,16 @@ def test_a_setting_that_cannot_take_effect_is_an_error(text, key):
     assert [fault.key for fault in raised.value.faults] == [key]
 
 
+def test_the_file_of_a_cluster_and_that_of_a_server_are_not_confused(monkeypatch, capsys):
+    Path("serve.yaml").write_text(USERS)
+    assert run(["read", "a", "--config", "serve.yaml"]) == 2
+    assert "names no store" in capsys.readouterr().err
+    Path("cluster.yaml").write_text(USERS + "nodes: []")
+    monkeypatch.setenv("ALLSOURCE_CONFIG", "cluster.yaml")
+    assert run(["serve", *UNUSED.split()]) == 2
+    assert "only a node" in capsys.readouterr().err
+
+
 def test_the_environment_needs_no_file_and_the_limits_of_nodes_bound_nothing():
     settings = load_server_settings(None, {"ALLSOURCE__LIMITS__APPEND_BYTES_MAX": "64MiB"})
     assert settings.limits.append_bytes_max == 64 << 20

@@ -58,8 +58,9 @@ async def move_store(url: str, target: Target, marks: str | None, *, dry_run: bo
         async with target.connect() as client:
             view = await client.cluster()
             name = f"cluster {view['cluster_id']!r} at {', '.join(target.addresses)}"
+            http = ", ".join(node["http_address"] for node in view["nodes"])
             cluster = Destination(client, len(view["partitions"]))
-            new = Move(secrets.token_hex(8), view.get("founding_id", ""), name, marks)
+            new = Move(secrets.token_hex(8), view.get("founding_id", ""), f"{name} (HTTP: {http})", marks)
             moving = _Moving(store, database, target, cluster)
             if dry_run:
                 await moving.preview(new, source)
