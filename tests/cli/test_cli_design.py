@@ -17,7 +17,16 @@ from allsource.cli import options
 from allsource.cli.app import cli, run
 from allsource.storage.model.printable import pluralize
 
-WITHOUT_A_CLUSTER = {"init", "compile", "config secret", "backup list", "backup verify", "backup prune"}
+WITHOUT_A_CLUSTER = {
+    "init",
+    "compile",
+    "config alerts",
+    "config dashboard",
+    "config secret",
+    "backup list",
+    "backup verify",
+    "backup prune",
+}
 WITHOUT_A_CLUSTER |= {"worker", "rebuild", "outbox list", "outbox retry", "outbox discard"}
 PREVIEW_SYNONYMS = {"--plan", "--preview", "--simulate", "--noop", "--no-act", "--what-if", "--check-only"}
 
