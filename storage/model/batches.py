@@ -89,7 +89,8 @@ class EventBatch(Sequence[NewEvent]):
             **_ids(id, ids, count),
         )
 
-    # A batch starts with one of these two. An append needs only the second, which is one object.
+    # A batch is created with either `ids` or `_joined_ids`, and computes the other on demand. An append
+    # needs only `_joined_ids`, which saves an object per event.
 
     @cached_property
     def ids(self) -> tuple[bytes, ...]:
@@ -130,6 +131,7 @@ class EventBatch(Sequence[NewEvent]):
         return batch
 
     def _new_columns(self) -> tuple[tuple[Any, ...], ...]:
+        """The columns for the fields of `NewEvent`, in their order."""
         return self.ids, self.types, self.data, self.metadata, self.encodings
 
     def __len__(self) -> int:
@@ -170,7 +172,7 @@ def rows_of(events: Events) -> Sequence[PackedEvent]:
 
 
 def pack_rows(rows: Sequence[PackedEvent], start: int, end: int, *, compress: bool) -> tuple[Chunk, ...]:
-    """The chunks of these `rows_of` some events, from `start` until `end`."""
+    """Pack `rows[start:end]` into chunks. `rows` is a result of `rows_of`."""
     if type(rows) is list or type(rows) is tuple or not isinstance(rows, EventBatch):
         return pack_chunks(rows if end - start == len(rows) else rows[start:end], compress=compress)
     columns = rows.types, rows.data, rows.metadata, rows.encodings
@@ -178,8 +180,8 @@ def pack_rows(rows: Sequence[PackedEvent], start: int, end: int, *, compress: bo
 
 
 def summary_of(rows: Sequence[PackedEvent]) -> CheckedEvents | None:
-    """What `check_chunks` would return for these `rows_of` some events, if they are known to be valid.
-    A list or a stored batch is not: it can repeat an id."""
+    """What `check_chunks` would return for the packed rows, if `EventBatch` has already validated them.
+    None for a list or a stored batch, which can repeat an id."""
     if type(rows) is not EventBatch or rows._distinct_types is None:
         return None
     return new_tuple(CheckedEvents, (len(rows.data), rows._joined_ids[:ID_BYTES], rows._distinct_types))
@@ -283,6 +285,7 @@ class StoredBatch(EventBatch):
         return self._find_origins()
 
     def _spread(self, values: Callable[[RowOrigin], Iterable[_Value]]) -> tuple[_Value, ...]:
+        """Build a column by joining the `values` of each origin."""
         return tuple(chain.from_iterable(map(values, self._origins)))
 
 
@@ -304,7 +307,7 @@ def derived_ids(first: bytes, count: int) -> bytes:
 
 
 def _ids(first: object, given: object, count: int) -> dict[str, object]:
-    """The attribute of a batch that has its ids."""
+    """Convert the arguments `id` (`first`) and `ids` (`given`) to the attribute to set on a batch."""
     if given is None:
         return {"_joined_ids": derived_ids(new_event_id() if first is None else _id(first, "id"), count)}
     if first is not None:
@@ -352,6 +355,8 @@ def _column(name: str, given: Any, count: int | None = None) -> tuple[Any, ...]:
 def _converted(
     name: str, column: Iterable[Any], convert: Callable[[Any, str], _Value]
 ) -> tuple[_Value, ...]:
+    """Convert a column row by row. `convert` gets each value, and its name for errors, such as
+    `data[3]`."""
     return tuple([convert(value, f"{name}[{row}]") for row, value in enumerate(column)])
 
 

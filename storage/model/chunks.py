@@ -57,8 +57,9 @@ EVENT_RAW_MAX = (256 << 20) + EVENT_OVERHEAD_BYTES + EVENT_TYPE_BYTES_MAX
 _LEVEL = 1  # higher levels save a few per cent and take twice the time
 
 _Summary = tuple[bytes, tuple[str, ...], int]
-"""The result of `kernels.summarize`."""
+"""The result of `kernels.summarize`: the joined ids, the distinct types, and the largest event's size."""
 _ERASED_FIELDS = pack((b"", b"", JSON))[1:]
+"""The bytes with which a packed erased event ends."""
 
 
 class Chunk(NamedTuple):
@@ -292,6 +293,7 @@ def _together(summaries: Sequence[_Summary]) -> _Summary:
 
 
 def _checked(summary: _Summary, event_bytes_max: int) -> CheckedEvents:
+    """Validate the sizes, ids and types of a whole part from its summary."""
     ids, types, largest = summary
     if largest > event_bytes_max:
         raise event_too_large(event_bytes_max, largest)
@@ -303,6 +305,7 @@ def _checked(summary: _Summary, event_bytes_max: int) -> CheckedEvents:
 
 
 def _checked_chunk(chunk: Chunk, events_max: int, event_bytes_max: int) -> _Summary:
+    """Validate one chunk's declared sizes and its structure, and summarize its events."""
     count, raw_size, codec, data = chunk
     if count > events_max:
         raise too_many_events(events_max, count)

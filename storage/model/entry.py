@@ -1,6 +1,7 @@
 """The log entry: one batch that a partition's leader adds to its log, and its encoding.
 
-A record is a fixed header, the heads, and the chunks, big-endian::
+A *record* is an encoded entry. It has a fixed, big-endian header, the *heads*, which describe the appends,
+and the chunks with their events::
 
     crc32          u32   of everything after it up to the end of the heads
     format         u8    2; 3 for a record that holds a deletion or that scavenging wrote; 4 with labels
@@ -38,8 +39,8 @@ Format 3 adds what `scavenge` leaves behind (rule 110). A *hollow* part has no c
 deleted. A *filler* is a hollow part without a stream, which only occupies positions. A *gap* stands for a
 run of committed entries of one term that hold nothing any more.
 
-Format 4 adds labels and timer records (`timer_records`), and only a record with either has it. A hollow
-part has no labels. Timer records need scavenging, so they count as deletions do for the flag.
+Format 4 adds labels and timer records (`timer_records`), and is used only for records that have one of
+them. A hollow part has no labels. Timer records need scavenging, so they set the flag, as deletions do.
 
 Format 5 has the layout of format 4. It marks a record that archives erased versions (`erasure_archive`),
 which an earlier release would serve again.
@@ -99,7 +100,7 @@ FORMAT = 2
 FORMAT_WITH_DELETIONS = 3
 """Only the records that need it have this format, so older releases can read a log without deletions."""
 FORMAT_WITH_LABELS = 4
-"""Here too, only the records that need it have it."""
+"""The format of the records with labels or timer records."""
 FORMAT_WITH_ARCHIVES = 5
 """The newest format."""
 _WITH_DELETIONS = 1
@@ -127,6 +128,7 @@ NUMBERS_END = 1 << 62
 leaves room to keep counting within a signed 64-bit integer."""
 
 _VALUES_PER_BYTE = 10  # measured: a part of 60 bytes becomes structs and strings of 570
+"""The bytes of memory that one byte of heads takes once it is decoded."""
 _ENTRY_BYTES = 300
 
 _Number = Annotated[int, msgspec.Meta(ge=1, lt=NUMBERS_END)]
@@ -655,6 +657,7 @@ def _fault_of_labels(appends: tuple[Append, ...]) -> str:
 
 
 def _fault_of_names(parts: Sequence[Part], marks: Sequence[Mark]) -> str:
+    """Describe what is wrong with an append's marks, or with the versions of a stream that it repeats."""
     after: dict[str, int] = {}
     for part in parts:
         if is_filler(part):
@@ -715,7 +718,7 @@ def _heads_bytes(record: bytes) -> int:
 
 
 class Configuration(NamedTuple):
-    """The voters of a Raft group (RULES.md rules 7 and 8), as sorted replica names.
+    """The voters of a Raft group (replication rules 7 and 8), as sorted replica names.
 
     `outgoing` is the old voter set during joint consensus (Raft §6), and otherwise empty. `learners` is
     part of the format but unused: non-voters are not in the configuration. If this entry starts a history,

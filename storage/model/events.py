@@ -32,6 +32,7 @@ _IDS_AT_ONCE = 256
 _split = struct.Struct("16s" * _IDS_AT_ONCE).unpack
 _COUNTDOWN = bytes(reversed(range(_IDS_AT_ONCE)))
 _VARIANT = bytes(byte & 0x3F | 0x80 for byte in range(256))
+"""A translation table that sets a byte's top two bits to the UUID variant."""
 
 
 def new_event_id() -> bytes:
@@ -55,6 +56,7 @@ def _drawn_ids() -> tuple[bytes, ...]:
     """Generate a batch of ids, highest first."""
     raw = bytearray(os.urandom(16 * _IDS_AT_ONCE))
     now_ms, sixteenths = divmod(time.time_ns() * 16 // 1_000_000, 16)
+    # Each slice sets one byte of every id: 0-5 the time, 6 the version and a finer time, 7 the counter.
     for at, byte in enumerate([*now_ms.to_bytes(6), 0x70 | sixteenths]):
         raw[at::16] = bytes([byte]) * _IDS_AT_ONCE
     raw[7::16] = _COUNTDOWN

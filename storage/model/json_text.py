@@ -29,7 +29,8 @@ _AROUND_SHOWN = 30
 _UTF8_STEP = 64 << 10
 
 DEPTH_MAX = 10_000
-"""From Python 3.14 on, only the size of a thread's stack limits recursion, so the depth is counted."""
+"""The deepest nesting allowed. From Python 3.14 on, only a thread's stack size limits recursion, so
+`limit_depth` must count the levels."""
 _COUNTS_DEPTH = sys.version_info >= (3, 14)
 _SQUARE = bytes.maketrans(b"{}", b"[]")
 _NOT_STRUCTURE = bytes(set(range(256)) - set(b'"[]{}'))
@@ -156,6 +157,7 @@ def limit_depth(value: bytes) -> None:
 def is_too_deep(value: bytes) -> bool:
     """Whether a value that is JSON is deeper than `DEPTH_MAX`. To stay fast, it measures the depth only at
     every thousandth bracket, so up to 500 more levels can pass."""
+    # Drop escaped backslashes and quotes. Then keep only quotes and brackets, with braces as brackets.
     marks = value.replace(b"\\\\", b"").replace(b'\\"', b"").translate(_SQUARE, _NOT_STRUCTURE)
     brackets = b"".join(marks.replace(b'""', b"").split(b'"')[::2])  # those outside strings
     steps = (2 * brackets.count(b"[", at, at + 1000) - 1000 for at in range(0, len(brackets), 1000))
@@ -190,7 +192,8 @@ def is_json(raw: bytes) -> bool:
         try:
             _skip(raw)
         except msgspec.DecodeError:
-            # msgspec rejects lone surrogates. Another first digit makes an escape no more or less valid.
+            # msgspec rejects escaped lone surrogates, which JSON allows. Turn each into an ordinary escape,
+            # such as \ud800 into \u0800. A malformed escape stays malformed.
             _skip(raw.replace(b"\\ud", b"\\u0").replace(b"\\uD", b"\\u0"))
     except (InvalidRequest, msgspec.DecodeError, RecursionError):
         return False
@@ -258,3 +261,4 @@ _encode_quickly = msgspec.json.Encoder().encode
 _STRICT = json.JSONDecoder(object_pairs_hook=_unique, parse_constant=_refuse_constant)
 _LENIENT = json.JSONDecoder(parse_int=str, parse_constant=_refuse_constant)
 _skip = msgspec.json.Decoder(msgspec.Raw).decode
+"""Checks the syntax of JSON without building its values."""

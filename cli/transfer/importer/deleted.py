@@ -67,7 +67,7 @@ class _Content(NamedTuple):
         return incoming.event.id in self.ids and not (may_be_reused and self.has_other_content(incoming))
 
     def has_other_content(self, incoming: Stored) -> bool:
-        """Whether its event with this id differs, and neither is erased."""
+        """Whether the stream has an event with this id but other content. Erased events never differ."""
         return (
             len({self.ids.get(incoming.event.id), _digest(incoming.event, incoming.labels)} - {None}) == 2
         )
@@ -82,7 +82,9 @@ class _Missing:
     def __init__(self, destination: Destination, events: list[Stored], first_version: int) -> None:
         self._destination, self._events, self._first_version = destination, events, first_version
         self.parts: dict[bytes, StoredPart] | None = None
+        """The stored parts that begin with one of the events, by id; None until the lookup."""
         self.is_exact = True
+        """Whether the lengths of all `parts` are reliable."""
 
     async def deleted_from(self, incoming: Stored) -> int:
         """The number of deleted events in the part that begins with this event; 0 if there is no such
@@ -116,7 +118,7 @@ class DeletedEvents:
         """The lines of present events whose stored type, data, metadata or labels differ."""
         self.by_field = False
         """Whether `--id` identifies the events, so that their order proves nothing."""
-        self.sorts_all = False
+        self.reads_all_streams = False
         """Whether `without_stored` also reads the streams without deletions, to find their events in any
         order."""
         self.skipped = 0
@@ -148,17 +150,19 @@ class DeletedEvents:
         self._skip_deleted = skip_deleted
         self._states: dict[str, DeletionState] = {}
         self._record_versions: dict[int, int] = {}
+        """By partition, the version up to which its deletion stream has been read."""
         self._is_denied = False
+        """Whether the user may not read deletion records."""
         self._renumbered: set[str] = set()
         """The streams in which versions no longer identify events."""
         self._contents: Recent[str, _Content] = Recent(IDS_MAX, lambda content: len(content.ids) + 1)
         self._outdated: set[str] = set()
         """The streams that may have grown since `_contents` cached them."""
-        self._deleted_next: dict[str, int] = {}
+        self._left_in_part: dict[str, int] = {}
         """By stream, how many of its next input events belong to a deleted part; -1 if they are probably
         new."""
         self._counted: set[str] = set()
-        """The streams whose last event counted as deleted only because of `_deleted_next`."""
+        """The streams whose last event counted as deleted only because of `_left_in_part`."""
 
     def state_of(self, stream: str) -> DeletionState:
         """`INTACT` unless the stream had lost events when its partition was last refreshed."""
@@ -179,8 +183,8 @@ class DeletedEvents:
         self._outdated.update(stream for stream in streams if self._contents[stream] is not None)
         for stream in streams:
             self.ends.pop(stream, None)
-            if self._deleted_next.get(stream) == -1:
-                del self._deleted_next[stream]
+            if self._left_in_part.get(stream) == -1:
+                del self._left_in_part[stream]
         known = self._record_versions.setdefault(partition, 0)
         if self._is_denied:
             return
@@ -231,23 +235,27 @@ class DeletedEvents:
         return self._undelete and not is_snapshot_stream(stream)
 
     def is_absent(self, incoming: Stored) -> bool:
-        """Whether the cache alone shows that `without_stored` would return this event unchanged."""
+        """Whether `without_stored` would certainly return this event unchanged. It uses only the cache."""
         if (stream := incoming.stream) in self._states:
             return False
-        if not (self.sorts_all or stream in self._renumbered):
+        if not (self.reads_all_streams or stream in self._renumbered):
             return True
         content = self._contents[stream] if stream in self.ends and stream not in self._outdated else None
         return content is not None and not (incoming.event.id in content.ids or content.has_copy(incoming))
 
     async def without_stored(self, events: Sequence[Stored]) -> Sequence[Stored]:
         """The events to append. In streams with deletions, present events are dropped, and deleted ones are
-        dropped or replaced by copies. Other streams are examined only with `sorts_all`. Raises
+        dropped or replaced by copies. Other streams are examined only with `reads_all_streams`. Raises
         `StreamMismatch`."""
-        if not (self.sorts_all or self._states or self._renumbered):
+        if not (self.reads_all_streams or self._states or self._renumbered):
             return events
         numbers: dict[str, list[int]] = {}
         for number, incoming in enumerate(events):
-            if self.sorts_all or incoming.stream in self._states or incoming.stream in self._renumbered:
+            if (
+                self.reads_all_streams
+                or incoming.stream in self._states
+                or incoming.stream in self._renumbered
+            ):
                 numbers.setdefault(incoming.stream, []).append(number)
         left: list[Stored | None] = list(events)
         for own in numbers.values():
@@ -289,7 +297,7 @@ class DeletedEvents:
                 self.present += 1
                 if are_original[at] and content.has_other_content(incoming):
                     self.edited.add(incoming.place)
-                self._deleted_next[stream] = min(0, self._deleted_next.get(stream, 0))
+                self._left_in_part[stream] = min(0, self._left_in_part.get(stream, 0))
                 self._counted.discard(stream)
                 outcome = None
             elif not incoming.copy_id and await self._is_deleted(
@@ -357,8 +365,8 @@ class DeletedEvents:
         """Whether a missing event that precedes a stored one was deleted during this import. A version or a
         derived id proves that it was stored first. An event with neither may be new, and needs a lookup of
         its id."""
-        has_place = not self.by_field and (incoming.version or is_derived(incoming.event.id))
-        if has_place or await self._is_deleted_by_id(incoming, None, missing):
+        has_fixed_order = not self.by_field and (incoming.version or is_derived(incoming.event.id))
+        if has_fixed_order or await self._is_deleted_by_id(incoming, None, missing):
             return True
         if incoming.stream not in self._destination.with_kept_ids:
             raise at_line(incoming.place, StreamMismatch(_LOST_MEANWHILE))
@@ -366,9 +374,9 @@ class DeletedEvents:
 
     async def _is_deleted_by_id(self, incoming: Stored, verdict: Verdict | None, missing: _Missing) -> bool:
         """Whether a missing event belongs to a deleted part, or else counts as deleted by its `verdict`.
-        The cluster knows only a part's first id and its length, so the events after the first are counted
-        off."""
-        forgotten, count = self.forgotten, self._deleted_next.get(incoming.stream, 0)
+        The cluster knows only a part's first id and its length, so the other events are *counted off*: if
+        an id begins a deleted part of three, the stream's next two input events count as deleted too."""
+        forgotten, count = self.forgotten, self._left_in_part.get(incoming.stream, 0)
         follows_counted = incoming.stream in self._counted
         self._counted.discard(incoming.stream)
         is_doubtful = count >= 0 or verdict not in (None, Verdict.NEW) or missing.parts is not None
@@ -393,7 +401,7 @@ class DeletedEvents:
             )
         ):
             return True
-        self._deleted_next[incoming.stream] = count - 1 if count > 0 else -1
+        self._left_in_part[incoming.stream] = count - 1 if count > 0 else -1
         return count > 0
 
     async def with_free_id(self, incoming: Stored) -> list[Stored] | None:
@@ -414,9 +422,9 @@ class DeletedEvents:
             raise at_line(incoming.place, StreamMismatch(_DELETED_ID))
         return [first]
 
-    async def _verified(self, incoming: Stored, state: DeletionState) -> Stored:
-        """The event to undelete, without its data if it was erased. Raises `StreamMismatch` if it only may
-        have been erased."""
+    async def _checked_for_erasure(self, incoming: Stored, state: DeletionState) -> Stored:
+        """The event to undelete, without its data if it was erased. Raises `StreamMismatch` if that is
+        uncertain."""
         if self._is_erased(incoming, state):
             return incoming.erased()
         if self._unverified or incoming == incoming.erased():
@@ -431,7 +439,8 @@ class DeletedEvents:
         return incoming
 
     def _is_erased(self, incoming: Stored, state: DeletionState) -> bool:
-        """Whether the cluster has erased this deleted event's version, or all that it has deleted."""
+        """Whether a deleted event is certainly erased. If its version here is unknown, all deleted versions
+        of the stream must be erased."""
         erased, version = self.erased_in(incoming.stream), incoming.version
         if self.by_version and 0 < version < state.first_version:
             return erased.blanks(version, version) or self.later.has_erased_copy(incoming, erased)
@@ -442,7 +451,7 @@ class DeletedEvents:
         None."""
         stream = incoming.stream
         if self._undeletes(stream) and not state.forever:
-            return _copy(await self._verified(incoming, state), state)
+            return _copy(await self._checked_for_erasure(incoming, state), state)
         self.skipped += 1
         is_truncated = state.first_version > state.deleted_at + 1
         if is_snapshot_stream(stream):

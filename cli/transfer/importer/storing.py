@@ -12,13 +12,14 @@ versions, it stops expecting them, and relies on its indexed ids. Undeleted copi
 two imports can give them different ids. Their append is halved and retried instead.
 
 **Chains.** Events that keep their times need one append per time. For speed, several are in flight at once,
-each expecting a version that the previous one creates (rule 135). Another writer cannot stand in for that
-append: its write would advance the partition's time, and the old times would be rejected.
+each expecting a version that the previous one creates (rule 135). If an append fails, its successors fail
+too, even if another writer creates the expected version: that write would advance the partition's time, and
+the old times would be rejected.
 
-**Indexed ids.** Only the first id of a part is indexed, so most events get a part of their own. A deleted
-row is then still recognized, and so is a handler's repeated append, whose computed id can look like a
-random one. Events share a part if allsource has evidently generated their ids, or if an id occurs twice
-(`reused_ids`).
+**Indexed ids.** Only the first id of a part is indexed, so most events get a part of their own. The cluster
+then recognizes a row even after its deletion, and a handler's output when the handler repeats it. Events
+share a part only if their ids are evidently random ones from allsource, which no handler computes again, or
+if an id occurs twice (`reused_ids`).
 """
 
 from __future__ import annotations
@@ -77,6 +78,7 @@ PASSED_MAX = 1_000_000
 _CONFLICTS_MAX = 3
 """After this many conflicts, a stream counts as busy. The first one only shows that it has events."""
 _SILENT_CONFLICTS = 20
+"""After this many conflicts, the user is told why the import waits."""
 _BUSY = "allsource: --undelete waits because stream {!r} keeps changing; pause its writers"
 _SHARED_BYTES = 7
 """The ids that allsource generates together are UUIDs of version 7 that share this many bytes."""
@@ -107,7 +109,8 @@ Index = Literal["auto", "all", "first"]
 
 
 class Undeleted(NamedTuple):
-    """Consecutive events that came back: their first version in the input (or 0), and their first now."""
+    """A run of undeleted events: its first version in the input (or 0), its first version now, and its
+    length."""
 
     original: int
     version: int
@@ -194,13 +197,14 @@ class Storing:
         self._whole = whole
         self._behind = behind
         self._index: Index = index
-        self._places: OrderedDict[str, int] = OrderedDict()
+        self._last_versions: OrderedDict[str, int] = OrderedDict()
         """By stream, the version after which its next event belongs. Unused if events keep their
         versions."""
         self._passed: set[int] = set()
         """Hashes of the stored events that a search has read past without a match. If the input lists one
         of them later, it is out of order."""
         self._reserved: dict[str, str] = {}
+        """Caches `_name_for_reserved`."""
         self._latest: dict[int, Stored] = {}
         """By partition, the last event that brought its own time."""
 
@@ -292,7 +296,7 @@ class Storing:
 
     async def _after_removal(self, partition: int, stream: str) -> None:
         self.removed_from.add(stream)
-        self._places.pop(stream, None)
+        self._last_versions.pop(stream, None)
         await self.deleted.refresh(partition, [stream])
 
     async def _store_events(self, events: Sequence[Stored]) -> None:
@@ -337,9 +341,9 @@ class Storing:
                 for stream, first in firsts.items()
             ):
                 break
-            knows_all = self.was_empty and len(self._places) < PLACES_MAX
+            knows_all = self.was_empty and len(self._last_versions) < PLACES_MAX
             is_confirmed = knows_all or versions.keys() >= firsts.keys()
-            parts = self._parts(events, self._index_for(events), places=versions)
+            parts = self._parts(events, self._index_for(events), versions=versions)
             count = len(parts)
             # A part without events makes this append depend on the previous one.
             if links and (previous := links[-1].events[0].stream) not in firsts:
@@ -455,8 +459,9 @@ class Storing:
         return None
 
     async def _halve_copies(self, events: Sequence[Stored], conflicts: int) -> Sequence[Stored]:
-        """Append about half of a contended append with copies, and return the missing events. A stream's
-        exported events stay together, because a later export identifies them by their timestamp."""
+        """If a contended append has undeleted copies, store about its first half. Returns the events that
+        are still missing. A stream's exported events stay together, because a later export identifies them
+        by their timestamp."""
         if conflicts < _CONFLICTS_MAX or not any(each.copy_id for each in events):
             return events
         cuts = [
@@ -494,7 +499,9 @@ class Storing:
         """After a conflict, read the new deletion records, and apply `DeletedEvents.without_stored`
         again."""
         partition = partition_of(events[0].stream, self._partitions)
-        self.deleted.sorts_all = self.deleted.by_field  # until a conflict, no stream needs to be read
+        self.deleted.reads_all_streams = (
+            self.deleted.by_field
+        )  # until a conflict, no stream needs to be read
         await self.deleted.refresh(partition, [incoming.stream for incoming in events])
         return await self.deleted.without_stored(events)
 
@@ -544,28 +551,29 @@ class Storing:
         events: Sequence[Stored],
         index: Index,
         is_contended: bool = False,
-        places: dict[str, int] | None = None,
+        versions: dict[str, int] | None = None,
     ) -> list[_Part]:
         """Build a multi-stream append that keeps the event order, so a stream may appear several times.
-        `places` has the versions that streams will have before it, and gets those after it."""
+        In a chain, `versions` has each stream's version after the preceding appends, and is updated in
+        place."""
         parts: list[_Part] = []
-        places = {} if places is None else places
-        for own in _runs(events, index, self.unindexed):
-            stream, labels = own[0].stream, own[0].labels
-            before = places[stream] if stream in places else self._version_before(own[0])
-            is_deleted = stream not in places and before == self.deleted.state_of(stream).deleted_at
+        versions = {} if versions is None else versions
+        for part_events in _split_into_parts(events, index, self.unindexed):
+            stream, labels = part_events[0].stream, part_events[0].labels
+            before = versions[stream] if stream in versions else self._version_before(part_events[0])
+            is_deleted = stream not in versions and before == self.deleted.state_of(stream).deleted_at
             new = [
                 new_tuple(NewEvent, (incoming.copy_id, *incoming.event[1:]))
                 if incoming.copy_id
                 else incoming.event
-                for incoming in own
+                for incoming in part_events
             ]
             expected: Expectation = 0 if is_deleted else before
             if is_contended and not self._keeps_versions(stream):
                 expected = "exists" if expected else "any"
             part = (stream, new, expected)
             parts.append(StreamAppend(*part, labels=labels) if labels else part)
-            places[stream] = before + len(own)
+            versions[stream] = before + len(part_events)
         return parts
 
     # -- where a stream's events belong
@@ -575,35 +583,36 @@ class Storing:
 
     def _version_before(self, first: Stored) -> int:
         """The version that the stream should have before its next event is appended."""
-        place = self.deleted.ends.get(first.stream, self._places.get(first.stream))
-        if place is not None:
-            return place
+        version = self.deleted.ends.get(first.stream, self._last_versions.get(first.stream))
+        if version is not None:
+            return version
         return first.version - 1 if self._whole else 0
 
     def _remember(self, stream: str, version: int) -> None:
         if self._whole and not self._behind:
             return  # each event carries its version
-        self._places[stream] = version
-        self._places.move_to_end(stream)
-        if len(self._places) > PLACES_MAX:
-            self._places.popitem(last=False)
+        self._last_versions[stream] = version
+        self._last_versions.move_to_end(stream)
+        if len(self._last_versions) > PLACES_MAX:
+            self._last_versions.popitem(last=False)
 
     async def _missing_events(self, events: Sequence[Stored]) -> list[Stored]:
         """The events that their streams do not have yet. Raises `StreamMismatch`."""
-        unsorted = [candidate for candidate in events if candidate.stream not in self.deleted.ends]
-        in_order = await self._stored_in_order(unsorted) if unsorted else 0
-        there = Counter(candidate.stream for candidate in unsorted[:in_order])
+        # `DeletedEvents.without_stored` has already checked the streams in `ends`.
+        unchecked = [candidate for candidate in events if candidate.stream not in self.deleted.ends]
+        in_order = await self._stored_in_order(unchecked) if unchecked else 0
+        stored_counts = Counter(candidate.stream for candidate in unchecked[:in_order])
         streams: dict[str, list[Stored]] = {}
-        for incoming in unsorted[in_order:]:
+        for incoming in unchecked[in_order:]:
             streams.setdefault(incoming.stream, []).append(incoming)
         for stream, own in streams.items():
             count, place = await self._find_existing(own)
-            there[stream] += count
+            stored_counts[stream] += count
             self._remember(stream, place)
         left = []
         for incoming in events:
-            if there[incoming.stream]:
-                there[incoming.stream] -= 1
+            if stored_counts[incoming.stream]:
+                stored_counts[incoming.stream] -= 1
                 self._known += 1
             elif await self._has_fired(incoming):
                 self._known += 1
@@ -618,8 +627,8 @@ class Storing:
         return left
 
     async def _has_fired(self, incoming: Stored) -> bool:
-        """Whether the stream has this event earlier than the input, and a timer can have stored it. A timer
-        that fires in both clusters need not follow the same events in each."""
+        """Whether a timer explains why the stream has this event earlier than the input does. A timer that
+        fires in both clusters need not follow the same events in each."""
         stream, event_id = incoming.stream, incoming.event.id
         return self._was_passed(incoming) and await self._destination.may_have_fired(stream, event_id)
 
@@ -630,9 +639,9 @@ class Storing:
         existing, _ = await self._destination.read(first.stream, max(self._version_before(first), 0) + 1, 1)
         if not existing or existing[0].id != first.event.id:
             return 0
-        partition, position, there, before = existing[0].partition, existing[0].position, 0, -1
+        partition, position, found, found_before = existing[0].partition, existing[0].position, 0, -1
         with suppress(AccessDenied):  # the user may read only some streams
-            while before < there < len(events):
+            while found_before < found < len(events):
                 page = await self._destination.retrying(
                     self._client.read_partition,
                     partition,
@@ -640,15 +649,15 @@ class Storing:
                     limit=len(events),
                     timeout_s=CALL_S,
                 )
-                position, before = page.next_from, there
+                position, found_before = page.next_from, found
                 for event in page.events:
-                    if there < len(events) and self._is_stored_as(events[there], event):
-                        self._note_edits(events[there], event)
+                    if found < len(events) and self._is_stored_as(events[found], event):
+                        self._note_edits(events[found], event)
                         self._remember(event.stream, event.version)
-                        there += 1
-                    elif there < len(events):
+                        found += 1
+                    elif found < len(events):
                         self._note_passed(event)
-        return there
+        return found
 
     def _note_edits(self, incoming: Stored, event: Event) -> None:
         """Note for the report if a stored event differs from its line. Erased events are not compared."""
@@ -680,7 +689,7 @@ class Storing:
 
     async def _find_existing(self, events: Sequence[Stored]) -> _Existing:
         """Find which of these events their stream already has. Raises `StreamMismatch`."""
-        if self._whole and events[0].stream not in self._places:
+        if self._whole and events[0].stream not in self._last_versions:
             existing = await self._find_at_original_versions(events)
             if existing is not None:
                 return existing
@@ -710,26 +719,26 @@ class Storing:
         return _Existing(len(existing), existing[-1].version)
 
     async def _find_at_any_version(self, events: Sequence[Stored]) -> _Existing:
-        """Search for the events at any version after the last one seen. If all are found, later events of
-        the same file may follow them. If one is missing, none follow, and it belongs at the stream's
-        end."""
+        """Search for the events at any version after the last one seen. If all are found, the next search
+        continues after them. Otherwise the first missing event belongs at the stream's end. Raises
+        `StreamMismatch` if the stream lacks an event but has a later one."""
         stream = events[0].stream
-        seen, limit = self._places.get(stream, 0), len(events)
+        last_read, limit = self._last_versions.get(stream, 0), len(events)
         fired = {number for number, incoming in enumerate(events) if await self._has_fired(incoming)}
         wanted = (number for number in range(len(events)) if number not in fired)
-        if (there := next(wanted, len(events))) == len(events):
-            return _Existing(there, seen)
+        if (next_wanted := next(wanted, len(events))) == len(events):
+            return _Existing(next_wanted, last_read)
         numbers = {incoming.event.id: number for number, incoming in enumerate(events)}
         while True:
-            page, head = await self._destination.read(stream, seen + 1, limit)
+            page, head = await self._destination.read(stream, last_read + 1, limit)
             limit = min(2 * limit, APPEND_EVENTS_MAX)
             for event in page:
-                seen = event.version
-                if event.id == events[there].event.id or is_copy(event, events[there]):
-                    self._note_edits(events[there], event)
-                    if (there := next(wanted, len(events))) == len(events):
-                        return _Existing(there, seen)
-                elif numbers.get(event.id, 0) <= there:
+                last_read = event.version
+                if event.id == events[next_wanted].event.id or is_copy(event, events[next_wanted]):
+                    self._note_edits(events[next_wanted], event)
+                    if (next_wanted := next(wanted, len(events))) == len(events):
+                        return _Existing(next_wanted, last_read)
+                elif numbers.get(event.id, 0) <= next_wanted:
                     self._note_passed(event)
                 elif await self._destination.may_have_fired(stream, event.id):
                     self._note_passed(event)
@@ -739,12 +748,14 @@ class Storing:
                         f"stream {stream!r} has the event of {events[numbers[event.id]].place}, but not"
                         f" this earlier one; {_ONLY_MISSING}"
                     )
-                    raise at_line(events[there].place, mismatch)
-            if not page or seen >= head:
-                return _Existing(there, head)
+                    raise at_line(events[next_wanted].place, mismatch)
+            if not page or last_read >= head:
+                return _Existing(next_wanted, head)
 
 
-def _runs(events: Sequence[Stored], index: Index, unindexed: Container[Place]) -> list[list[Stored]]:
+def _split_into_parts(
+    events: Sequence[Stored], index: Index, unindexed: Container[Place]
+) -> list[list[Stored]]:
     """Split an append's events into parts, so that each id that must be indexed begins one."""
     runs: list[list[Stored]] = []
     for _, same in groupby(events, attrgetter("stream", "labels")):
@@ -771,7 +782,7 @@ def appends_of(
     some: list[Stored] = []
     versions: dict[str, int] = {}
     size = 0
-    cuts = _cuts(events, unindexed) if unindexed else set()
+    cuts = _forced_splits(events, unindexed) if unindexed else set()
     for at, incoming in enumerate(events):
         weight = weight_of(incoming)
         before = versions.get(incoming.stream)
@@ -797,7 +808,7 @@ def weight_of(incoming: Stored) -> int:
     return size + label_bytes([incoming.labels]) if incoming.labels else size
 
 
-def _cuts(events: Sequence[Stored], unindexed: Container[Place]) -> set[int]:
+def _forced_splits(events: Sequence[Stored], unindexed: Container[Place]) -> set[int]:
     """Where appends must start, so that none has an id twice. An `unindexed` event stays with the events
     before it, unless one of these has its id."""
     cuts: set[int] = set()

@@ -106,6 +106,7 @@ class _Stream:
     has_erasures: bool
     """Whether some of the lost events are erased."""
     assumed: Verdict
+    """The user's decision for this stream; `UNDECIDED` if there is none."""
     is_named: bool
     """Whether the user has given its exact name. Only that overrides evidence, and a prefix does not."""
     has_forgotten: bool
@@ -139,8 +140,8 @@ class _Stream:
             and verdict not in (None, Verdict.NEW, Verdict.PROBABLY_NEW)
         ):
             is_assumed = self.is_named and self.assumed is Verdict.DELETED
-            is_open = self.has_erasures or is_assumed or verdict is not Verdict.UNDECIDED
-            return Verdict.UNDECIDED if is_open else Verdict.PROBABLY_NEW
+            needs_decision = self.has_erasures or is_assumed or verdict is not Verdict.UNDECIDED
+            return Verdict.UNDECIDED if needs_decision else Verdict.PROBABLY_NEW
         # Older ids are forgotten first. If an earlier row's id is known, this one's should be too.
         return Verdict.DISPUTED if self.has_known and verdict is Verdict.PROBABLY_DELETED else verdict
 
@@ -184,18 +185,24 @@ class _Stream:
     def _verdict_by_time(self, row: _Row, precedes_present: bool) -> Verdict:
         """The verdict on a missing row whose order proves nothing. It can be a lost event only if it is old
         enough, and earlier rows do not account for all lost events."""
-        has_room = self.explained < self.lost
-        may_be_reordered = has_room and not row.is_derived and (self.has_erasures or precedes_present)
+        has_unexplained = self.explained < self.lost
+        # Lost events are older than present ones. An equal time leaves a doubt only if the rows may have
+        # been reordered, which adds 1 to the bound.
+        may_be_reordered = (
+            has_unexplained and not row.is_derived and (self.has_erasures or precedes_present)
+        )
         if row.time_us >= self.present_us + may_be_reordered:
             return Verdict.NEW
         if row.time_us > self.until_us:
             return self._verdict_after_deletion(row)
         self.explained += 1
-        if not has_room:
-            is_suspect = self.has_erasures and row.time_us and not row.is_derived
-            return Verdict.UNDECIDED if is_suspect else Verdict.NEW
-        is_likely = self.is_deleted or row.number <= self.imported_rows or self.assumed is Verdict.DELETED
-        if self.has_erasures or may_be_reordered or (self.has_forgotten and is_likely):
+        if not has_unexplained:
+            may_be_erased = self.has_erasures and row.time_us and not row.is_derived
+            return Verdict.UNDECIDED if may_be_erased else Verdict.NEW
+        was_likely_imported = (
+            self.is_deleted or row.number <= self.imported_rows or self.assumed is Verdict.DELETED
+        )
+        if self.has_erasures or may_be_reordered or (self.has_forgotten and was_likely_imported):
             return Verdict.UNDECIDED
         # During the window, the cluster still lacks the ids of edited rows, and of those within a part.
         return (
@@ -259,7 +266,8 @@ class Forgotten:
             await for_each(partitions, read)
 
     def add(self, item: Stored, number: int, time_us: int, *, is_derived: bool) -> None:
-        """Take the next event of one of the `streams`, with its number in the input, and its time or 0."""
+        """Collect an input event for one of the `streams`, with its number in the input, and its time or
+        0."""
         self.streams[item.stream].rows += _ROW.pack(item.event.id, number, time_us, is_derived)
         self.streams[item.stream].has_derived |= is_derived
 
@@ -278,8 +286,9 @@ class Forgotten:
         return item.stream in self.streams and item.event.id in self.streams[item.stream].late
 
     def disputes_count(self, item: Stored, *, is_exact: bool) -> bool:
-        """Whether an event may be new, although it follows a deleted part's first event within that part's
-        length. `is_exact` says whether the length is reliable."""
+        """Whether an event may be new, although its place in the input puts it inside a deleted part. For a
+        part of three events, that concerns the two rows after the known first id. `is_exact` says whether
+        the part's length is reliable."""
         return self.is_too_late(item) or (not is_exact and item.stream in self.streams)
 
     def found_deleted(self, item: Stored) -> None:
@@ -305,8 +314,8 @@ class Forgotten:
         """The final decision on an event whose id is unknown, from its verdict and the user's assumptions.
 
         Raises `StreamMismatch` if the user must decide. `--undelete` usually needs no decision, because it
-        stores the data either way. It does with `--id` (`by_field`) or kept ids, because a new row must be
-        stored under its own id.
+        stores the data either way. With `--id` (`by_field`) or kept ids, it does need a decision: a new row
+        must be stored under its own id, and not as an undeleted copy.
         """
         stream = self.streams.get(item.stream)
         verdict = stream.revised(verdict, has_kept_ids=has_kept_ids) if stream else None

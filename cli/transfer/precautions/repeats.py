@@ -40,14 +40,14 @@ from allsource.client import Event, InvalidRequest, NewEvent
 from allsource.storage.model.times import as_datetime, read_time
 
 _TRIED = 4
-"""Limits the comparisons among equal rows and events: only this many first and last ones meet all the
-others."""
+"""Comparing all equal rows with all equal events would be quadratic. So only this many from each end of one
+list are compared with the whole other list."""
 _LOOKED_BACK = 1 << 16
 """About how many hashes a stream may cost in the search for a row's earlier predecessor."""
 _RUN = 3
 """If this many consecutive, distinct rows without a time equal consecutive events, they count as stored."""
 _NOT_NAMED = KEYS.keys() - {"stream", "type", "timestamp"}
-"""The keys of an event that no option can name."""
+"""The keys of a row that no option can select, and that therefore cannot have held its time."""
 _Item = TypeVar("_Item")
 
 
@@ -101,9 +101,9 @@ def first_stored(
         events_by_content.setdefault(other.content, []).append(other)
     unproven: dict[tuple[int, Other], None] = {}
     for content in events_by_content.keys() & rows_by_content.keys():
-        some, events = rows_by_content[content], events_by_content[content]
+        row_numbers, events = rows_by_content[content], events_by_content[content]
         for number, other in chain(
-            product(_first_and_last(some), events), product(some, _first_and_last(events))
+            product(_first_and_last(row_numbers), events), product(row_numbers, _first_and_last(events))
         ):
             if _is_row(other, rows[number], may_guess=may_guess, is_alone=len(others) == 1):
                 stored_rows.add(number)
@@ -172,7 +172,8 @@ class EditedRows:
         rows."""
 
     def older_than(self, event: Event) -> Row | None:
-        """A row of the event's type that an import with new times can have stored at the event's time."""
+        """A row of the event's type that is not newer than the event. An import without `--keep-times` may
+        have stored that row as this event."""
         rows = (row for _, row in self._endings.get(event.type, ()))
         return next((row for row in rows if row.derivation.time_us <= event.timestamp_us), None)
 
@@ -218,7 +219,7 @@ class UndatedRows:
         return self._next == len(self._ids)
 
     def add(self, event: Event) -> None:
-        """Take the stream's next event."""
+        """Compare the stream's next stored event with the rows. Call it in version order."""
         if (number := self._numbers.get(event.id, self._copies.get(event.id[:COPY_KEY_BYTES]))) is not None:
             if number >= self._next:  # an undeleted copy can follow later rows
                 self._next, self._is_continued = number + 1, False
@@ -290,7 +291,7 @@ class OtherReading:
         self._wrapped: set[bytes] = set()
         """The ids of the events whose data is the whole row."""
         self._tried: dict[tuple[str, int | None], tuple[set[bytes], str]] = {}
-        """Caches the results of `_texts_with` and `_unread`, by type and schema version."""
+        """Caches the results of `_texts_with` and `_unparsed_times`, by type and schema version."""
 
     @property
     def is_found(self) -> bool:
@@ -302,7 +303,8 @@ class OtherReading:
         return self._wrapped.isdisjoint(derived_id(each, self._text) for each in previous)
 
     def add(self, event: Event, *, has_lost: bool) -> None:
-        """Take the stream's next event. With `has_lost`, deleted events precede the first."""
+        """Compare the stream's next stored event with the row. With `has_lost`, deleted events precede the
+        first."""
         may_lack_previous = has_lost and self._ids == NO_ID
         if (data := comparable(event.data)) != self._whole:
             self._is_unwrapped = self._is_unwrapped or (data in self._data and self._is_from_row(event))
@@ -320,10 +322,10 @@ class OtherReading:
         if json.dumps(event.type, ensure_ascii=False).encode() not in self._values:
             return False
         if (key := (event.type, version_in(event.metadata))) not in self._tried:
-            self._tried[key] = self._texts_with(event, self._times(event)), self._unread(event)
-        texts, unread = self._tried[key]
+            self._tried[key] = self._texts_with(event, self._times(event)), self._unparsed_times(event)
+        texts, unparsed = self._tried[key]
         # Also try the event's own time, but only if the row contains its year.
-        if unread and f"{(moment := as_datetime(event.timestamp_us)):%y}" in unread:
+        if unparsed and f"{(moment := as_datetime(event.timestamp_us)):%y}" in unparsed:
             texts = texts | self._texts_with(event, [_in_json(moment)])
         return event.id in starmap(derived_id, product({NO_ID, bytes(self._ids[-16:])}, texts))
 
@@ -378,8 +380,9 @@ class OtherReading:
                 with suppress(ValueError):
                     yield _in_json(read_time(f"{moment:%Y-%m-%d} {clock}"))
 
-    def _unread(self, event: Event) -> str:
-        """The values that may have the event's own time, in a form that `possible_times` does not know."""
+    def _unparsed_times(self, event: Event) -> str:
+        """The row's `_unexplained` values as one text, if none parses as a time. An earlier `--time-format`
+        may still have read the event's time from them."""
         texts = self._unexplained(event) if self._is_wrapped else []
         return "" if possible_times(texts) else " ".join(texts)
 

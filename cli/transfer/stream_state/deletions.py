@@ -126,14 +126,14 @@ class Removal(NamedTuple):
     earlier: bytes = b""
     """The stream's events before this removal in the input, packed as `_EVENT`."""
     parts: Sequence[DeletedPart] = ()
-    """Those of its deleted events that the input knows only by an id, in ascending order."""
+    """The deleted parts that the input lists for it (rule 134), in version order."""
     deleted_us: int = 0
     """When the source deleted the events, if that is known and the import keeps the times."""
     later: bytes | bytearray = b""
     """For a gap, the stream's events from there to the end of the section. It grows until the section
     ends."""
     complete_types: frozenset[str] = frozenset()
-    """The types of the `parts` of which the input has every event that is not deleted."""
+    """The event types in `parts` for which the input lists every event that the source still has."""
     since: int = 1
     """The `first_version` of the stream's previous removal."""
     later_timers: frozenset[bytes] = frozenset()
@@ -150,7 +150,7 @@ class Removal(NamedTuple):
         return next((event_id for at, event_id in _EVENT.iter_unpack(self.later) if at == first), b"")
 
     def copies(self) -> DeletedCopies:
-        """A search for the events that the input has or deletes."""
+        """A new matcher, which maps the destination's events to their versions in the source."""
         events = chain(_EVENT.iter_unpack(self.later), self.earlier_events())
         versions = {event_id: version for version, event_id in events}
         versions |= {copy_key(self.stream, event_id): version for event_id, version in versions.items()}
@@ -176,14 +176,16 @@ class InputStreams:
         self._later: dict[str, bytearray] = {}
         """The `later` events of the gaps in this section."""
         self._first_versions: dict[str, int] = {}
+        """By stream, the first version that its removals so far have left."""
         self._deferred: dict[str, Removal] = {}
+        """By stream, the deletion that `remove` has postponed."""
 
     def skips(self, stream: str, version: int) -> bool:
         """Whether versions are missing before this one."""
         return version > 1 and version - 1 > self._last.get(stream, (0,))[0]
 
     def add(self, stream: str, version: int, event_id: bytes) -> None:
-        """Take the next event of a stream."""
+        """Remember the id of a stream's next input event."""
         self._last[stream] = version, event_id
         if self._all is not None:
             self._all.setdefault(stream, bytearray()).extend(_EVENT.pack(version, event_id))
@@ -195,7 +197,7 @@ class InputStreams:
         self._later.clear()
 
     def add_deleted(self, line: DeletedLine) -> None:
-        """Take deleted events. Their line precedes the removal that covers them."""
+        """Remember a deleted part until the removal that covers it, which comes later in the input."""
         self._deleted.setdefault(line.stream, []).append(line.part)
 
     def _deleted_before(self, stream: str, first: int) -> list[DeletedPart]:
@@ -277,6 +279,7 @@ class Removing:
         self._may_keep_erased: set[str] = set()
         """The same for erased events, according to the stream's last removal."""
         self._not_recorded: set[str] = set()
+        """The streams whose `kept` mark could not be written."""
         self._unmatched: dict[str, int] = {}
         """For each stream in which an imported erasure has not found all its events, the last deleted
         version."""
@@ -338,16 +341,17 @@ class Removing:
         """
         stream, destination = command.stream, self._destination
         pending = await destination.timers(stream)
-        others = {name for name, timer in pending.items() if timer.event.id not in removal.later_timers}
-        spared = (await stream_mark(destination, "spared", stream)).position if others else 0
-        if others and spared >= removal.state.deleted_at:
+        to_cancel = {name for name, timer in pending.items() if timer.event.id not in removal.later_timers}
+        spared = (await stream_mark(destination, "spared", stream)).position if to_cancel else 0
+        # An earlier `--undelete` has skipped this deletion and then set timers. Keep those too.
+        if to_cancel and spared >= removal.state.deleted_at:
             copies = await destination.retrying(
                 possible_copies, destination.client, destination.partitions, list(pending.values())
             )
-            others.difference_update(copies)
-        if len(others) == len(pending):
+            to_cancel.difference_update(copies)
+        if len(to_cancel) == len(pending):
             return command
-        for name in others:
+        for name in to_cancel:
             with suppress(TimerFired):
                 await destination.retrying(destination.client.append, stream, [], cancel_timers=[name])
         last = max(head.version, command.skip_to)
@@ -397,14 +401,14 @@ class Removing:
             for part in removal.parts
             if head.first_version <= part.last_version and part.first_version <= last_deleted
         ]
-        uncut = [part for part in parts if head.first_version <= part.first_version]
+        intact_parts = [part for part in parts if head.first_version <= part.first_version]
         # The events to delete are the stream's own if an earlier import has kept them. Matching ids after
         # them prove nothing, because `--behind` can store an event at its original version by chance.
         was_kept = head.first_version <= last_deleted and is_repeated
         if head.first_version <= last_deleted and (removal.is_inferred or not removal.earlier):
             kept = await stream_mark(self._destination, "kept", removal.stream)
             was_kept |= head.first_version <= kept.position
-        if was_kept or not await self._has_in_place(removal, head, uncut, last_deleted):
+        if was_kept or not await self._has_in_place(removal, head, intact_parts, last_deleted):
             raise _other_events(removal.stream, head, last_deleted)
         if spans_gap:
             return []  # a deletion line follows
@@ -412,9 +416,12 @@ class Removing:
         version, event_id = next(removal.earlier_events(), (0, b""))
         is_in_place = await self._has(removal.stream, max(version, head.first_version), event_id)
         verified_version = version if is_in_place else 0
-        is_listed = bool(parts) and verified_version < last_deleted <= parts[-1].last_version
-        if is_listed and (parts == uncut or await self._has_in_place(removal, head, parts, last_deleted)):
+        parts_cover_rest = bool(parts) and verified_version < last_deleted <= parts[-1].last_version
+        if parts_cover_rest and (
+            parts == intact_parts or await self._has_in_place(removal, head, parts, last_deleted)
+        ):
             verified_version = last_deleted
+        # Stop if a readable version that the input lists or deletes is still unverified.
         if max(last_deleted, version) >= max(verified_version + 1, head.first_version):
             raise _other_events(removal.stream, head, last_deleted)
         return await self._commands_by_version(removal, head, verified_version)
@@ -518,6 +525,8 @@ class Removing:
         in_place = len(originals) == head.version + 1 - head.first_version
         if self._whole and in_place and all(map(int.__eq__, originals, originals.values())):
             return await self._commands_by_version(removal, head, head.version)
+        # The copies have moved. `first` is a version in the source, and `before` is the version here of the
+        # first event that must stay.
         first = 1 if self._spares(removal) else state.first_version
         before = head.first_version
         while originals.get(before, first) < first:
@@ -583,7 +592,8 @@ class Removing:
         return True
 
     def _spares(self, removal: Removal) -> bool:
-        """Whether `--undelete` leaves this deletion out. A deleted snapshot may hold erased data."""
+        """Whether `--undelete` skips this deletion. Snapshots stay deleted, because they may hold erased
+        data."""
         return self._undelete and not (removal.state.forever or is_snapshot_stream(removal.stream))
 
     async def _erasure(self, stream: str, head: Head, versions: Ranges) -> list[Deletion]:
@@ -600,12 +610,14 @@ class Removing:
 
 
 def _covers(versions: Iterable[int], ranges: Ranges) -> bool:
+    """Whether `versions` has every version in the ranges."""
     covered = INTACT.with_erased(merged((at, at) for at in versions))
     return all(covered.blanks_all(*span) for span in ranges)
 
 
 def _other_events(stream: str, head: Head, last_deleted: int) -> StreamMismatch:
-    """The advice is a truncation, because deleting the stream would cancel its timers."""
+    """The error for a stream whose events are not the source's. It advises a truncation, because deleting
+    the stream would cancel its timers."""
     message = _OTHER_EVENTS.format(stream)
     if head.first_version <= last_deleted:
         command = to_type("truncate", stream, "--before", str(last_deleted + 1))

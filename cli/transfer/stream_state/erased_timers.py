@@ -20,6 +20,7 @@ from allsource.client import Mark
 from allsource.client.client import timer_pages
 from allsource.cluster.protocol.requests import ReadTimers
 from allsource.storage.model.appends.append import deletion_request
+from allsource.storage.model.appends.append_fields import UNDATED_US
 from allsource.storage.model.deletion.deletions import timer_barrier
 from allsource.storage.model.errors import AccessDenied, InvalidRequest, NotFound, UpgradeRequired
 from allsource.storage.model.events import new_event_id
@@ -53,8 +54,7 @@ async def erasing_ended(
     try:
         for partition in needed:
             request = deletion_request(timer_barrier(partition, count), new_event_id(), count)
-            # The timestamp 1 does not advance the partition's time.
-            request = request._replace(timestamp_us=1 if keep_times else None)
+            request = request._replace(timestamp_us=UNDATED_US if keep_times else None)
             with suppress(NotFound):  # no timer has changed since the last barrier
                 await destination.retrying(destination.client._append_reserved, request, CALL_S)
     except (AccessDenied, InvalidRequest, UpgradeRequired) as error:

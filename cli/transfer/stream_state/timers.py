@@ -56,6 +56,7 @@ from allsource.client import AppendResult, Client, NotFound, PendingTimer, Timer
 from allsource.client.client import timer_pages
 from allsource.cluster.protocol.requests import AppendRequest, ReadTimers, TimersPage
 from allsource.storage.concurrency.tasks import for_each
+from allsource.storage.model.appends.append_fields import UNDATED_US
 from allsource.storage.model.errors import (
     AccessDenied,
     InvalidRequest,
@@ -351,7 +352,8 @@ class InputTimers:
         """Whether the cluster cannot take the ended timers."""
 
     def add(self, record: Record, events: int) -> None:
-        """Take a timer line, which follows this many events. Raises `InvalidRequest`."""
+        """Collect a line of either kind. `events` counts the input's events before it. Raises
+        `InvalidRequest`."""
         if "ended_timers" in fields_of(record):
             ended = _ended_in(record)
             earlier = self._ended[ended.stream][0] if ended.stream in self._ended else None
@@ -371,7 +373,8 @@ class InputTimers:
         self._newest.setdefault(timer.stream, {})[timer.name] = timer, record.place
 
     def section_end(self, end: SectionEnd) -> None:
-        """Take the end of a section. Raises `LinesMissing`."""
+        """Check a section's line counts, and note which timers its run no longer lists. Raises
+        `LinesMissing`."""
         lines, self._lines = self._lines, 0
         ended_lines, self._ended_lines = self._ended_lines, 0
         for expected, actual, what in (
@@ -538,8 +541,8 @@ class InputTimers:
     async def _store_ended(
         self, destination: Destination, ended: FiredTimers, place: Place, *, keep_times: bool
     ) -> None:
-        """Send a stream's past timers. The timestamp 1 does not advance the partition's time."""
-        request = AppendRequest((), timestamp_us=1 if keep_times else None, fired_timers=ended)
+        """Send a stream's past timers to the cluster."""
+        request = AppendRequest((), timestamp_us=UNDATED_US if keep_times else None, fired_timers=ended)
         try:
             await destination.retrying(destination.client._append_reserved, request, CALL_S)
         except UpgradeRequired:

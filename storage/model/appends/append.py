@@ -105,7 +105,7 @@ class AppendPart(NamedTuple):
 
 
 def size_of(chunks: Sequence[Chunk]) -> int:
-    """`AppendPart.size`."""
+    """The bytes of these chunks. Each counts with its compressed or its raw size, whichever is more."""
     size = 0
     for _, raw_size, _, data in chunks:
         stored = len(data)
@@ -124,17 +124,22 @@ class AppendRequest(NamedTuple):
     """An atomic append to streams of one partition, which can also move its marks. It is a tuple because
     one is created for every append.
 
-    `expected_tag` is the number of the newest event under the streams' tag, or `ANY`. `partition` is
-    required if there are no streams, and is otherwise -1. `timestamp_us` replaces the leader's time, to
-    import history. `after_us` is the highest timestamp that the writer has seen, or 0. `labels` has the
-    labels of each part, or is empty if no part has any. `condition_history` is `Condition.history`,
-    which the condition's tuple does not hold. `repeated_timers` has the streams and names of
-    those `timers` that a batch handler may have set with some of its events (`subscriptions.outputs`).
-    `cause` is set if a handler makes the changes of timers. `remembered` is for an import's deletion.
-    If the `receipt` is stored, a request for one stream gets the rejection that it records. With a
-    `marks_history`, the marks move only in that history. For `keeps_ids`, see `kept_ids`.
-    With `compares_data`, a retry may have other metadata and labels than the stored events.
-    `own_key` is the `request_key` that an append without events had before a context changed its timers.
+    - `expected_tag`: the number of the newest event under the streams' tag, or `ANY`.
+    - `partition`: required if there are no streams, and otherwise -1.
+    - `timestamp_us`: replaces the leader's time, for an import.
+    - `after_us`: the highest timestamp that the writer has seen, or 0.
+    - `labels`: the labels of each part; empty if no part has any.
+    - `condition_history`: `Condition.history`, which the condition's tuple does not hold.
+    - `fired_timers`: an import's past timers of one stream (rule 139).
+    - `repeated_timers`: the streams and names of the `timers` that a batch handler may already have set for
+      some of its events (`subscriptions.outputs`).
+    - `cause`: the events being handled, if a handler changes the timers (rule 124).
+    - `remembered`: the ids of the events that an import's deletion skips (rule 134).
+    - `receipt`: if a rejection is stored under this key, the request gets it again (`receipts`).
+    - `marks_history`: the marks move only if the log is in this history.
+    - `keeps_ids`: the ids outlast the deduplication window (`kept_ids`).
+    - `compares_data`: a retry may have other metadata and labels than the stored events.
+    - `own_key`: the `request_key` of an append without events, before a context changed its timers.
     """
 
     parts: tuple[AppendPart, ...]
@@ -207,8 +212,11 @@ def append_part(
     rows: list[Any] | None = None,
     packed_max: int | None = None,
 ) -> AppendPart:
-    """The events for one stream, packed, from a caller's values; raises `InvalidRequest`. A part of more
-    than `packed_max` events gets no chunks. The caller must then pack what `rows` receives."""
+    """Validate and pack a caller's events for one stream. Raises `InvalidRequest`.
+
+    The unpacked events are added to the list `rows`, if it is given. A part of more than `packed_max`
+    events gets no chunks, and the caller must pack it from `rows`.
+    """
     check_stream_id(stream)
     expected = ANY if expected_version == "any" else parse_expected(expected_version)
     if may_create_reserved(stream, expected) and not compat.tolerates("reserved_stream"):
@@ -258,8 +266,8 @@ def deletion_request(command: Deletion, event_id: bytes, partition_count: int) -
 
 
 def accepts_later_time(request: AppendRequest) -> bool:
-    """Whether the append takes its partition's time if that is later than its own `timestamp_us`. An
-    import's marks, deletions and ended timers may follow its events."""
+    """Whether the append takes its partition's time if that is later than its own `timestamp_us`. An import
+    sends marks, deletions and ended timers after events that have already advanced that time."""
     return not request.parts or request.parts[0].stream.startswith(DELETIONS)
 
 
@@ -357,6 +365,7 @@ def _partition_with_timers(request: AppendRequest, partition_count: int) -> int:
 
 
 def _check_deletion(request: AppendRequest, partition_count: int) -> None:
+    """Raise `InvalidRequest` if the append carries a deletion to the wrong deletion stream."""
     command, stream = deletion_in(request), request.parts[0].stream
     if command is None:
         return
@@ -487,6 +496,7 @@ def _check_timer_changes(request: AppendRequest, limits: AppendLimits) -> None:
 
 
 def _check_together(checked: Sequence[CheckedEvents], events_max: int) -> None:
+    """Check across all parts that the events are within the limit, and that the first ids differ."""
     count = sum([part.count for part in checked])
     if count > events_max:
         raise too_many_events(events_max, count)

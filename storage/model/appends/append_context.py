@@ -1,7 +1,8 @@
 """The metadata and labels that a context adds to appends, and the keys that record an event's cause.
 
-A retry can run in another context, so such an append has `compares_data`. For a node that does not know
-that option, the retry takes over what the stored events have (`as_stored`).
+A retry can run in another context, and so get other metadata and labels. The append therefore sets
+`compares_data`, and the leader ignores those differences. If a node is too old for that option, the retry
+copies the metadata and labels of the stored events instead (`as_stored`).
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ _decode_members = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 class AppendContext(NamedTuple):
-    """What appends get in addition."""
+    """The metadata and labels that are added to every append in a block of code."""
 
     metadata: Mapping[str, bytes] = {}
     """By key, the JSON text of a value."""
@@ -46,8 +47,8 @@ class AppendContext(NamedTuple):
         return AppendContext({**outer.metadata, **self.metadata}, _joined(outer.labels, self.labels))
 
     def keeping_cause_of(self, outer: AppendContext | None) -> AppendContext:
-        """`within`, for a block in a handler. It may copy the handled event's metadata, which names that
-        event's cause."""
+        """Like `within`, but the cause in `outer` takes precedence. A handler may copy the handled event's
+        metadata into its context, which would otherwise name that event's cause instead of the event."""
         both = self.within(outer)
         if outer is None or CAUSATION_ID not in outer.metadata:
             return both
@@ -59,7 +60,7 @@ NO_CONTEXT = AppendContext()
 
 
 def context_of(metadata: Mapping[str, Any], labels: Iterable[str] = ()) -> AppendContext:
-    """Raises `InvalidRequest` for a value that is not JSON, and for an invalid label."""
+    """Build a context. Raises `InvalidRequest` for a value that is not JSON, or an invalid label."""
     members = _decode_members(json_of(dict(metadata), "metadata"))
     return AppendContext({key: bytes(raw) for key, raw in members.items()}, labels_of("labels", labels))
 
@@ -89,7 +90,7 @@ def caused_by(event: Event) -> AppendContext:
 
 
 def members_of(metadata: bytes) -> dict[str, msgspec.Raw] | None:
-    """None if the metadata is not a JSON object."""
+    """The JSON text of each value in the metadata, by key; None if it is not a JSON object."""
     try:
         return _decode_members(metadata) if metadata and metadata != b"null" else {}
     except (ValueError, RecursionError):
@@ -149,7 +150,7 @@ def as_stored(request: AppendRequest, stored: Iterable[Event]) -> AppendRequest:
 
 
 def _merged(metadata: bytes, added: Mapping[str, bytes]) -> bytes:
-    """The metadata as written, and then the keys that it lacks, if it is an object."""
+    """Add the missing keys to the metadata, without encoding it again. Only a JSON object gets keys."""
     if (own := members_of(metadata)) is None:
         return metadata
     new = [b"%b:%b" % (msgspec.json.encode(key), raw) for key, raw in added.items() if key not in own]

@@ -24,7 +24,8 @@ ITEM_BYTES = 256
 NAME_BYTES = 64
 """Approximate memory of a label or an event type, without its characters."""
 UNDATED_US = 1
-"""As the `timestamp_us` of an append of marks alone, it leaves the partition's time as it is."""
+"""The `timestamp_us` for an append that must not advance its partition's time, so that an import can still
+store old events. The append takes the partition's time instead (`accepts_later_time`)."""
 
 
 class Grant(Enum):
@@ -61,9 +62,9 @@ class Field(NamedTuple):
     is_conditional: bool = False
     """Whether it makes the outcome depend on what is stored."""
     format_4: str = ""
-    """The feature of log format 4 in which it is stored."""
+    """If it needs log format 4, the name of that feature, such as "labels"."""
     protocol_3: str = ""
-    """What a node of protocol 2 cannot do for it."""
+    """If it needs protocol 3, what an older node cannot do, such as "store labels"."""
 
 
 def _of_parts(parts: Sequence[AppendPart]) -> Cost:
@@ -73,7 +74,7 @@ def _of_parts(parts: Sequence[AppendPart]) -> Cost:
 
 
 def _of_named(items: Sequence[tuple[Any, ...]]) -> Cost:
-    """For items that begin with a name. A caller's mark may have anything in its place."""
+    """The cost of marks or checks. Their names are not validated yet, and may not be strings."""
     names = [item[0] for item in items if isinstance(item[0], str)]
     return Cost(label_bytes([names]), ITEM_BYTES * len(items))
 
@@ -120,6 +121,7 @@ def _names_in(field: str) -> Callable[[AppendRequest], Iterable[str]]:
 
 
 def _unless_undated(request: AppendRequest) -> Iterable[str]:
+    """`Field.names` of a timestamp, which needs its grant unless it is `UNDATED_US` for marks alone."""
     return (
         ()
         if request.timestamp_us == UNDATED_US and not (request.parts or request.timer_streams())
@@ -184,7 +186,8 @@ options_of: Callable[[AppendRequest], object] = itemgetter(
     *[number for number, field in enumerate(FIELDS.values()) if not field.is_plain]
 )
 NO_OPTIONS = options_of(_DEFAULTS)
-"""Compiled code compares it with `options_of` itself, which runs no interpreted code."""
+"""What `options_of` returns if all fields except the plain ones have their defaults. Compiled code makes
+that comparison inline, to avoid a call into this interpreted module."""
 
 
 def is_plain(request: AppendRequest) -> bool:

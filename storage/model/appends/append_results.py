@@ -98,9 +98,9 @@ def result_of_retry(
     Deleted and erased events are compared by what is left of them: no digest of their data is kept, because
     the data could be guessed from it. Raises `Corrupt` if the stored data is corrupt.
 
-    `unmade` is `DuplicateIds.unmade`. A batch handler of release 0.4 sends no cause, and cannot resolve
-    that error. If a longer batch has stored all of its events, it gets their list instead, because that
-    batch's changes of timers are the newer ones.
+    `unmade` is the error to return if the stored append lacks some of the request's timer changes. A batch
+    handler of release 0.4, which sends no cause, cannot resolve that error. So if a longer batch has stored
+    all the request's events, and with them newer timer changes, that handler gets the ordinary conflict.
     """
     if not request.parts:
         marks = StoredAppend(stored.partition, stored.index, stored.first_position, (), stored.timestamp_us)
@@ -123,6 +123,7 @@ def result_of_retry(
         )
     ):
         return unmade or result_of(stored, duplicate=True)
+    # Not a retry. The details tell the client which of its events are stored, and where.
     conflict = EventIdConflict(
         f"the event ids of this append are already stored in partition {stored.partition}, position "
         f"{stored.first_position}, with other content. A retry must repeat the same events"
@@ -150,9 +151,10 @@ def result_of_retry(
 
 
 def _answer_to_probe(parts: Sequence[AppendPart], stored: StoredAppend) -> dict[str, object]:
-    """Clients up to release 0.6 look up ids by an append that cannot succeed, with one event in each part.
-    `begun` has `[part number, first version, last version]` for each id that begins a stored part. Both
-    versions are 0 if that part is of another stream."""
+    """The details of a conflict that answer a *probe*; empty for any other append. Clients up to release
+    0.6 look up ids with a probe: an append that cannot succeed, with one event in each part. `begun` has
+    `[part number, first version, last version]` for each id that begins a stored part. Both versions are 0
+    if that part is of another stream."""
     numbers: dict[bytes, int] = {}
     for number, part in enumerate(parts):
         chunk = part.chunks[0]
@@ -168,8 +170,8 @@ def _answer_to_probe(parts: Sequence[AppendPart], stored: StoredAppend) -> dict[
 
 
 def _part_begun_by_erased(parts: Sequence[AppendPart], stored: StoredAppend) -> Part | None:
-    """The stored part that begins with a request's only event, if that is an erased one of an import. Until
-    scavenging, the log has the original data and labels, which that event cannot repeat."""
+    """If the request is a single erased event, as from an import, the stored part that begins with its id.
+    Only the id is compared, because the log keeps the original data and labels until scavenging."""
     if [chunk.count for part in parts for chunk in part.chunks] != [1]:
         return None
     (event,) = unpack_chunks(parts[0].chunks)
@@ -183,8 +185,9 @@ def _matches_what_is_left(
     content: Sequence[Sequence[Chunk]],
     compares_data: bool,
 ) -> bool:
-    """Whether the events match stored parts whose events are partly deleted or erased, or a deletion
-    record, or differ only in what is not compared."""
+    """Whether the `wanted` events repeat the stored parts, although their bytes differ. Of deleted events,
+    only the count, the types and the part's first id are compared (rule 112). `_is_stored_as` compares the
+    other events."""
     left: dict[str, list[PackedEvent]] = {
         stream: unpack_chunks(chunks) for stream, chunks in wanted.items()
     }
@@ -256,8 +259,8 @@ def _repeated(
 def _deleted_after_first(
     stored: Part, deleted: int, parts: Sequence[AppendPart], wanted: dict[bytes, tuple[int, PackedEvent]]
 ) -> list[tuple[int, PackedEvent]]:
-    """The offsets and remnants of a part's other deleted events. Their ids are gone, so they are compared
-    as in `_matches_what_is_left`: they are the stream's next events, if their number and types fit."""
+    """Reconstruct a part's deleted events after the first, as `(offset, event without data)`. The log has
+    lost their ids, so the request's next events for the stream stand in, if their number and types fit."""
     first = wanted[stored.first_id][0]
     following = [
         event

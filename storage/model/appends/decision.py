@@ -1,6 +1,6 @@
 """Decides whether an append is accepted, and assigns its versions. Every backend and API uses this code.
 
-The order of the checks is part of the contract (RULES.md rule 27):
+The order of the checks is part of the contract (replication rule 27):
 
 1. *Is it well formed?* `append.partition_of_append` checks the streams, and `check_append` the rest. They
    raise `InvalidRequest` or `TooLarge` regardless of what is stored, even for a retry.
@@ -164,8 +164,8 @@ def decide(
     checked_to: int = 0,
 ) -> NewAppend | DuplicateIds | ExpectationFailed | Unfinished:
     """Return the append with its versions, or the reason not to write it. `checked` is the result of
-    `check_append`. `may_skip`: the caller writes the `skipped_versions` of a deletion. `checked_to` is
-    that of an earlier decision which was `Unfinished`."""
+    `check_append`. With `may_skip`, a deletion may skip versions, and the caller must write its
+    `skipped_versions`. To continue an `Unfinished` decision, pass its `checked_to`."""
     if (known := _earliest_known(request, checked, log)) is not None:
         return DuplicateIds(known)
     has_guards = (
@@ -257,7 +257,7 @@ def _expectation_of(request: AppendRequest) -> tuple[str, int]:
 def _decide_guards(
     request: AppendRequest, log: DecisionLog, checked_to: int
 ) -> DuplicateIds | ExpectationFailed | Unfinished | None:
-    """The reason not to write that lies outside the append's own streams, if there is one."""
+    """Check the *guards*: the receipt, marks, expected tag, checks and condition. None if all pass."""
     if request.receipt is not None and (rejected := _decide_receipt(request, request.receipt, log)):
         return rejected
     if request.marks and (settled := _decide_marks(request, log)) is not None:
@@ -275,6 +275,7 @@ def _decide_guards(
 def _decide_reopening(
     stream: str, expected: int, log: DecisionLog
 ) -> StreamDeleted | WrongExpectedVersion | None:
+    """The error for an append to a deleted stream, which counts as version 0; None if it may reopen."""
     if log.deletion(stream).forever:
         return StreamDeleted(stream)
     return None if is_met(expected, 0) else WrongExpectedVersion(stream, show_expected(expected), 0)
@@ -353,7 +354,8 @@ def _decide_barrier(
 def deletion_record(
     records: str, chunks: Sequence[Chunk], command: Deletion, state: DeletionState, log: DecisionLog
 ) -> NewAppend:
-    """The record of an accepted deletion that leaves its stream in this state."""
+    """The record of an accepted deletion that leaves its stream in this state (rule 102). `records` is the
+    name of the deletion stream, and `chunks` hold the command."""
     event_id, event_type, _, _, _ = unpack_chunks(chunks)[0]
     data = command.as_recorded().encode()
     stored = pack_chunks([(event_id, event_type, data, state.encode(), JSON)], compress=False)
@@ -367,8 +369,8 @@ def skipped_versions(request: AppendRequest, log: DecisionLog) -> list[NewAppend
     """The appends that must precede an accepted deletion, in its entry, if it skips versions (rule 106).
 
     They are what scavenging leaves of deleted events: a hollow part at the stream's first version, one at
-    its last, and those that the request has `remembered`. Other versions take no positions. The nodes of
-    0.3 can replicate it.
+    its last, and those that the request has `remembered`. Other versions take no positions. Even release
+    0.3 can replicate these appends.
     """
     command = deletion_in(request)
     if command is None:

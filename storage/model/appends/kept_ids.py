@@ -1,8 +1,8 @@
 """Ids that outlast the deduplication window, so that no later import stores a row twice (rule 137).
 
 An append with `keeps_ids` moves the mark `KEPT_IDS_MARK`. Scavenging removes the data of its deleted events
-as usual, but keeps that move and the hollow parts. Only another append with `keeps_ids` meets these ids
-after the window. For all other writers they count as unused.
+as usual, but keeps that move and the hollow parts. After the window, the ids still count as used for
+another append with `keeps_ids`, but as unused for all other appends.
 """
 
 from __future__ import annotations
@@ -15,10 +15,11 @@ from allsource.storage.model.partition import KEPT_IDS_MARK
 
 
 def keeps_ids(marks: Sequence[Mark]) -> bool:
-    """Whether the ids of the append with these marks stay."""
+    """Whether the stored append with these marks was written with `keeps_ids`."""
     return bool(marks) and marks[0].name == KEPT_IDS_MARK
 
 
 def keeping(stored: MarkAt | None, earlier: int = 0) -> tuple[Mark, ...]:
-    """The marks of such an append, which follows the `stored` move and `earlier` further ones."""
+    """The marks for an append with `keeps_ids`: one move of `KEPT_IDS_MARK` to its next position. `stored`
+    is that mark in the log, and `earlier` counts the preceding appends that are not in the log yet."""
     return (Mark(KEPT_IDS_MARK, (0 if stored is None else stored.position) + earlier + 1, 0),)

@@ -1,4 +1,4 @@
-"""Which appends may use the free space that `limits.disk_free_bytes_min` holds back (RULES.md rule 24).
+"""Which appends may use the free space that `limits.disk_free_bytes_min` holds back (replication rule 24).
 
 A nearly full disk rejects events. Two kinds of small writes must continue: consumers record their
 progress, and the operator changes the cluster map to add the nodes that end the shortage. The storage

@@ -1,11 +1,14 @@
-"""The stored outcome of a request that left no event with its id, by which the leader rejects a late copy.
+"""Receipts: the stored outcomes of requests that have an idempotency key, but have written no event.
+
+A retry is normally recognized by its event ids. A rejected request stores none, so a delayed copy of it
+could succeed after the client was told that it failed. The leader finds the receipt, and rejects the copy.
 
 A receipt consists of marks, because they take no position, no read or export returns them, and scavenging
 removes their old values. A partition has `RINGS` rings of `SLOTS` receipts, and the request's key selects
-one. `node.http.receipts` writes them.
+the ring. `node.http.receipts` writes them.
 
-The names are not reserved, because a leader of release 0.4 accepts no reserved mark. Only an administrator
-may move them.
+The marks' names are not reserved, because a leader of release 0.4 accepts no reserved mark. Only an
+administrator may move them.
 """
 
 from __future__ import annotations
@@ -40,7 +43,7 @@ class ReceiptKey(NamedTuple):
 
     @property
     def ring_mark(self) -> str:
-        """The mark that counts the ring's receipts in its generation."""
+        """The name of the mark whose generation counts the ring's receipts."""
         return f"{RECEIPT_MARKS}{self.ring}"
 
     def marks(self, slot: int) -> list[str]:
@@ -77,7 +80,8 @@ class Receipt(NamedTuple):
         return cls(Outcome.NOT_FOUND if isinstance(error, NotFound) else Outcome.INVALID)
 
     def rejection(self, stream: str, expected: int, cancelled: list[str]) -> Rejected:
-        """The error for a copy of the rejected request, which cancels these timers."""
+        """Rebuild the original error. The arguments are the request's stream, its expected version, and the
+        names of the timers that it cancels."""
         if self.outcome == Outcome.WRONG_VERSION:
             return WrongExpectedVersion(stream, show_expected(expected), self.detail)
         if self.outcome == Outcome.NOT_FOUND:

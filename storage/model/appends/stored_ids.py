@@ -1,5 +1,7 @@
-"""The read of what is stored under event ids. It finds the ids by which `decision` recognizes a retry:
-those that begin a part of an append, until its events have been deleted for the deduplication window."""
+"""Looks up the appends that have stored given event ids.
+
+Like the check for a retry, it finds only the first id of each part, and only until the append's events have
+been deleted for the deduplication window."""
 
 from __future__ import annotations
 
@@ -37,8 +39,8 @@ class StoredPart(NamedTuple):
 
 
 class LookupIds(NamedTuple):
-    """Find the appends in which these ids begin a part. With `keeps_ids`, it also finds the ids that only
-    an append with `keeps_ids` meets (`kept_ids`)."""
+    """Find the appends in which these ids begin a part. With `keeps_ids`, it also finds the ids that were
+    kept beyond the deduplication window (`kept_ids`)."""
 
     stream: str
     ids: Annotated[tuple[_EventId, ...], Meta(min_length=1, max_length=IDS_MAX)]
@@ -77,8 +79,11 @@ class FoundAppend(NamedTuple):
 
 
 class IdsPage(NamedTuple):
-    """The response for the first `answered` ids of a `LookupIds`, which are at least one. `began_kept`: the
-    request has `keeps_ids`, and the stream has lost events and began with such an append."""
+    """The response for the first `answered` ids of a `LookupIds`; it answers at least one.
+
+    `began_kept` says that the stream has deleted events, and that its first append kept its ids. It is set
+    only if the request has `keeps_ids`.
+    """
 
     partition: Natural
     answered: Natural

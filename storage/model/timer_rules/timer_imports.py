@@ -8,13 +8,16 @@ Throughout, `timers` is the record here, and `imported` comes from the source. B
 
     key           a short digest, usually of a timer's name; `imported.keys` are the fired names
     setting       the keys of a timer's name, event id and due time; `imported.ended` has each name's last
+    row           a `HistoryRow`: the setting of a name's newest timer, and what became of that timer
+    earlier       the digests of timers that no longer have a row; the record calls them `former`
     fingerprint   a digest that a timer shares with all its copies; `retired` has those of ended timers
     edition       the version of the source's record in an export
     omitted       the pending timers that an export's filter has left out
     cleared       the source's revision at the last deletion of all its timers
 
-A stream keeps only its last fingerprints, so it also remembers the latest edition from each source. An
-older edition can change only the timers that the latest has omitted.
+A stream keeps only its last fingerprints, so an old export could revive a forgotten timer. To prevent that,
+the stream also remembers the latest edition from each source. An older edition can change only the timers
+that the latest has omitted.
 """
 
 from __future__ import annotations
@@ -66,7 +69,8 @@ from allsource.storage.model.timers import (
 IMPORTED_MAX = 2 * TIMERS_MAX
 """How many imported timers and states of ended timers a stream remembers."""
 OLDER_EXPORT = "older_export"
-"""The `reason` of the error that has the `names` of timers which have ended or moved since their export."""
+"""The `reason` of the error for timers that have ended or moved since their export. It lists their
+`names`."""
 
 _SOURCES_MAX = 8
 """For how many sources a stream remembers the latest edition."""
@@ -114,7 +118,7 @@ def _copy_id(timers: StreamTimers, timer: SetTimer) -> bytes:
 
 
 def with_imported(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
-    """The timers after an import of what the source remembers."""
+    """Merge the source's past timers into the record, and end the copies whose originals have ended."""
     if (omitted := _omitted_by_later_edition(timers, imported)) is not None:
         ended = tuple(setting for setting in imported.ended if setting[:KEY_BYTES] in omitted)
         return _merged(timers, FiredTimers(imported.stream, (), (), 0, ended, b"")) if ended else timers
@@ -152,8 +156,8 @@ def _without_retired(timers: StreamTimers, imported: FiredTimers) -> StreamTimer
 
 
 def _omitted_by_later_edition(timers: StreamTimers, imported: FiredTimers) -> dict[bytes, bytes] | None:
-    """If a later edition than this one was imported, its omitted timers: the key of each id by that of its
-    name. Otherwise None."""
+    """None unless a later edition from this source is already imported. Then, the timers that the later
+    edition has omitted, as `{key of the name: key of the event id}`."""
     for each in timers.editions:
         if imported.edition and each.source == imported.source and imported.edition < each.edition:
             return _pairs_in(each.omitted)
@@ -168,7 +172,7 @@ def _merged(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
     source_rows, originals = _rows_to_import(timers, imported)
     ended_keys = {*imported.keys, *imported.cancelled}
     local_rows = {row.name_key: row for row in rows_in(timers.history)}
-    copies = {
+    ended_copies = {
         key
         for key in source_rows
         if key in ended_keys and key in local_rows and is_copy(timers, local_rows[key])
@@ -176,39 +180,39 @@ def _merged(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
     pending_names = {key_of(timer.name): timer.name for timer in timers.pending}
     inherited = _inherited_copies(timers, source_rows) & ended_keys
     timers = with_ended(
-        timers, {pending_names.pop(key) for key in (copies | inherited) & pending_names.keys()}
+        timers, {pending_names.pop(key) for key in (ended_copies | inherited) & pending_names.keys()}
     )
     # 2. Take the source's rows, except for pending names. An ended copy keeps its own row, because an
     # export from here may already have listed it.
-    for key in copies:
+    for key in ended_copies:
         if source_rows[key].has_fired or not local_rows[key].has_fired:
             source_rows[key] = row_in(timers.history, key)._replace(has_fired=source_rows[key].has_fired)
     rows = [row for key, row in source_rows.items() if key not in pending_names]
-    # 3. Update the fired names. One without a row in the import changes only if it is unchanged here.
-    listed = {keys[:KEY_BYTES] for keys in imported.ended}
+    # 3. Update the fired names. If the import has no row for a name, a change made here takes precedence.
+    with_source_row = {setting[:KEY_BYTES] for setting in imported.ended}
     changed_here = {
         *pending_names,
         *(key for key, row in local_rows.items() if row.set_at != NOWHERE or not row.id_key),
     }
     cleared = _no_longer_fired(timers, imported) & local_rows.keys()
     protected = changed_here - {key for key in cleared if is_copy(timers, local_rows[key])}
-    forgotten = {*imported.former_keys, *cleared} - listed - protected
-    fired = dict.fromkeys(key for key in timers.fired if key not in forgotten)
+    no_longer_fired = {*imported.former_keys, *cleared} - with_source_row - protected
+    fired = dict.fromkeys(key for key in timers.fired if key not in no_longer_fired)
     for row in rows:
         fired.pop(row.name_key, None)
     has_fired = {row.name_key for row in rows if row.has_fired} | (
-        set(imported.keys) - listed - changed_here
+        set(imported.keys) - with_source_row - changed_here
     )
     fired |= dict.fromkeys(key for key in imported.keys if key in has_fired)
     rows += [
         local_rows[key]._replace(ended_at=HERE, has_fired=False)
-        for key in sorted(forgotten & local_rows.keys())
+        for key in sorted(no_longer_fired & local_rows.keys())
     ]
     # 4. Store the rows. The source's other timers are remembered by their digests.
     timers = with_history_rows(timers, rows, TIMERS_MAX)
     remembered = set(settings_in(timers.history))
-    displaced = [digest_of_setting(keys) for keys in imported.ended if keys not in remembered]
-    timers = with_former(timers, [*digests_in(imported.earlier), *displaced], TIMERS_MAX)
+    without_row = [digest_of_setting(setting) for setting in imported.ended if setting not in remembered]
+    timers = with_former(timers, [*digests_in(imported.earlier), *without_row], TIMERS_MAX)
     timers = replace(timers, causes=timer_causes.with_imported(timers.causes, imported.reaches))
     return replace(timers, fired=tuple(fired)[-FIRED_MAX:], history_after=HERE, originals=originals)
 
@@ -274,17 +278,19 @@ def _rows_to_import(timers: StreamTimers, imported: FiredTimers) -> tuple[dict[b
         set(imported.cancelled),
     )
     rows = {}
-    for keys in imported.ended:
-        name, event_id, due = keys[:KEY_BYTES], keys[KEY_BYTES:-KEY_BYTES], keys[-KEY_BYTES:]
-        digest, here = digest_of_setting(keys), row_in(timers.history, name)
+    for setting in imported.ended:
+        name, event_id, due = setting[:KEY_BYTES], setting[KEY_BYTES:-KEY_BYTES], setting[-KEY_BYTES:]
+        digest, local_row = digest_of_setting(setting), row_in(timers.history, name)
         if originals.get(name) != digest:
             if originals.get(name) not in earlier and digest in timers.former:
                 continue  # the export is older than one that was imported
             originals.pop(name, None)
             originals[name] = digest
-        elif setting_of(here) != keys and not is_copy(timers, here):
+        elif setting_of(local_row) != setting and not is_copy(timers, local_row):
             continue  # the stream has changed this name since
-        elif (here.has_fired and here.set_at != NOWHERE) or not (name in fired or name in cancelled):
+        elif (local_row.has_fired and local_row.set_at != NOWHERE) or not (
+            name in fired or name in cancelled
+        ):
             continue
         rows[name] = HistoryRow(name, event_id, due, NOWHERE, HERE, name in fired)
     pairs = [name + digest for name, digest in originals.items()]

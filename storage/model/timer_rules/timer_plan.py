@@ -132,28 +132,29 @@ class Plan:
                 if by_others is Action.SKIP or (by_others is Action.DIVIDE and current.exists):
                     action = by_others
         # Update the row. Even a skipped cancellation can show how far a batch got.
-        after = row.seen_stored(self._cause) if self._is_stored else row
+        updated = row.seen_stored(self._cause) if self._is_stored else row
         if action is Action.MAKE:
             self.cancelled.append(name)
-            after = row.after_change(self._cause, current)
+            updated = row.after_change(self._cause, current)
         if claims:
-            after = after.after_claim(self._cause)
-        elif not (is_known or self._has_events) and after.cancelled != row.cancelled:
-            after = after.counting(self._cause)
-        if action is Action.MAKE or after != row:
-            self.rows.append(after)
+            updated = updated.after_claim(self._cause)
+        elif not (is_known or self._has_events) and updated.cancelled != row.cancelled:
+            updated = updated.counting(self._cause)
+        if action is Action.MAKE or updated != row:
+            self.rows.append(updated)
         return action is not Action.DIVIDE
 
     def is_behind(self, name: str) -> bool:
-        """Whether a cancellation that the stream remembers still changes a timer or a row."""
+        """Whether the record must change for a repeated cancellation, although the stream remembers its
+        append: the repetition ends the consumer's own timer, or shows how far a batch got."""
         row = self._state(name)[0]
         if self.follows_own_timer(name) or self._claims(row, is_known=True):
             return True
         return self._is_stored and row.seen_stored(self._cause) != row
 
     def _claims(self, row: Row, *, is_known: bool) -> bool:
-        """Whether this cancellation claims one of a failed batch. An append with events never does, because
-        their ids identify it."""
+        """Whether this cancellation claims one of a failed batch's cancellations. An append with events
+        never does, because its event ids already show whether it is a repetition."""
         return not (self._has_events or self._is_stored) and row.claims(self._cause, is_known=is_known)
 
     def _may_end_other(self, row: Row, current: Current) -> bool:
@@ -172,8 +173,8 @@ class Plan:
 
     def is_in_doubt(self, name: str, *, is_repeated: bool, is_new_timer: bool | None) -> bool:
         """Whether a batch must be divided, because this change may belong either to a redelivered event or
-        to a new one. With `is_repeated`, some events of the append are stored. `is_new_timer` is None for a
-        cancellation."""
+        to a new one. With `is_repeated`, some events of the append are stored. `is_new_timer` says whether
+        the timer to set is new to the stream, and is None for a cancellation."""
         row, current = self._state(name)
         has_effect = current.exists if is_new_timer is None else is_new_timer
         return (is_repeated and has_effect) or row.is_straddled_by(self._cause)

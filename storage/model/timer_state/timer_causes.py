@@ -4,20 +4,21 @@ Suppose that event 1 cancels a timer, and event 2 sets it again. If event 1 is r
 must not end the new timer. A cancellation has no id, so the client sends the *cause* of each change: the
 events that the handler was called with. A `Stamp` is a cause in a form that can be compared. The stream's
 timer record has a `Row` with the last stamps for each timer name and *consumer*: a group in one partition,
-or an ordered group with batches.
+or an ordered group with batches. A *call* is one invocation of the handler, and its changes are numbered
+*steps*. `timer_plan` applies the decisions to an append.
 
 A cancellation is skipped if the consumer has already made one for the same or later events, or if the timer
 belongs to a later event and has fired. Other changes are made. Four cases need more:
 
-- **Displaced timers.** A change may end a timer that a later event has set. The row remembers that timer,
-  and it is set again when the handler repeats it.
+- **Displaced timers.** A change may end a timer that a later event has set. That timer is then *owed*: the
+  row remembers it, and it is set again when the later event is redelivered.
 - **Claims.** A batch can fail at any event, so its stamp may cover events that it has not handled. Its
   events then arrive singly, and each that cancels *claims* one of the batch's counted cancellations. The
-  last claim shows how far the batch got. A parked event counts as a repetition only while one is left to
-  claim.
+  last claim shows how far the batch got. A parked event counts as a repetition only while a cancellation is
+  unclaimed.
 - **Superseded changes.** Once a stream may have forgotten old timers, it also skips any change of a name
   that the consumer has changed for a later event. This holds even after a reset with new handler code,
-unless the group or the timer is renamed.
+  unless the group or the timer is renamed.
 - **Reaches.** After an import, or a switch to or from ordered batches, the group is a new consumer without
   rows. The `Reach` of its old rows says up to which event it has made its cancellations.
 """
@@ -114,6 +115,8 @@ class Reach(NamedTuple):
         return Action.DIVIDE if self._covers(cause.first) else Action.MAKE
 
     def _covers(self, point: bytes) -> bool:
+        """Whether the event at `point` is within the reach. Across partitions, only times can be
+        compared."""
         timestamp_us, partition, position = _event_at(point)
         if partition == self.event_partition:
             return timestamp_us <= self.timestamp_us and position <= self.position
@@ -125,10 +128,11 @@ class Row(NamedTuple):
     requested change, and `current` is the name's newest timer."""
 
     key: bytes
+    """A digest of the group and the name, followed by the consumer's partition."""
     changed: Stamp = NEVER
     """The stamp of the last change."""
     timer: bytes = NO_TIMER
-    """The digest of the timer that this change has set."""
+    """The digest of the timer that the last change has set; `NO_TIMER` after a cancellation."""
     cancelled: Stamp = NEVER
     """The stamp of the latest cancellation, even if that found no timer."""
     displaced_for: bytes = b""
@@ -139,7 +143,7 @@ class Row(NamedTuple):
     """The same for a timer that the row did not know. This consumer may have set it before an import or an
     upgrade."""
     name_key: bytes = _NO_NAME
-    """Unknown in an imported row."""
+    """The digest of the timer's name; `_NO_NAME` in an imported row."""
     frontier: Stamp = NEVER
     """A stamp that covers the events of all changes so far."""
     is_interim: bool = False
@@ -161,6 +165,7 @@ class Row(NamedTuple):
     def cancellation(self, cause: Stamp, current: Current, *, has_events: bool) -> Action:
         """The action for a cancellation that may be a repetition. `has_events` says that its append has new
         events, besides those that an earlier delivery has stored."""
+        # Without a timer, making the cancellation only records it in the row.
         if not (current.exists or has_events):
             return Action.SKIP if self._is_redelivery(cause) else Action.MAKE
         if not current.exists or self.ends_own(cause, current):
@@ -169,6 +174,7 @@ class Row(NamedTuple):
             return Action.DIVIDE if cause.is_batch else Action.MAKE
         if self.yields(cause, current):
             return Action.SKIP
+        # The remaining cases compare the cause with the last cancellation, which needs events in order.
         is_unknown = cause.is_parked and not (self.may_claim(cause) or cause.call == self.cancelled.call)
         if is_unknown or not (cause.is_in_order or self.cancelled.is_in_order):
             return Action.MAKE  # only the key of the append can show that it was made
@@ -177,7 +183,9 @@ class Row(NamedTuple):
         return Action.SKIP if current.has_fired and self.is_before(cause, current) else Action.MAKE
 
     def setting(self, cause: Stamp, current: Current, *, may_be_forgotten: bool) -> Action:
-        """The action for a timer that the stream does not remember, in an append without events."""
+        """The action for setting a timer that the stream does not remember, in an append without events.
+        With `may_be_forgotten`, an earlier delivery may have set it before the bounded history
+        overflowed."""
         is_other_call = cause.call != self.changed.call
         if may_be_forgotten and is_other_call and self.supersedes(cause):
             return Action.SKIP
@@ -195,7 +203,7 @@ class Row(NamedTuple):
         return cause.call != self.changed.call or cause.precedes(self.cancelled)
 
     def may_claim(self, cause: Stamp) -> bool:
-        """Whether one of the unclaimed cancellations may belong to an event of this other call."""
+        """Whether the last cancelling batch has unclaimed cancellations, and may have had this event."""
         return self.unclaimed > 0 and self.cancelled.may_hold(cause)
 
     def claims(self, cause: Stamp, *, is_known: bool) -> bool:
@@ -229,8 +237,7 @@ class Row(NamedTuple):
         )
 
     def may_be_after(self, cause: Stamp, current: Current) -> bool:
-        """Like `ends_own`, but also true for the row's first cancellation if that only may follow the
-        consumer's timer."""
+        """Whether a cancellation `ends_own`, or is the row's first and `may_end_own`."""
         is_first = cause.is_in_order and self.cancelled == NEVER and self.may_end_own(cause, current)
         return is_first or self.ends_own(cause, current)
 
@@ -264,8 +271,9 @@ class Row(NamedTuple):
         return cause.is_in_order and not is_next and cause.is_within(self.frontier)
 
     def outdates(self, cause: Stamp, current: Current) -> bool:
-        """Whether the repetition of an earlier-set timer ends the current one, which is an interim timer of
-        a preceding event."""
+        """Whether repeating an old timer must cancel the current one. That is so if this redelivery has set
+        the current timer for an earlier event (`is_interim`), because the old timer would have replaced
+        it."""
         is_interim = self.is_interim and current.is_pending and cause.overlaps(self.frontier)
         return is_interim and self.is_after(cause, current)
 
@@ -361,7 +369,7 @@ def _partition_in(key: bytes) -> int:
 
 
 def _event_at(point: bytes) -> tuple[int, int, int]:
-    """The arguments of `point_of`."""
+    """Unpack a point into its timestamp, partition and position."""
     return int.from_bytes(point[:8]), int.from_bytes(point[8:10]), int.from_bytes(point[10:])
 
 
@@ -414,11 +422,12 @@ def setting_by_others(rows: Rows, own: Row, cause: Stamp) -> Action:
 
 
 def _superseded_key(row: Row) -> bytes:
+    """The key of the row's reach of superseded changes. It differs from the key for its cancellations."""
     return blake2b(row.key[:GROUP_KEY_BYTES], digest_size=GROUP_KEY_BYTES).digest()
 
 
 def _superseded_in(rows: Iterable[Row]) -> Iterator[Reach]:
-    """The reaches that end before the timestamp of each row's last change."""
+    """For each row, the reach of the superseded changes: it ends just before the row's last change."""
     for row in rows:
         timestamp_us, partition, position = _event_at(row.changed.first)
         if timestamp_us and position:
@@ -427,12 +436,13 @@ def _superseded_in(rows: Iterable[Row]) -> Iterator[Reach]:
 
 
 def _action_by(reaches: Iterable[Reach], cause: Stamp, partition: int) -> Action:
+    """Combine the actions of several reaches: SKIP takes precedence over DIVIDE, and DIVIDE over MAKE."""
     actions = {reach.cancellation(cause, partition) for reach in reaches}
     return next((each for each in (Action.SKIP, Action.DIVIDE) if each in actions), Action.MAKE)
 
 
 def packed_reaches(reaches: Iterable[Reach]) -> bytes:
-    """The form in which requests and results hold them."""
+    """Encode reaches for a request or a result."""
     return b"".join([_REACH.pack(*reach) for reach in reaches])
 
 
@@ -450,8 +460,9 @@ def exported(rows: Rows, *, may_have_forgotten: bool) -> bytes:
 
 
 def salvaged(rows: Rows, is_settled: Callable[[bytes], bool]) -> bytes:
-    """The packed reaches that a restore can take from later rows: those of the names that have not changed
-    since. A later cancellation of such a name has found no timer, so it may count as made."""
+    """The packed reaches that a restore can take from rows written after its point. `is_settled` says, by
+    name key, that the name's timer has not changed since that point. Any later cancellation of that name
+    has then found no timer, so it can safely count as made."""
     every = map(_unpacked, rows.values())
     return packed_reaches(
         _reaches_of(row for row in every if row.name_key == _NO_NAME or is_settled(row.name_key))
@@ -469,7 +480,7 @@ def with_imported(rows: Rows, reaches: bytes) -> Rows:
 
 
 def with_rows(rows: Rows, new: Sequence[Row]) -> Rows:
-    """The rows with new ones, which replace those of their keys."""
+    """Add or replace rows by their keys, and keep the newest `HISTORY_MAX`."""
     rows = dict(rows)
     for row in new[-HISTORY_MAX:]:
         rows.pop(row.key, None)

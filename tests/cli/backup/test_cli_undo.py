@@ -196,7 +196,7 @@ async def test_a_restore_repeats_a_truncation_by_a_user_under_a_policy(site):
     assert site.restore("--until", moment)[0] == 0
 
 
-async def test_the_policies_decide_about_a_truncation_without_a_label(site, monkeypatch):
+async def test_the_policies_decide_about_a_truncation_without_an_author(site, monkeypatch):
     def encode_like_0_8(state):
         return msgspec.json.encode(DeletionState(state.first_version))
 
