@@ -164,19 +164,19 @@ class Archive:
         """Read everything that these backups need, and return the findings of each. `progress` receives the
         number of positions in each segment, and the completed fraction."""
         findings: dict[str, Findings] = {}
-        users: dict[Segment, list[str]] = {}
+        needed_by: dict[Segment, list[str]] = {}
         for backup_id in ids:
             findings[backup_id] = Findings([], [])
             try:
                 for segment in self.manifest(backup_id).segments():
-                    users.setdefault(segment, []).append(backup_id)
+                    needed_by.setdefault(segment, []).append(backup_id)
             except Corrupt as error:
                 findings[backup_id].faults.append(error.message)
             except Archived:
                 findings[backup_id].archived.append(f"{BACKUPS}/{backup_id}.json")
-        for number, (segment, backups) in enumerate(users.items(), 1):
+        for number, (segment, backups) in enumerate(needed_by.items(), 1):
             try:
-                progress(sum(entry.count for entry in self.entries(segment)), number / len(users))
+                progress(sum(entry.count for entry in self.entries(segment)), number / len(needed_by))
             except Corrupt as error:
                 for backup_id in backups:
                     findings[backup_id].faults.append(error.message)
@@ -233,7 +233,8 @@ class Archive:
         return len(versions)
 
     def _remove_all(self, files: Collection[tuple[str, str]], noun: str) -> None:
-        """Remove these names or versions. A locked one does not keep the others from being removed."""
+        """Remove these `(name, version id)` pairs. A locked file is reported after the others are
+        removed."""
         refusals = []
         for name, version in files:
             try:

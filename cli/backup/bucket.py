@@ -128,8 +128,8 @@ class Bucket:
         return sum(upload["Key"].startswith(prefix) for page in pages for upload in page.get("Uploads", ()))
 
     def _versions(self, folder: str, removing: Collection[str]) -> list[Version]:
-        """The versions that remain of removed files, and those that would remain of the files in
-        `removing`."""
+        """In a bucket with versioning, the old versions of removed files. It includes the versions that
+        would remain if the files in `removing` were removed too."""
         markers = {"NextKeyMarker": "KeyMarker", "NextVersionIdMarker": "VersionIdMarker"}
         versions = [
             Version(self._name(item), item.get("VersionId", ""), item["Size"])

@@ -155,8 +155,8 @@ def _begin(archive: Archive, empty: Manifest, *, full: bool, allow_archived: boo
 
 
 def _finish(archive: Archive, manifest: Manifest, resumed: str) -> Manifest:
-    """Store the final manifest, and return it. If a later backup has finished first, withdraw this one and
-    return that one, because `prune` may have removed this one's segments."""
+    """Store the final manifest, and return it. If a later backup has finished first, `prune` may have
+    removed this backup's segments. This backup is then withdrawn, and the later manifest is returned."""
     _check_same_cluster(archive, manifest)
     if _newest(archive) < manifest.id:
         try:
@@ -351,6 +351,7 @@ class _Copy:
         return all(are_exact)
 
     async def _extend(self, partition: int, last: int, node: str) -> bool:
+        """Run `_copy_log` once a slot is free. A failure skips the node for the rest of the round."""
         async with self._slots:
             try:
                 return node not in self._failures and await self._copy_log(partition, last, node)
@@ -365,7 +366,7 @@ class _Copy:
         Only the scavenging by `node` itself matters. It was the leader at the cut, so any entry that it
         received from a peer was scavenged before the cut.
         """
-        end, as_of, size = self._manifest.end(partition), last, 0
+        end, rewritten_as_of, size = self._manifest.end(partition), last, 0
         entries: list[Entry] = []
         cleared: list[tuple[int, int]] = []
         while True:  # also with nothing to copy, to compare the histories
@@ -376,7 +377,7 @@ class _Copy:
                     f" after `unsafe-recover`; {_TAKE_FULL}, or choose another destination"
                 )
             if any(map(may_be_rewritten, new)):
-                as_of = max(as_of, page.rewritten_as_of, new[-1].index)
+                rewritten_as_of = max(rewritten_as_of, page.rewritten_as_of, new[-1].index)
             if new:
                 self._indexes_read += new[-1].index - end.index
                 self._progress(sum(entry.count for entry in new), self._indexes_read / self._indexes_wanted)
@@ -388,11 +389,12 @@ class _Copy:
                 times, indexes = zip(*cleared, strict=True)
                 before, cut = (min(times), min(indexes)), (self._manifest.taken_us, last)
                 await self._store(
-                    partition, *encode_segment(self._manifest.id, entries, end, as_of, before, cut)
+                    partition,
+                    *encode_segment(self._manifest.id, entries, end, rewritten_as_of, before, cut),
                 )
                 entries, cleared, size = [], [], 0
             if end.index >= last:
-                return as_of == last
+                return rewritten_as_of == last
 
     async def _store(self, partition: int, segment: Segment, content: bytes) -> None:
         """Write a segment, and save the unfinished manifest if that is due."""

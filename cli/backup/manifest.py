@@ -60,7 +60,7 @@ class Segment(msgspec.Struct, frozen=True, omit_defaults=True):
     first: int
     end: LogEnd
     highest_copy: int = 0
-    """The highest replica number in its configurations (RULES.md rule 41)."""
+    """The highest replica number in its configurations (replication rule 41)."""
     deletion: tuple[int, int] = (0, 0)
     """The timestamp and index of its last deletion record."""
     rewritten: int = 0
@@ -133,8 +133,8 @@ def deleted_since(manifests: Iterable[Manifest]) -> int | None:
             cut = manifest.taken_us, manifest.end(partition).index
             ahead = periods_in(log)
             for segment in log:
-                # Only the chain's first files need this check. They already bound the result for later
-                # deletions.
+                # Only the chain's first files are checked for a clock that was ahead. They were copied
+                # earliest, so they already bound the result for later deletions.
                 periods = ahead if segment.cut == log[0].cut else set()
                 clean_us = _clean_before(segment, manifest.id, cut, periods)
                 logs.setdefault(partition, []).append((segment, clean_us))
@@ -160,7 +160,8 @@ def _clean_before(
     """The time before which a segment holds no deleted data, or 0 if a wrong clock makes it unknown.
 
     `cleared_before` is a node's timestamp, so it is trusted only up to the time at which the segment was
-    copied. The other arguments describe a backup that lists the segment.
+    copied. `backup_id` and `cut` (a time and an index) belong to a backup that lists the segment, and
+    `ahead` has the periods in which the log's time was ahead.
     """
     time_us, index = segment.cleared_before
     if segment.cut or backup_id in segment.name:

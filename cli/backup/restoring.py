@@ -303,6 +303,7 @@ class BackupRestore(Restore):
             )
 
     def _scavenged_timers(self, partition: int, until_us: int, *, revive_timers: bool) -> ScavengedTimers:
+        """Read a partition's log twice: to find the scavenged timer records, and to reconstruct them."""
         end = self._ends[partition]
         timers, last = ScavengedTimers(end.index, end.timestamp_us, until_us), end.index
         for segment in self.manifest.logs[partition]:
@@ -420,8 +421,8 @@ class BackupRestore(Restore):
 
     @cached_property
     def _policy_history(self) -> list[tuple[int, Policies]]:
-        """Each set of policies that the cluster has had, with its timestamp. A deletion record of 0.8 does
-        not say who wrote it."""
+        """Each set of policies that the cluster has had, with its timestamp. Rules 127 and 129 depend on
+        them."""
         return [
             (entry.timestamp_us, StoredPolicies.of(event).policies)
             for segment in self._newest.logs[partition_of(POLICY_STREAM, len(self._newest.logs))]
@@ -506,7 +507,7 @@ def _named(streams: list[str]) -> str:
 
 
 def _may_be_dated_ahead(earlier: Manifest, later: Manifest) -> bool:
-    """Whether the later backup shows that a clock went back behind the earlier one."""
+    """Whether the earlier backup's time may be too late: a clock has since shown an earlier time."""
     return earlier.taken_us > later.taken_us or any(
         clock_us < earlier.taken_us
         for old, log in zip(earlier.logs, later.logs, strict=False)

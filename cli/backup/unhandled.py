@@ -22,6 +22,7 @@ from allsource.storage.model.stream_names.groups import (
 )
 
 _MARKS = mark_of_group("")
+"""The common prefix of the names of groups' marks."""
 
 
 def groups_in(restored: Iterable[Entry]) -> set[str]:
@@ -69,7 +70,7 @@ class _PartitionScan:
         """By group and position, whether the parked event is missing."""
 
     def read(self, entry: Entry) -> None:
-        """Take the next entry of the log."""
+        """Note the entry's group marks, missing events and parked events. Call it in log order."""
         if entry.kind == GAP and entry.count:
             self._last_unattributed = entry.next_position - 1
         for append in entry.appends:
@@ -88,7 +89,7 @@ class _PartitionScan:
                     )
 
     def _is_link_to_missing_event(self, link: Event) -> bool:
-        """Whether this *link*, a record in a group's stream of parked events, points to a missing event."""
+        """Whether this *link*, a record by which a group parks an event, points to a missing event."""
         if (event := parked_event(link)) is None or event.stream not in self._missing:
             return False
         first, last = self._missing[event.stream]

@@ -1,10 +1,10 @@
 """`allsource unsafe-recover`: continues partitions from one node after a permanent loss of quorum.
 
-No surviving node can know whether the lost majority committed more, so the operator must decide (RULES.md
-rule 30). The command shows how far each local replica reaches, and changes nothing until the operator names
-partitions. The local replica then becomes the only member of its Raft group (`model.recovery.forced`): its
-entries are committed, and everything else is lost. The partition's log records the recovery permanently,
-and the node logs it at its next start.
+No surviving node can know whether the lost majority committed more, so the operator must decide
+(replication rule 30). The command shows how far each local replica reaches, and changes nothing until the
+operator names partitions. The local replica then becomes the only member of its Raft group
+(`model.recovery.forced`): its entries are committed, and everything else is lost. The partition's log
+records the recovery permanently, and the node logs it at its next start.
 
 A partition with no replica left can be restarted empty, if the operator names it and has declared all its
 nodes lost.
@@ -107,18 +107,20 @@ def unsafe_recover(
         # has.
         newest = _newest_map(storage, settings, node_id)
         copies = LocalReplicas(storage, settings.partitions + 1).kept
-        kept = [
+        replicas = [
             _load_replica(storage, partition, replica_name(node_id, copy))
             for partition, copy in copies.items()
         ]
         if as_json:
-            partitions = [each.as_json() for each in kept]
+            partitions = [each.as_json() for each in replicas]
             echo_json({"node": node_id, "map_version": newest.version, "partitions": partitions})
             return 0
-        _show(node_id, kept, newest)
-        gone = [] if lost is None else _parse_lost(settings, newest, node_id, lost)
-        empty = _empty_replacements(newest, node_id, copies, [*gone, *_declared_lost(storage, newest)])
-        chosen = [] if dry_run and given is None else _choose_partitions(kept, empty, given)
+        _show(node_id, replicas, newest)
+        lost_nodes = [] if lost is None else _parse_lost(settings, newest, node_id, lost)
+        empty = _empty_replacements(
+            newest, node_id, copies, [*lost_nodes, *_declared_lost(storage, newest)]
+        )
+        chosen = [] if dry_run and given is None else _choose_partitions(replicas, empty, given)
         names = _listed(_numbers(chosen))
         if dry_run:
             say(f"partition {names} would be recovered; {NOTHING_CHANGED}" if chosen else NOTHING_CHANGED)
@@ -128,26 +130,30 @@ def unsafe_recover(
             confirm(f"Recover partition {names} and discard the events that only other nodes stored?")
         with_map = any(each.state.partition == newest.control for each in chosen)
         if with_map and lost is None:
-            gone = _parse_lost(settings, newest, node_id, _ask_for_lost())
+            lost_nodes = _parse_lost(settings, newest, node_id, _ask_for_lost())
         storage.put_meta(
-            {_LOST + each.id: each.replica_id.encode() for each in newest.members if each.id in gone}
+            {_LOST + each.id: each.replica_id.encode() for each in newest.members if each.id in lost_nodes}
         )
-        term = max((each.state.hard.term for each in kept), default=0)
+        term = max((each.state.hard.term for each in replicas), default=0)
         for each in chosen:
             _recover(storage, node_id, each, term)
         if with_map:
-            _append_map(storage, recovered(newest, gone, int.from_bytes(os.urandom(8))))
-        gone = sorted({*gone, *_declared_lost(storage, newest)}, key=by_id)
+            _append_map(storage, recovered(newest, lost_nodes, int.from_bytes(os.urandom(8))))
+        lost_nodes = sorted({*lost_nodes, *_declared_lost(storage, newest)}, key=by_id)
     finally:
         storage.close()
     say(f"recovered {pluralize(len(chosen), 'partition')} with {node_id} as the only replica")
-    left = [each for each in kept if each not in chosen]
-    for line in _still_unavailable(file, node_id, newest, gone, left, [*copies, *_numbers(chosen)]):
+    unrecovered = [each for each in replicas if each not in chosen]
+    for line in _still_unavailable(
+        file, node_id, newest, lost_nodes, unrecovered, [*copies, *_numbers(chosen)]
+    ):
         say(line)
     say(f"start it: {to_type('node', file, '--id', node_id)}")
     # An earlier recovery of the map may already have allowed these nodes to rejoin empty.
     awaited = {member.id for member in newest.members if is_awaited(member)}
-    for line in _next_steps(file, node_id, chosen, gone, may_return=with_map or awaited.issuperset(gone)):
+    for line in _next_steps(
+        file, node_id, chosen, lost_nodes, may_return=with_map or awaited.issuperset(lost_nodes)
+    ):
         say(line)
     return 0
 
@@ -210,8 +216,8 @@ def _open(settings: Settings, file: Path, node_id: str) -> Storage:
 
 
 def _load_replica(storage: Storage, partition: int, replica: str) -> _LocalReplica:
-    """Load a replica's state. One that merely has events which another recovery gave up (`SURPLUS`) counts
-    as intact."""
+    """Load a replica's state. A `SURPLUS` replica counts as intact: its only fault is that it has events
+    which a recovery on another node has discarded."""
     try:
         damage = recorded_damage(storage, partition)
         return _LocalReplica(storage.load(partition), replica, "" if damage.startswith(SURPLUS) else damage)

@@ -82,9 +82,10 @@ class Head(NamedTuple):
     version: int
     first_version: int
     deleted_at: int = 0
-    """The version, if the stream is deleted now."""
+    """Equal to `version` if the stream is deleted now, and otherwise 0."""
     is_truncated: bool = False
     erased: int = 0
+    """The number of erased events."""
 
     @property
     def has_events(self) -> bool:
@@ -248,7 +249,7 @@ class Destination:
         partition, times = partition_of(stream, self.partitions), set[int]()
         read = partial(self.client.read_partition, partition, limit=_PAGE, timeout_s=CALL_S)
         with suppress(AccessDenied):
-            # Read through the append. Its events share a timestamp, so a second one is past its end.
+            # Look for a readable event with the id. The append ends where the timestamp changes.
             while len(times) < 2:
                 page = await self.retrying(read, from_position=position)
                 # An event that is hidden from this user has an id of zeros, and may be the one.
@@ -281,7 +282,8 @@ class Destination:
 
     async def move_marks(self, partition: int, marks: tuple[Mark, ...], *, keep_times: bool) -> None:
         """Move marks without advancing the partition's time, so that it still accepts events with old
-        times. If the leader refuses that, move them at the current time, or raise with `keep_times`."""
+        times. If the leader refuses that, the marks move at the current time. With `keep_times`, the
+        refusal is raised instead."""
         append, request = self.client._append_reserved, AppendRequest((), marks=marks, partition=partition)
         with suppress(MarkRefused):  # a lost attempt has moved them
             try:

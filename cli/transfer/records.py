@@ -58,6 +58,7 @@ async def read_records(
     seen_streams: set[str] = set()
     erased_after_deletion: dict[str, list[tuple[int, int]]] = {}
     timer_removals: dict[str, DeletionRecord] = {}
+    # Read backward, so that each stream's first record found is its newest.
     while start >= max(first, 1):
         limit = min(_PAGE, start + 1 - first)
         page = await client.read_stream(name, from_version=start, limit=limit, backward=True)

@@ -11,6 +11,7 @@ from allsource.storage.model.errors import InvalidRequest
 
 @contextmanager
 def explaining_disk_errors() -> Iterator[None]:
+    """Convert a failure of a temporary database, such as a full disk, to `InvalidRequest`."""
     try:
         yield
     except sqlite3.OperationalError as error:

@@ -45,7 +45,8 @@ Lineage = Sequence[Fork]
 
 
 def history_id(entropy: bytes) -> int:
-    """A history id that depends on these bytes alone. It is never 1, which restores of 0.3 used."""
+    """A history id that depends on these bytes alone. It is never `ORIGIN`, nor 1, which restores of 0.3
+    used."""
     return zlib.crc32(entropy) % (HISTORY_MAX - 1) + 2
 
 

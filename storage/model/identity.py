@@ -9,7 +9,7 @@ FOUNDING_ID = "founding_id"
 
 
 class Identity(NamedTuple):
-    """The identity of a data directory (RULES.md rule 9)."""
+    """The identity of a data directory (replication rule 9)."""
 
     cluster_id: str
     node_id: str

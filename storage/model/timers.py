@@ -31,7 +31,7 @@ TIMER_BYTES_MAX = 256 << 10
 FIRED_MAX = 1024
 """How many names of fired timers a stream remembers, to reject their cancellation."""
 KEY_BYTES = 8
-"""The size of the digest by which it remembers a name."""
+"""The size of a key: the digest by which a stream remembers a name, a timer or a request."""
 HISTORY_MAX = 256
 """How many names the history of a stream holds."""
 POINT_BYTES = 18
@@ -148,8 +148,8 @@ class Edition(NamedTuple):
 
 
 class FiredTimers(NamedTuple):
-    """What an import brings of a stream's past timers (rule 139). In a request that also sets timers, it
-    only says where those come from."""
+    """A stream's past timers, fired or not, as an import sends them (rule 139). In a request that also sets
+    timers, it only identifies the source of those timers."""
 
     stream: str
     keys: NameKeys

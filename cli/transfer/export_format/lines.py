@@ -81,7 +81,7 @@ class Header(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
     @property
     def has_whole_streams(self) -> bool:
-        """`whole_streams`, whichever release wrote the export."""
+        """`whole_streams`, corrected for release 0.3: only a filter by time or type makes it false."""
         start = str(self.events.get("from", "start")).lower()
         return self.whole_streams or (start == "start" and not {"type", "not_type"} & self.events.keys())
 
@@ -196,7 +196,7 @@ class ExportedReach(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 
 class EndedTimers(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """What a stream remembers of the timers that were set in it (`FiredTimers`)."""
+    """A stream's past timers, as digests. `timer_imports` defines the terms in the fields' names."""
 
     stream: str
     fired: NameKeys
@@ -220,8 +220,8 @@ DeletionCursor = dict[int, tuple[int, int]]
 
 
 class Barrier(NamedTuple):
-    """A partition's newest deletion record after which the data of ended timers counts as deleted
-    (rule 126)."""
+    """A partition's newest deletion record that may have erased the data of timers. An import then writes a
+    timer barrier, so that the copies of that data count as deleted too (rule 126)."""
 
     timestamp_us: Natural
     version: Annotated[int, msgspec.Meta(ge=1, le=SKIP_MAX)]

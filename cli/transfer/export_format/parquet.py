@@ -124,7 +124,7 @@ class Dataset:
         self._present: set[tuple[str, int, str]] = set()
         """The stream, version and id of each event that the incomplete sections already hold."""
         self._last_run = ""
-        """The last folder of the newest section, if that is complete and has ended a run."""
+        """The day folder in which the previous run ended; empty if the newest section did not end a run."""
         sections = _files_by_section(directory)
         self._number = max(sections, default=0)
         self._lacks_labels = False
@@ -176,7 +176,8 @@ class Dataset:
         return self._size >= SECTION_BYTES
 
     def end_run(self, cursor: str, now_us: int) -> int:
-        """Like `end_section`, for the last section of a run."""
+        """Write the run's last section, and return its number of events. An empty section is written at
+        most once a day."""
         today = _folder_of(now_us // _DAY_US)
         if not self._events and self._last_run >= today:
             return 0

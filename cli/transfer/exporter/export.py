@@ -438,6 +438,8 @@ class Export:
             )
 
     def _selected_after(self, version: int, records: list[DeletionRecord]) -> list[DeletionRecord]:
+        """The records after this version of the deletion stream that are barriers or of selected
+        streams."""
         return [
             each
             for each in records
@@ -454,6 +456,7 @@ class Export:
         # No barrier is needed if the export has never had a timer of this partition.
         if partition not in self._ended_cursor and partition not in found.changed:
             return
+        # An earlier run's barrier is settled now, because this run has read the timers again.
         known = [self._barriers[partition]._replace(is_settled=True)] if partition in self._barriers else []
         for each in removals:
             is_settled = each.position <= found.positions.get(partition, 0)

@@ -23,8 +23,8 @@ from allsource.storage.subscriptions.subscription import Start
 def subscribed(
     client: Client, selection: Selection, *, after: str = "", start: Start = "beginning"
 ) -> Subscription:
-    """A subscription to the selected events. It counts every deleted position, because an export keeps the
-    ids of all deleted events."""
+    """A subscription to the selected events. Each batch counts all deleted events that it passes over, so
+    that an export knows when to fetch their ids (rule 134)."""
     events = client.subscribe(
         stream=selection.stream or None,
         tag=selection.tag or None,

@@ -142,8 +142,9 @@ def _simultaneous(runs: Iterable[tuple[int, Step]], sources: int, partitions: in
     """Yield the items of each original time.
 
     The items of one source partition may go to several partitions here. The partition that gets the last
-    event is then yielded separately, after the others. An export uses that event to say how far a group has
-    got (`reaches`), so it must remain the last.
+    event is then yielded separately, after the others. An export may say that a group has handled
+    everything up to that event (`reaches`). Across partitions that is decided by time, so the event must
+    get the latest one.
     """
     for _, same_time in groupby(runs, lambda run: run[0]):
         items = [item for _, run in same_time for item in run]

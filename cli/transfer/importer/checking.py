@@ -3,8 +3,9 @@
 An import that stops midway may be impossible to complete. A partition accepts no time before that of its
 newest event, and correcting a row can change the derived ids of rows that are already stored.
 
-An event is *passed* if it keeps its time, and its partition already has an event of that time or later. An
-older event cannot be appended, so the check looks for each passed event in its stream.
+With `--keep-times`, an event is *passed* if its partition already has an event of that time or later. It
+may be too old to append, which is harmless if an earlier import has stored it. So the check looks for each
+passed event in its stream.
 
 A pipe can be read only once. Without `--sort`, only the ids at its beginning are checked (`piped`).
 """
@@ -130,7 +131,9 @@ class InputCheck:
         self._in_export = False
         self._last_line = 0
         self._has_several_parts = False
+        """Whether an export follows other input, which `--sort` does not accept."""
         self._last: dict[int, Stored] = {}
+        """By partition, the input's latest event so far."""
         self._first_new_us: dict[int, int] = {}
         """By partition, the input's earliest time after the newest event."""
         self._is_overtaken = False
@@ -166,7 +169,8 @@ class InputCheck:
             raise InvalidRequest(f"{problem}: correct the option, or drop it")
 
     def _add_other(self, record: Record, fields: Fields) -> bool:
-        """Take a line of an export that is not an event. Returns False if the check ends before it."""
+        """Check a line that is not an event. Returns False at the header of an export that gets new times
+        (`is_done`)."""
         reader, completeness = self._reader, self._completeness
         if self._rows is not None:
             self._rows.discard()
@@ -190,6 +194,8 @@ class InputCheck:
         return True
 
     def _end_export(self) -> None:
+        """Add the reused ids of the input so far to `unindexed`. Each export is checked for them on its
+        own."""
         if self._reused is not None:
             self.unindexed |= self._reused.take()
         self.close()

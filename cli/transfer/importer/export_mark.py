@@ -13,6 +13,7 @@ from allsource.storage.model.partition import partition_of
 from allsource.storage.model.reads.subscriptions import EventSource
 
 _OFFSET_LIMIT = 1 << 44
+"""The mark's generation is `restarts * _OFFSET_LIMIT + offset`."""
 
 
 class Section(NamedTuple):
@@ -64,6 +65,7 @@ class ExportMark:
         return Section(size, mark.position) if size and not again else None
 
     async def move(self, section: Section) -> None:
+        """Record that the export is imported up to the end of this section."""
         generation = self._restarts * _OFFSET_LIMIT + section.size
         with suppress(MarkRefused):  # another import is further ahead
             await self._client.move_marks(self._partition, [Mark(self._name, section.check, generation)])

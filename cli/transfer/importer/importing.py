@@ -78,7 +78,7 @@ real section."""
 _PAUSE_S = 1.0
 """If a pipe is silent for this long after a finished export, the export is stored. More runs may follow."""
 _READ_AGAIN = (b'{"deletion":', b'{"deleted_events":', *TIMER_LINES)
-"""How the lines begin that are applied again, even before the mark."""
+"""The prefixes of deletion and timer lines, which a resumed import applies again even before the mark."""
 _MANY_TIMES = 20_000
 """With more distinct timestamps, causal order is slow enough for a warning."""
 _EVENTS_ONLY = (
@@ -143,9 +143,9 @@ class Import:
         self._check: InputCheck | None = None
         self._sorted = SortedInput(self._reader, partial=partial) if sort else None
         self._uses_marks = not (partial or keep_times or sort or undelete)
-        """Whether the progress is recorded. A move of the mark would advance its partition's time
-        (`keep_times`), and claim that the deletions are applied (`undelete`). Partial or sorted input lacks
-        the export's sections."""
+        """Whether a mark records the progress. With `keep_times`, moving the mark would advance its
+        partition's time. With `undelete`, the mark would claim that skipped deletions are applied. Partial
+        or sorted input lacks the export's sections."""
         self._completeness = Completeness()
         self._later = LaterLines(notes_events=undelete)
         self._part: InputPart | None = None
@@ -244,8 +244,8 @@ class Import:
             progress.end()
 
     async def _look_ahead(self, batches: Iterable[Iterable[Record]]) -> int:
-        """Show the records to `_later`, which notes the erasures of earlier events. Returns their
-        number."""
+        """Read ahead, so that `_later` knows which events a later line erases. Returns the number of
+        records."""
         count = 0
         with suppress(InvalidRequest):  # the import stops when it reaches that line
             for batch in batches:
@@ -396,7 +396,8 @@ class Import:
         readable.clear()
 
     async def _set_timers(self, client: Client, timers: InputTimers, events: int, is_own: bool) -> None:
-        """Set the timers of an export that has ended after this many events."""
+        """Set the timers of an export that has ended after this many events, unless this cluster has made
+        the export (`is_own`). With `--undelete`, also report the timers that do not come back."""
         count = timers.end(events)
         if self._skip_timers or is_own:
             self.report.skipped_timers += count

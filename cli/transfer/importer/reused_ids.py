@@ -33,7 +33,7 @@ class ReusedIds:
         self._previous: tuple[str, int] = ("", 0)
 
     def add(self, events: Iterable[Stored]) -> None:
-        """Take the next events of one export or other input, with their original times."""
+        """Remember the ids of the next events. The events must still have their original times."""
         for each in events:
             key = each.event.id + partition_of(each.stream, self._partitions).to_bytes(2)
             # `follows`: it has the stream and time of the previous event, so they may have shared a part.

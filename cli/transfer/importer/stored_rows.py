@@ -1,8 +1,8 @@
 """Finds out, before an import's first write, which rows of the input their streams already have.
 
-A row is *passed* if it keeps its time, and its partition already has an event of that time or later. A
-passed row that its stream lacks is *late*. The cluster may reject it, because times never decrease in a
-partition.
+Times never decrease in a partition, so an import with `--keep-times` could fail midway at an old row. A row
+is *passed* if its partition already has an event of that time or later. That is harmless if the row is
+stored. Otherwise the row is *late*, and `checking` can reject the input in advance.
 """
 
 from __future__ import annotations

@@ -65,6 +65,8 @@ class _Index:
         self.names = header.index_names
         self._other_names, self._warn = header.names, warn
         self._has_numbers = dict.fromkeys(wanted, False)
+        """By column, whether it holds row numbers to drop. A column that an option names is never
+        dropped."""
 
     def values(self, cells: list[str]) -> dict[str, object]:
         """A row's index cells by name, without row numbers."""

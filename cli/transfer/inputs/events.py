@@ -4,8 +4,9 @@ An object is a line as `export` writes it, of which only `stream`, `type` and `d
 CloudEvent. `foreign` renames the fields of other formats.
 
 An event without an id gets a hash of its content and of the previous such id in its stream. So the same
-input always gives the same ids, and two equal lines get different ones. The chain is per stream because an
-error stops each stream at a different line: a corrected file must keep the ids of the other streams.
+input always gives the same ids, and two equal lines get different ones. Each stream has its own chain of
+ids. When a line fails, other streams may already have stored later lines, and correcting it must not change
+their ids.
 """
 
 from __future__ import annotations
@@ -451,6 +452,7 @@ def _canonical(raw: bytes) -> bytes:
 _decode_texts = msgspec.json.Decoder(dict[str, str]).decode
 _encode_texts = msgspec.json.Encoder(order="sorted").encode
 _decode_keeping_digits = json.JSONDecoder(parse_int="#".__add__, parse_float="#".__add__).decode
+"""Parses each number as a string, such as "#1.50", so that its digits survive."""
 _encode_sorted = json.JSONEncoder(sort_keys=True, separators=(",", ":"), ensure_ascii=False).encode
 
 

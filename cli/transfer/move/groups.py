@@ -2,7 +2,9 @@
 
 A group is created paused before the events are copied, and started after them. Events get new positions,
 but a read model's table still holds the old ones. So the group's definition gets an *origin*: the old and
-new ends of the partitions, with which a member converts the table.
+new ends of the partitions, with which a member converts the table's positions.
+
+A member *claims* a partition by raising the generation of the group's marks there.
 """
 
 from __future__ import annotations
@@ -74,14 +76,14 @@ class MovedGroup:
         await self._cluster.retrying(client.append, stream_of_group(name), events)
 
     async def _set_positions(self, positions: Sequence[int], generation: int) -> None:
-        """Set the group's position in each partition, with the marks of its last claim."""
-        described = [mark._replace(generation=generation) for mark in self._last_claim()]
+        """Set the group's position in each partition, and copy the marks of `_last_claim` beside it."""
+        claim_marks = [mark._replace(generation=generation) for mark in self._last_claim()]
 
         async def set_in(partition: int) -> None:
             position = Mark(mark_of_group(self._name), positions[partition], generation)
-            # With the skip mark, the move counts as a reset, which scavenging keeps (rule 115).
+            # With the skip mark, this position counts as a reset, which scavenging keeps (rule 115).
             skip = Mark(skip_mark(self._name), 0, generation)
-            await self._cluster.move_marks(partition, (position, skip, *described), keep_times=True)
+            await self._cluster.move_marks(partition, (position, skip, *claim_marks), keep_times=True)
 
         await for_each(range(len(positions)), set_in)
 

@@ -79,9 +79,12 @@ class Source(NamedTuple):
         so they include those of outboxes in other databases: without its marks, a relay may store a row
         again.
         """
-        settled = (_OUTBOX,) if partitions == len(self.marks) else self.outboxes
+        needing_no_choice = (_OUTBOX,) if partitions == len(self.marks) else self.outboxes
         return {
-            name for own in self.marks for name in own if not name.startswith((mark_of_group(""), *settled))
+            name
+            for own in self.marks
+            for name in own
+            if not name.startswith((mark_of_group(""), *needing_no_choice))
         }
 
     def marks_to_copy(self, partitions: int, choice: str | None) -> list[list[Mark]]:

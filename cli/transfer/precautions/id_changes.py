@@ -5,9 +5,9 @@ A *field id* is the id that `--id FIELD` computes from a row. There are three ca
 - `--id` was dropped, or names another field. The check computes the ids that other fields would give, the
   *candidates*, and looks them up. It tries every row with the fields that marks record as used. Exports
   carry no marks, so it also tries a sample of rows with all their fields.
-- `--id` was added. The earlier derived ids cannot be computed again, because the input may have changed. A
-  row is in doubt if its stream has an imported event of its type, with another kind of id, that is not
-  older.
+- `--id` was added. The earlier derived ids cannot be computed again, because the input may have changed. So
+  a row is *in doubt* if its stream has an event that may be the row: one of the same type, imported without
+  this `--id`, and not older than the row.
 - The rows have gained or lost a field. A UUID in `id` is used only if all fields are those of an event, so
   a row can switch between that UUID and its field id. The id that it does not get now is its *other form*.
 """
@@ -90,7 +90,8 @@ class IdChanges:
         self._count += 1
 
     def add(self, item: Stored, row: Fields, time_us: int, *, is_wrapped: bool) -> None:
-        """Take a row of an import with `--id`. `time_us` is 0 if it has no time."""
+        """Remember a row of an import with `--id`. `time_us` is 0 if it has no time. With `is_wrapped`, the
+        whole row is the event's data."""
         whole = hash(comparable(item.event.data)) if is_wrapped else 0
         other = self._other_form(item, row)
         type_ = hash(item.event.type) if is_from_field(item.event.id, self._field or "") else 0
@@ -156,16 +157,17 @@ class IdChanges:
 
     async def _check_candidates(self, destination: Destination, erasures: Erasures, stream: str) -> None:
         """Reject a row that the stream has or had only under another id."""
+        # In each row, [0] is the candidate id and [1] the id that the row gets now.
         rows = list(_CANDIDATE.iter_unpack(self._candidates.pop(stream, b"")))
-        others = await _known(destination, stream, (row[0] for row in rows))
-        rows = [row for row in rows if row[0] in others]
+        known_candidates = await _known(destination, stream, (row[0] for row in rows))
+        rows = [row for row in rows if row[0] in known_candidates]
         if rows and (stored := await _read(destination, stream, self._field or "")) is not None:
             rows = [row for row in rows if not stored.has(row[1])]
             if self._undelete and (self._new_events or not await erasures.may_concern(stream)):
                 rows = [row for row in rows if stored.has(row[0])]
-        current = await _known(destination, stream, (row[1] for row in rows))
+        known_present_ids = await _known(destination, stream, (row[1] for row in rows))
         for _, id_, number, *place in rows:
-            if id_ not in current:
+            if id_ not in known_present_ids:
                 field = list(self._field_numbers)[number]
                 why = _OTHER_FORM if field in ("", self._field) else _OTHER_FIELD
                 raise at_line(
@@ -179,6 +181,7 @@ class IdChanges:
         if (stored := await _read(destination, stream, field)) is None:
             return
         rows = self._rows[stream]
+        # If the stream already uses this `--id`, undeleted copies may come from it, and raise no doubt.
         is_in_use = stored.has_field_ids or any(stored.has(row[0]) for row in _ROW.iter_unpack(rows))
         until_us = stored.originals_until_us if is_in_use else stored.others_until_us
         for id_, other, type_, whole, time_us, *place in _ROW.iter_unpack(rows):

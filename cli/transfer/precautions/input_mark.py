@@ -4,8 +4,8 @@
 a file that has grown finds them, and a different file does not.
 
 `RereadRows` then searches the streams for the rows' data under other ids. If the recorded options differ,
-any match counts. It also runs without that sign if another `--encoding` may have changed a stream's name,
-and then needs more evidence.
+any match counts. The search also runs if another `--encoding` may have changed a stream's name. Without
+differing options, a weak match then only causes a warning.
 """
 
 from __future__ import annotations
@@ -210,7 +210,8 @@ class RereadRows:
     def _first_among(
         self, rows: list[tuple[Any, ...]], stream: str, name: str, others: _Hashes
     ) -> StoredOtherwise | None:
-        """The first of a stream's rows that may be among the events of the stream with this name."""
+        """The first of `stream`'s missing rows that may be stored in the stream `name`. `others` are the
+        hashes of the events there that match no row by id."""
         first, equal, has_id = None, 0, False
         for row_id, whole, data, own_id, line, item in rows:
             is_identified = not others.isdisjoint((own_id, hash(row_id)))

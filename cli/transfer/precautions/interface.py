@@ -93,8 +93,8 @@ class Precautions:
         return bool(streams := self.forgotten.streams) and any(each.stream in streams for each in events)
 
     def note(self, event: Stored, number: int, reader: EventReader, record: Record, fields: Fields) -> None:
-        """Show the event that `reader` has just read to the mark, and to `forgotten` unless the check has
-        done so. `number` counts the input's events."""
+        """Pass the event that `reader` has just read to the `InputMark`. Also pass it to `forgotten`,
+        unless step 1 has done so. `number` is the event's number in the input."""
         if not self._by_version:
             self._mark.note(record, event.stream, reader.derivation)
             if self._is_past_check and reader.has_computed_id and not self._has_warned:

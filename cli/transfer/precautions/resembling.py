@@ -1,7 +1,7 @@
 """Rejects an input whose rows resemble events that an earlier import has stored under other ids (rule 140).
 
-This module reads the input and the cluster, and leaves the comparisons to its neighbours. It has three
-steps:
+This module reads the input and the cluster, and leaves the comparisons to `repeats`, `id_changes` and
+`input_mark`. It has three steps:
 
 1. `add` remembers the *doubtful* rows: those that an earlier import can have stored.
 2. `check_options` looks for a changed `--id`, `--encoding` or other option.
@@ -297,6 +297,7 @@ class ResemblingRows:
         return _Search([], [], False)
 
     async def _check_stream(self, destination: Destination, stream: str) -> None:
+        """Add the stream to `_suspects` if it may have a missing row under another id."""
         search = await self._search(destination, stream)
         self._has_stored_rows |= search.has_rows
         if search.is_suspect:
@@ -446,7 +447,7 @@ async def _check_undated(
     destination: Destination, streams: dict[str, bytearray], *, may_guess: bool
 ) -> None:
     """Raise `InvalidRequest` if a stream's rows without a time are those of a changed input. The error that
-    advises `--new-events` comes last, so that the advice works."""
+    advises `--new-events` is raised only if no stream has an error which that option would not resolve."""
     repeating: list[tuple[Place, str]] = []
 
     async def check(stream: str) -> None:

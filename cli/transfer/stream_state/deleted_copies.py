@@ -8,7 +8,8 @@ these hold:
 1. It directly follows a copy from that append, and fits the append's count and types.
 2. It was written with that copy: they share a timestamp, or their ids were generated consecutively.
 3. The source has deleted it. That is certain if the input would otherwise list it, if the source has
-   deleted the whole stream since, or if it precedes a copy that is deleted or is the first to stay.
+   deleted the whole stream since, or if a later copy is itself deleted, or is the source's first remaining
+   event.
 
 If only condition 3 is unknown, the event is *in doubt*. Any other event stays.
 """
@@ -105,7 +106,7 @@ class DeletedCopies:
         self._match = _PartMatch(part, before, part.first_id, timestamp_us, before)
 
     def add(self, event: Event) -> None:
-        """Take the stream's next event."""
+        """Classify the destination stream's next event as a copy, as unsure, or as another event."""
         match, part = self._match, self._parts.get(event.id)
         original = self._versions.get(event.id) or self._versions.get(event.id[:COPY_KEY_BYTES])
         self._match = None

@@ -22,7 +22,7 @@ from allsource.storage.model.deletion.deletions import INTACT, DeletionState
 from allsource.storage.model.errors import InvalidRequest
 
 _KEY_WITHIN = 128
-"""The key of a line that is not an event is among its first bytes, also if `jq` has indented it."""
+"""The key that shows a line's kind, such as "deletion", lies within this many bytes, even after `jq`."""
 
 
 class LaterLines:
@@ -70,9 +70,9 @@ class LaterLines:
         copies = self._copies.get(self._key(item.stream, item.place))
         pending = {(item.version, item.event.id)}
         while copies and pending:
-            pending.remove(first := min(pending))
-            for key in (copy_key(item.stream, first[1]), first[1][:COPY_KEY_BYTES]):
-                pending.update(each for each in copies.get(key, ()) if each[0] > first[0])
+            pending.remove(oldest := min(pending))
+            for key in (copy_key(item.stream, oldest[1]), oldest[1][:COPY_KEY_BYTES]):
+                pending.update(each for each in copies.get(key, ()) if each[0] > oldest[0])
             if any(erased.blanks(version, version) for version, _ in pending):
                 return True
         return False

@@ -90,6 +90,7 @@ class ExportedEvents:
         async with search.lock:
             times, events = search.times, search.events
             at = bisect_left(times, timestamp_us)
+            # The result for a later time also holds for this one, unless its event lies between the two.
             if at < len(times) and ((later := events[at]) is None or later.timestamp_us <= timestamp_us):
                 return later
             found = await self._last_between(partition, times[at - 1] + 1 if at else 0, timestamp_us)

@@ -1,4 +1,5 @@
-"""Which deletions background scavenging leaves for the next backup (rules 117 and 118)."""
+"""Decides which deletions *wait*: background scavenging keeps their events until the next backup has copied
+them, so that a restore can undo the deletion (rules 117 and 118)."""
 
 from __future__ import annotations
 

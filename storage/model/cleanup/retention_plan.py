@@ -1,9 +1,9 @@
 """Turns retention policies into truncations, in short steps over a `Storage`.
 
-A round lists the stream heads under each prefix, and finds a stream's new first version by a binary search
-in its index. It reads no events, except for `max_bytes` (`retention_sizes`). The planner writes nothing,
-and its memory is only a cache, so a round can be abandoned at any step. Another can continue from its
-`Progress`.
+A *round* applies every policy once. It lists the stream heads under each prefix, and finds a stream's new
+first version by a binary search in its index. It reads no events, except for `max_bytes`
+(`retention_sizes`). The planner writes nothing, and its memory is only a cache, so a round can be abandoned
+at any step. Another can continue from its `Progress`.
 
 A round postpones a small excess (rule 108), unless it is `exact`.
 """
@@ -221,8 +221,8 @@ class RetentionPlanner:
         `bounds` has the commit index of each partition in the store; all count towards `max_bytes`. The
         round plans for `partitions`, by default all of them. Raises `Corrupt`.
 
-        The policy at `start` continues without its `max_bytes`. Sizes are only in memory, so measuring them
-        again could keep every round from getting further.
+        `start` resumes an abandoned round, and skips the `max_bytes` of the policy that it was in. The
+        measured sizes may be lost, and rounds that each began by measuring again might never get further.
         """
         for number, policy in enumerate(self.policies):
             if start is not None and number < start.policy:

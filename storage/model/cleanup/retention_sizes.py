@@ -47,6 +47,8 @@ class RetentionLog(DeletionLookup, Protocol):
 
 @dataclass(slots=True)
 class _Segment:
+    """Consecutive entries of one partition, and the `size` of the policy's live events in them."""
+
     partition: int
     first_index: int
     last_index: int = 0
@@ -109,6 +111,7 @@ class PrefixSize:
                 continue
             for runs in self._runs_of(segment):
                 for position, count, size in runs:
+                    # Enough of the run's events to cover the excess, rounded up.
                     taken = min(count, -(-excess * count // size))
                     cuts[segment.partition] = position + taken - 1
                     excess -= size

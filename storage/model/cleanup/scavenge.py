@@ -253,11 +253,12 @@ class Scavenge:
             self._timers_cleared.clear()
 
     def _covers_waiting(self, command: Deletion, state: DeletionState) -> bool:
-        """Whether retention's truncation follows one that may wait. States are cumulative, so clearing by
-        the later one would remove the events of both (rule 109)."""
+        """Whether this is a truncation by retention that follows a user's waiting deletion of the same
+        stream. States are cumulative, so clearing it would also remove the events that wait (rule 109)."""
         return state.expired_from > self._current.state_of(command.stream).first_version
 
     def _collect_ahead(self, piece: StreamSlice, command: Deletion, indexes: set[int]) -> Iterator[None]:
+        """Like `_collect`, for a record ahead of the cursor. Its stream's state goes into `_ahead`."""
         stream = command.stream
         yield from self._collect(piece, indexes, forgets=False)
         if command.operation == "truncate" and not command.only_truncates:  # it concerns only timers
@@ -374,8 +375,8 @@ class Scavenge:
         self._replaced_after[name, index] = bound
 
     def _collect_kept(self, stream: str, bound: int, indexes: set[int]) -> Iterator[None]:
-        """Add the stream's records from `bound` back to the last with which a user deleted events. That one
-        has stayed for `--before-deletion` (rule 114)."""
+        """Add the stream's records from `bound` back to the previous deletion by a user. That record was
+        kept for `--before-deletion`, and a newer deletion by a user now supersedes it (rule 114)."""
         first_version = 0
         while bound:
             state, index = state_at(self._store, self._partition, stream, bound)

@@ -72,8 +72,9 @@ _CACHED_STATES = 2048
 _CACHED_BLOCKS = 64
 _CACHED_RECORD_BYTES = 512 << 10
 _STATE_OVERHEAD = 48
+"""The approximate memory of a cached state, besides its bytes."""
 _ENTRY_OVERHEAD = 256
-"""The approximate memory of a cached state besides its bytes, and of an entry's list of them."""
+"""The same for an entry's list of states."""
 _WORK_PER_RECORD_BYTE = 10
 _MARK_WORK = 2 << 10
 _RECORD_WORK = 8 << 10
@@ -127,8 +128,8 @@ class Deletion(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_f
         return self.stream.startswith(DELETIONS) and self == Deletion("truncate", self.stream)
 
     def as_recorded(self) -> Deletion:
-        """The command as its record holds it. Release 0.3 cannot read the last four fields. The record's
-        state and its timer record have their effect."""
+        """The command as its record holds it. Release 0.3 cannot read the last four fields. They are left
+        out, and their effect is stored in the state and the timer record."""
         return msgspec.structs.replace(self, skip_to=0, deleted_at=0, timer_labels=(), by_retention=False)
 
     def encode(self) -> bytes:
@@ -171,7 +172,7 @@ class DeletionState(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def is_notice(self) -> bool:
-        """Whether the record concerns a user's stream."""
+        """Whether subscribers get the record as a notice: it concerns a user's stream."""
         return not (self.errors_only or self.is_barrier)
 
     @property

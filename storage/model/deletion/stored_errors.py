@@ -31,6 +31,7 @@ LOST = "parked before a restore, which lost the error"
 REMOVED = "the error was removed, because its event was erased or deleted"
 _REMOVED_CRASH = f"{CRASHED}; {REMOVED}"
 _WITHOUT_QUOTATIONS = frozenset(("", CRASHED, HELD_UP, WHOLE_BATCH, LOST, REMOVED, _REMOVED_CRASH))
+"""The library's own error texts. They quote no event, so they are never removed."""
 
 RESOLVED_EVERY_US = 600_000_000
 """How often a store with deletions scans all groups' streams, to remove the errors of resolved failures

@@ -100,9 +100,9 @@ class _Partition:
         """Its last position when the reader began."""
 
     def barrier_us(self, known_in: int) -> int:
-        """The timestamp from which this partition holds back the events known by round `known_in`: the
-        lowest that a cause of them can have here, if it is not among them. Deleted events count, so that
-        they are reported before their effects."""
+        """The lowest timestamp at which this partition may have an outstanding cause of the events known by
+        round `known_in`; `_NEVER` if it can have none. Events that sort after the barrier must wait.
+        Deleted events count as causes, so that they are reported before their effects."""
         for page in self.pages:
             if page.known_in > known_in or page.is_gap:
                 return _NEVER if is_later_round(page.absent_in, known_in) else page.from_us
@@ -188,7 +188,7 @@ class OrderedMerge:
         return Fetch(partition.number, partition.next, max(1, limit))
 
     def add(self, number: int, *spans: Span) -> None:
-        """Take the response to a read of `begin_round`: one span, or several consecutive ones."""
+        """Buffer the response to a read of `begin_round`: one span, or several consecutive ones."""
         partition = self._partitions[number]
         assert partition.asked_in
         assert spans[0].first == partition.next
@@ -200,7 +200,7 @@ class OrderedMerge:
         partition.asked_in = 0
 
     def add_polled(self, number: int, *spans: Span) -> None:
-        """Take the response to a long poll, unless a round has overtaken it. It may come from a lagging
+        """Buffer the response to a long poll, unless a round has overtaken it. It may come from a lagging
         replica, so it does not show where the partition ends."""
         partition = self._partitions[number]
         if not partition.asked_in and spans[0].first == partition.next:
@@ -333,7 +333,7 @@ class BackwardMerge:
         ]
 
     def add(self, partition: int, events: list[Event], next_from: int) -> None:
-        """Take a backward page, and the position at which the next one starts; 0 if there is none."""
+        """Buffer a backward page. `next_from` is where the next page starts, or 0 if there is none."""
         self._held += events
         self._unread[partition] = next_from + 1
 

@@ -50,8 +50,8 @@ def _is_by_user(command: Deletion, state: DeletionState) -> bool:
 
 
 def newest_of(deletions: Iterable[UserDeletion]) -> UserDeletion:
-    """The newest deletion that has removed events. Of several that leave the same first version, only the
-    earliest has."""
+    """The newest deletion that has removed events. If several leave the same first version, the later ones
+    have removed nothing, so the earliest counts."""
     *earlier, newest = sorted(deletions)
     while earlier and earlier[-1].first_version == newest.first_version:
         newest = earlier.pop()

@@ -1,9 +1,9 @@
-"""Forced reconfiguration of an offline log (RULES.md rule 30).
+"""Forced reconfiguration of an offline log (replication rule 30).
 
 Normally a log's voters agree on their successors. They cannot when the log starts a new cluster, or when a
-majority is permanently lost, so an operator forces the change. This appends a permanent record of the
-action and a new configuration, both committed, in a term that the old voters never reached. That also
-commits all earlier entries, whether or not they were committed before.
+majority is permanently lost, so an operator forces the change. `forced` appends a committed entry with the
+new voters and the reason, in a term that the old voters never reached. That entry also commits all earlier
+entries, whether or not they were committed before.
 """
 
 from __future__ import annotations

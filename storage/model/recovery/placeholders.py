@@ -1,7 +1,8 @@
 """Erased events that a restore writes in place of those that no backup has copied (rule 128).
 
 A stream's readable versions are consecutive. A restore that keeps the events before a scavenged one must
-therefore store an event under that version too.
+therefore store a *placeholder* at that version. If only version 2 of three is lost, readers get 1, an
+erased 2, and 3.
 
 A hollow part still has its versions, positions and tag numbers. A forgotten part has left only a filler or
 a gap, which names no stream. Its versions get unused tag numbers and positions between their neighbours.

@@ -91,6 +91,7 @@ class LaterDeletions:
         self.states: dict[str, DeletionState] = {}
         """The newest state of each stream with such a deletion."""
         self.only_truncates = True
+        """Whether all these deletions are truncations of events, which a restore can repeat."""
         self.by_users: set[str] = set()
         """The streams with a deletion that counts as a user's (rule 109)."""
         self.barrier: tuple[int, int] | None = None
@@ -114,7 +115,8 @@ class LaterDeletions:
         """The first position of the last filler or gap."""
 
     def read_later(self, entry: Entry, *, is_same_backup: bool) -> None:
-        """Take the next entry of the restored backup, or of a newer one."""
+        """Collect the deletions in the next entry after the point. If the entry is from the restored backup
+        and not a newer one (`is_same_backup`), also note where its streams and tags continue."""
         for located in entry.located_parts():
             part = located.part
             if part.stream == self._records and part.chunks:
@@ -135,7 +137,7 @@ class LaterDeletions:
                 self._next_numbers.setdefault(tag_of(part.stream), part.first_tag_number)
 
     def read_restored(self, entry: Entry) -> None:
-        """Take the next entry of the restored log."""
+        """Note what the next restored entry still holds of the streams with later deletions."""
         if self._undelete:
             self._placeholders.read(entry)
         if entry.kind == GAP and entry.count:
@@ -181,8 +183,8 @@ class LaterDeletions:
         return [missing for missing in candidates if missing.deleted or missing.erased]
 
     def extended(self) -> list[str]:
-        """The streams with a tail. They are not `missing` anything if a deletion before the point covers
-        it."""
+        """The streams with a tail. `missing` omits such a stream if a deletion before the point covers its
+        tail."""
         return sorted(filter(self._tail, self._streams))
 
     def filled(self, entry: Entry) -> list[Entry]:
@@ -259,6 +261,7 @@ class LaterDeletions:
     def _last_version(self, name: str) -> int:
         """The stream's version at the restore point, or the highest that it can have had."""
         stream = self._streams[name]
+        # Further versions can hide only in a filler or gap after the stream's last part.
         if self._hole_position < stream.next_position:
             return stream.version
         return max(stream.version, self._next_versions.get(name, 1) - 1)

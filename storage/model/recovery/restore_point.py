@@ -229,11 +229,11 @@ class RestoredTimers:
         return sum(self._pending.values())
 
     def read(self, entries: Sequence[Entry]) -> None:
-        """Take the next entries. Raises `Corrupt`."""
+        """Count the timers in the next entries. Raises `Corrupt`."""
         self.add(append for entry in entries if entry.needs_deletions for append in entry.appends)
 
     def add(self, appends: Iterable[Append]) -> None:
-        """Take the next appends. Raises `Corrupt`."""
+        """Count the timers in the next appends. Raises `Corrupt`."""
         for append in appends:
             for name, content in append.timers:
                 self._pending.pop(name, None)

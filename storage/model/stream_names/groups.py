@@ -24,8 +24,8 @@ NAME_BYTES_MAX = 64
 ATTEMPTS_BASE = 1024
 """The attempts mark holds the position times this number, plus the number of attempts."""
 DISCARDS_BASE = 1 << 49
-"""A parking mark above this value shows that an event was discarded. A claim starts that mark below half of
-it."""
+"""A discard raises the `parking_mark` above this value. A claim starts the mark below half of it, so
+parking events never gets that far."""
 _MARKS = "group/"
 """What the names of groups' marks begin with."""
 
@@ -215,8 +215,9 @@ def claim_mark(name: str) -> str:
 
 
 def discarding(name: str, position: int, generation: int) -> Mark:
-    """The move of the parking mark that accompanies a discard. The holder's next link is then rejected, so
-    the holder notices the discard. The jump is large enough to pass any links that it writes meanwhile."""
+    """The move of the parking mark that tells a partition's holder about a discard. The holder moves that
+    mark with each link, so its next link is rejected. The jump passes any links that it writes
+    meanwhile."""
     return Mark(parking_mark(name), max(position, DISCARDS_BASE) + (1 << 24), generation)
 
 

@@ -2,7 +2,8 @@
 
 A snapshot stream has no `{tag}`, because snapshots would otherwise take up tag numbers. Its usual name
 begins with `snapshots-`, apart from the application's streams. A user whose grants cover only a prefix
-cannot use that name, and uses a *scoped* name, which begins like the stream itself.
+cannot use that name, and uses a *scoped* name, which begins like the stream itself. For `order-1`, the two
+are `snapshots-order-1~HASH` and `order-1~snapshots-HASH`.
 
 Each *kind* of state has its own snapshot stream, so that two programs never replace each other's snapshots.
 The names of one stream's snapshot streams share a prefix, so that an erasure can list them all.

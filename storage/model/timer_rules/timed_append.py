@@ -210,6 +210,7 @@ class _Changes:
             if not (asked.new or asked.cause) or (not is_stored and asked.is_idle(stream, log)):
                 return False, ""
             record = newest(log, stream)[0]
+            # Each stream gets its share of the work for `moved_back`; -1 skips that check.
             share = -1 if is_stored else _DIGESTS_MAX * len(asked.new) // max(1, len(request.timers))
             return asked.is_behind(record), asked.moved_back(record, later * (stream == first), share)
 

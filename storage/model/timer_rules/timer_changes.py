@@ -55,7 +55,8 @@ class Asked:
     """Whether a retry may differ in metadata and labels."""
 
     def is_idle(self, stream: str, log: TimerLog) -> bool:
-        """Whether it surely changes nothing, so that the stream's record need not be decoded."""
+        """Whether the request only cancels timers that the stream certainly lacks. The stream's record then
+        need not be decoded."""
         return not (self.new or self.imported or log.may_have_timers(stream, self.cancelled))
 
     def import_keys(self) -> dict[str, bytes]:

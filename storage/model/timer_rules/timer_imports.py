@@ -156,8 +156,8 @@ def _without_retired(timers: StreamTimers, imported: FiredTimers) -> StreamTimer
 
 
 def _omitted_by_later_edition(timers: StreamTimers, imported: FiredTimers) -> dict[bytes, bytes] | None:
-    """None unless a later edition from this source is already imported. Then, the timers that the later
-    edition has omitted, as `{key of the name: key of the event id}`."""
+    """None unless a later edition from this source is already imported. Then, the timers that it has
+    omitted, as `{key of the name: key of the event id}`."""
     for each in timers.editions:
         if imported.edition and each.source == imported.source and imported.edition < each.edition:
             return _pairs_in(each.omitted)

@@ -164,8 +164,9 @@ class ErasedTimers:
                 self._pending[timers.stream] = _contents(timers)
 
     def streams(self, later: Iterable[Entry], barrier: int) -> set[str]:
-        """The streams of such timers, given the entries after the point and the index of the barrier. If
-        the last record before the barrier may be scavenged, the next one stands for it."""
+        """The streams with a restored timer that had ended by the barrier. `later` has the entries after
+        the point, and `barrier` is a log index. If a stream's last record before the barrier may be
+        scavenged, its first record after the barrier is used instead."""
         undecided = {stream: contents for stream, contents in self._pending.items() if contents}
         revisions, found = dict(self._revisions), set()
         for entry in later if undecided else ():

@@ -128,6 +128,7 @@ class StreamTimers(msgspec.Struct, array_like=True, frozen=True, gc=False):
     revision: int = 0
     """The number of the stream's records so far."""
     queued_us: int = 0
+    """The time at which the stream is queued; 0 if no timer is pending."""
     pending: tuple[StoredTimer, ...] = ()
     """By due time, and then in the order in which they were set."""
     fired: tuple[bytes, ...] = ()
@@ -151,7 +152,8 @@ class StreamTimers(msgspec.Struct, array_like=True, frozen=True, gc=False):
     originals: bytes = b""
     """For the names that imports stored last: the name's key, and the digest of its timer in the source."""
     cleared: int = 0
-    """The revision at which a deletion last removed all timers. An import of it ends their copies."""
+    """The revision at which a deletion last removed all timers. An import ends the copies from before
+    it."""
     copies: bytes = b""
     """Where the imported timers come from, as `timer_imports` packs it. Some may no longer be pending."""
     salvaged: Salvaged | None = None
@@ -286,9 +288,9 @@ def history_row_of(timer: SetTimer) -> HistoryRow:
 
 
 def was_set(timers: StreamTimers, candidates: Collection[SetTimer], *, is_repetition: bool) -> set[str]:
-    """The names of the candidates that were set before, whether they are still pending or not. If the
-    append is known to be a repetition, so is any candidate whose name has fired and has left the
-    history."""
+    """The names of the candidates that were set before, whether they are still pending or not. With
+    `is_repetition`, the append is known to repeat an earlier one. A candidate then also counts if its name
+    has fired, and the history no longer says with which timer."""
     fired, names = set(timers.fired if is_repetition else ()), set(inherited_among(timers, candidates))
     for timer in candidates:
         new = history_row_of(timer)
@@ -330,11 +332,13 @@ def digest_of_setting(setting: bytes) -> bytes:
 
 
 def digests_in(joined: bytes) -> list[bytes]:
+    """Split joined digests into a list."""
     return [joined[at : at + KEY_BYTES] for at in range(0, len(joined) - KEY_BYTES + 1, KEY_BYTES)]
 
 
 def with_former(timers: StreamTimers, digests: Iterable[bytes], count: int) -> StreamTimers:
-    """The timers with further `former` ones. The stream has `count` timers now."""
+    """Add digests to `former`. `count` is the stream's number of timers, which sets the limit
+    (`_extended`)."""
     new = [each for each in digests if each not in timers.former and each not in timers.imported]
     return replace(timers, former=_extended(timers.former, new, count)) if new else timers
 

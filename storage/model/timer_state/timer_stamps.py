@@ -1,6 +1,9 @@
 """Orders two changes of a timer by the events that caused them, even if a redelivery batches those
 differently (rule 124).
 
+For example, a change for event 5 `follows` one for the batch 1-4, `precedes` one for the batch 6-9, and
+`overlaps` one for the batch 3-7, whose order is unknown.
+
 A *call* is one invocation of a group's handler, with one event or a batch. An event's *point* is its
 timestamp, partition and position, as sortable bytes.
 
@@ -122,6 +125,7 @@ class Stamp(NamedTuple):
 
 
 NEVER = Stamp()
+"""The stamp of a change that was never made. Every real change follows it."""
 
 
 @lru_cache(maxsize=1)  # an append can have a thousand streams
