@@ -34,7 +34,6 @@ _INSTALL = "run `scripts/deploy-tools --all`, and put .tools/bin first on the PA
 
 class JetStream(System):
     name = "NATS"
-    unsupported = ("batches",)
 
     def __init__(self) -> None:
         self._program = find_program("nats-server", _INSTALL, Path("/usr/sbin"))
@@ -45,12 +44,14 @@ class JetStream(System):
                 f"{self._program} has version {major}.{minor}, and an fsync for each append needs 2.10 or"
                 f" later: {_INSTALL}"
             )
+        self._has_batches = (major, minor) >= (2, 12)
+        self.unsupported = () if self._has_batches else ("batches", "readers", "local-readers")
         self.description = (
             f"JetStream {major}.{minor}, three servers and one stream with three replicas."
             " `sync_interval: always` makes the servers fsync each append, which is not the default. A"
             " header checks the subject's last sequence number. The client is nats-py, connected to the"
-            " leader. It sends no atomic batches, and reads a subject with one direct get for each event,"
-            " without a quorum check. Deduplication is off."
+            " leader. It sends atomic batches, and reads a subject with one batched direct get, without a"
+            " quorum check; those rows need 2.12. Deduplication is off."
         )
 
     async def start(self, directory: Path, stack: AsyncExitStack) -> None:
@@ -83,6 +84,7 @@ class JetStream(System):
                 error_cb=ignore,
             )
             stack.push_async_callback(_close, connection)
+            self._connection = connection
             return connection.jetstream(timeout=1)
 
         self._js = await connect("nats0")
@@ -91,15 +93,19 @@ class JetStream(System):
             "subjects": ["events.>"],
             "num_replicas": SERVERS,
             "allow_direct": True,
+            **({"allow_atomic": True} if self._has_batches else {}),
         }
         await servers.until(lambda: self._js.add_stream(**settings), "the stream")
         self._js = await connect(await servers.until(self._leader, "the stream's leader"))
+        self._inbox, self._requests = self._connection.new_inbox(), 0
+        self._reads: dict[str, tuple[list[Any], asyncio.Event]] = {}
+        await self._connection.subscribe(f"{self._inbox}.*", cb=self._receive)
 
     async def _leader(self) -> str:
         return (await self._js.stream_info(_STREAM)).cluster.leader
 
     async def append(self, worker: int, stream: str, version: int, kind: str, data: bytes) -> int:
-        payload = b"%b%b %b" % (os.urandom(_ID_BYTES), kind.encode(), data)  # cheaper than more headers
+        payload = _payload(kind, data)
         expected = {"Nats-Expected-Last-Subject-Sequence": str(version)}
         subject = f"events.{stream}"
         for _ in range(_ATTEMPTS_MAX):
@@ -112,7 +118,39 @@ class JetStream(System):
                     raise
         raise TimeoutError(f"{subject} is still busy after {_ATTEMPTS_MAX} attempts")
 
+    async def append_batch(
+        self, worker: int, stream: str, version: int, kinds: Sequence[str], data: Sequence[bytes]
+    ) -> int:
+        subject, batch, payloads = f"events.{stream}", os.urandom(8).hex(), list(map(_payload, kinds, data))
+        headers = [
+            {"Nats-Batch-Id": batch, "Nats-Batch-Sequence": str(row + 1)} for row in range(len(payloads))
+        ]
+        headers[0]["Nats-Expected-Last-Subject-Sequence"] = str(version)
+        headers[-1]["Nats-Batch-Commit"] = "1"
+        for payload, own in zip(payloads[:-1], headers, strict=False):
+            await self._connection.publish(subject, payload, headers=own)
+        return (await self._js.publish(subject, payloads[-1], _TIMEOUT_S, headers=headers[-1])).seq
+
     async def read(self, worker: int, stream: str, limit: int) -> Sequence[Any]:
+        if not self._has_batches:
+            return await self._read_singly(stream, limit)
+        self._requests += 1
+        reply = f"{self._inbox}.{self._requests}"
+        events, done = self._reads[reply] = [], asyncio.Event()
+        request = json.dumps({"seq": 1, "next_by_subj": f"events.{stream}", "batch": limit}).encode()
+        await self._connection.publish(f"$JS.API.DIRECT.GET.{_STREAM}", request, reply)
+        async with asyncio.timeout(_TIMEOUT_S):
+            await done.wait()
+        return events
+
+    async def _receive(self, message: Any) -> None:
+        """A message without data ends the response to a read."""
+        if message.data:
+            self._reads[message.subject][0].append(message)
+        else:
+            self._reads.pop(message.subject)[1].set()
+
+    async def _read_singly(self, stream: str, limit: int) -> Sequence[Any]:
         from nats.js.errors import NotFoundError
 
         events: list[Any] = []
@@ -146,6 +184,10 @@ class JetStream(System):
 
     async def kill_leader(self) -> None:
         self._servers.processes[await self._leader()].kill()
+
+
+def _payload(kind: str, data: bytes) -> bytes:
+    return b"%b%b %b" % (os.urandom(_ID_BYTES), kind.encode(), data)  # cheaper than more headers
 
 
 async def _close(connection: Any) -> None:

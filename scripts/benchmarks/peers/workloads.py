@@ -187,10 +187,11 @@ WORKLOADS = {
     "writers": Workload("64 writers", "appends/s", lambda one: one.appends(WRITERS)),
     "writer": Workload("one writer", "appends/s", lambda one: one.appends(1)),
     "in-flight": Workload("1024 in flight", "appends/s", lambda one: one.appends(WORKERS_MAX)),
+    "scan-singles": Workload("scan of single appends", "events/s", Round.scan),
     "batches": Workload("batches of 1000", "events/s", Round.batches),
     "readers": Workload("64 readers of ten events", "reads/s", Round.reads),
     "local-readers": Workload("64 readers, without a quorum", "reads/s", Round.local_reads),
-    "scan": Workload("scan", "events/s", Round.scan),
+    "scan": Workload("scan, with the batches", "events/s", Round.scan),
     "failover": Workload("failover", "ms, lower is better", Round.failover),
 }
-"""In execution order: the scan reads what the others wrote, and the failover leaves two servers."""
+"""In execution order: a scan reads what the earlier ones wrote, and the failover leaves two servers."""
