@@ -146,8 +146,19 @@ class EventBatch(Sequence[NewEvent]):
     def __getitem__(self, index: slice) -> Self: ...
     def __getitem__(self, index: int | slice) -> NewEvent | Self:
         if isinstance(index, slice):
-            return self._of_columns([getattr(self, name)[index] for name in self._COLUMNS])
+            return self._slice(index)
         return new_tuple(NewEvent, [column[index] for column in self._new_columns()])
+
+    def _slice(self, rows: slice) -> Self:
+        """Consecutive rows of a validated batch are validated too, and their ids stay joined."""
+        start, end, step = rows.indices(len(self))
+        if self._distinct_types is None or step != 1:
+            return self._of_columns([getattr(self, name)[rows] for name in self._COLUMNS])
+        batch = object.__new__(type(self))
+        vars(batch).update({name: getattr(self, name)[rows] for name in self._COLUMNS[1:]})
+        ids = self._joined_ids[ID_BYTES * start : ID_BYTES * end]
+        vars(batch).update(_joined_ids=ids, _distinct_types=kernels.distinct_strings(batch.types))
+        return batch
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, EventBatch) and self._new_columns() == other._new_columns()

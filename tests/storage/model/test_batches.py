@@ -159,7 +159,7 @@ def request_of(*parts) -> AppendRequest:
 )
 def test_a_valid_batch_has_the_summary_of_its_chunks_without_being_decoded(given, monkeypatch) -> None:
     batch = EventBatch(data=[b"1"] * 300, **given)
-    rows = [batch, batch.with_new_ids()]
+    rows = [batch, batch.with_new_ids(), batch.with_new_ids()[7:-2]]
     decoded = check_append(request_of(*rows), Limits())
     monkeypatch.delattr(kernels, "summarize")
     assert check_append(request_of(*rows), Limits(), rows=rows) == decoded
