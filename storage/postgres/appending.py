@@ -322,7 +322,7 @@ class Appending:
         assert isinstance(after, DeletionState), "`decide` accepted the command"
         change = deleting.Change(self.partition, command.stream, before, after)
         from_us = self.request.remembered.from_us if self.request.remembered else 0
-        await deleting.remember(connection, change, max(timestamp_us, from_us))
+        await deleting.remember(connection, change, command, max(timestamp_us, from_us))
         await deleting.apply(connection, [change])
 
     async def _lock_and_read(

@@ -18,7 +18,14 @@ from uuid import UUID
 import msgspec
 
 from allsource.storage.model.arguments import NUMBER_MAX
-from allsource.storage.model.deletion.deletions import INTACT, DeletionState, mark_name
+from allsource.storage.model.deletion.deletions import (
+    INTACT,
+    Deletion,
+    DeletionState,
+    mark_name,
+    record_of,
+    replaces,
+)
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.events import JSON
 from allsource.storage.model.partition import DELETION_MARKS, DELETIONS, tag_of
@@ -62,6 +69,7 @@ _RECORDS = f"""
     ) AS m ON true
     ORDER BY number
 """
+_RECORD_AT = row_at("events", "data, metadata_bytes", "$1", "$2")
 _ROWS = """ctid = ANY (ARRAY(
     SELECT found.ctid
     FROM unnest($1::text[], $2::bigint[], $3::bigint[]) AS w (stream, low, high), LATERAL (
@@ -224,16 +232,25 @@ async def delete_first_ids(connection: Any, ids: Sequence[tuple[int, bytes]]) ->
         await connection.execute(_DELETE_IDS, *zip(*ids, strict=True))
 
 
-async def remember(connection: Any, change: Change, now_us: int) -> None:
+async def remember(connection: Any, change: Change, command: Deletion, now_us: int) -> None:
     """Keep what a repository needs of the events that `apply` is about to delete."""
     stream, first, last = change.deleted
     if first <= last:
         await connection.execute(_RENEW_PART, stream, first, change.partition, now_us)
     keep = _KEEP_PARTS_WITH_TYPES if await connection.fetchval(HAS_TYPES) else _KEEP_PARTS
-    superseded = 0 if change.before.state.archived else change.before.position
+    superseded = 0 if await _keeps_previous(connection, change, command) else change.before.position
     await connection.execute(keep, stream, first, last, change.partition, superseded, now_us)
     if tag := tag_of(stream):
         await connection.execute(_KEEP_TAG, stream, last, TAG_MARKS + tag)
+
+
+async def _keeps_previous(connection: Any, change: Change, command: Deletion) -> bool:
+    """Whether the stream's previous record names erased versions that the new one does not (rule 114)."""
+    position, state = change.before
+    if state.archived or not position or state.by_user is not None:  # an erasure has no author
+        return bool(state.archived)
+    previous = record_of(*await connection.fetchrow(_RECORD_AT, change.partition, position))
+    return previous[0].operation == "erase" and not replaces((command, change.after), previous)
 
 
 async def forget(connection: Any, until_us: int, now_us: int) -> int:

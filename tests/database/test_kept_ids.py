@@ -63,3 +63,22 @@ async def test_a_request_gets_the_rejection_in_its_receipt(postgres_url):
         part = AppendPart("s", 0, pack_events([NewEvent.json("T")], compress=False))
         with pytest.raises(WrongExpectedVersion):
             await store.appended(AppendRequest((part,), receipt=key), partition)
+
+
+def test_undeleting_leaves_events_erased_after_the_window(postgres_url, tmp_path):
+    with BlockingClient(postgres_url, timeout_s=60) as client:
+        for stream in "ab":
+            client.append(stream, [NewEvent.json("T", number) for number in (1, 2, 3)])
+        command(postgres_url, "export", tmp_path / "export")
+        client.erase("a")
+        client.delete("a")
+        client.erase("b", [1])
+        client.erase("b", [2])
+        client.truncate("b", before=4)
+        end_the_window(postgres_url)
+        command(postgres_url, "scavenge")
+        command(postgres_url, "export", tmp_path / "export")
+        command(postgres_url, "import", tmp_path / "export", "--undelete")
+        assert [(each.stream, each.data) for each in client.scan() if each.type == "T" and each.data] == [
+            ("b", b"3")
+        ]
