@@ -59,7 +59,8 @@ _LEVEL = 1  # higher levels save a few per cent and take twice the time
 _Summary = tuple[bytes, tuple[str, ...], int]
 """The result of `kernels.summarize`: the joined ids, the distinct types, and the largest event's size."""
 _ERASED_FIELDS = pack((b"", b"", JSON))[1:]
-"""The bytes with which a packed erased event ends."""
+"""The bytes with which a packed erased event ends: empty data, empty metadata and the encoding. `[1:]`
+drops the array's header."""
 
 
 class Chunk(NamedTuple):
@@ -73,7 +74,7 @@ class Chunk(NamedTuple):
 
 
 class CheckedEvents(NamedTuple):
-    """A summary of the validated events of one part of an append."""
+    """A summary of the validated events that an append adds to one stream."""
 
     count: int  # type: ignore[assignment]
     first_id: bytes
@@ -109,8 +110,8 @@ def pack_chunks(events: Sequence[PackedEvent], *, compress: bool = True) -> tupl
 def pack_columns(
     ids: bytes, columns: Sequence[tuple[Any, ...]], start: int, end: int, *, compress: bool
 ) -> tuple[Chunk, ...]:
-    """Like `pack_chunks`, for the rows from `start` until `end` of the joined ids and the other four
-    fields as columns."""
+    """Like `pack_chunks`, for the events `start:end` of a table. `ids` has all ids concatenated, and
+    `columns` has a tuple for each of the other four fields."""
     types, data, metadata, encodings = columns
     chunks: list[Chunk] = []
     for first in range(start, end, CHUNK_EVENTS_MAX):
@@ -135,6 +136,7 @@ def _cut(events: Sequence[PackedEvent], compress: bool) -> list[Chunk]:
     chunks: list[Chunk] = []
     first = size = 0
     for at, (_, type_, data, metadata, _) in enumerate(events):
+        # An upper bound: a character takes at most 4 bytes of UTF-8.
         more = EVENT_OVERHEAD_BYTES + 4 * len(type_) + len(data) + len(metadata)
         if at > first and size + more > CHUNK_RAW_MAX:
             chunks.append(_chunk(at - first, pack(events[first:at]), compress))
@@ -175,7 +177,9 @@ def has_erased_event(chunk: Chunk) -> bool:
     """Whether an event of a valid chunk reads as erased. It decodes the chunk only if its bytes may hold
     one."""
     return _ERASED_FIELDS in _raw(chunk) and any(
-        event[2:] == (b"", b"", JSON) for event in unpack_chunk(chunk)
+        # The fields from 2 on are the data, the metadata and the encoding.
+        event[2:] == (b"", b"", JSON)
+        for event in unpack_chunk(chunk)
     )
 
 
@@ -284,6 +288,7 @@ def _check_count(chunks: Sequence[Chunk], events_max: int) -> None:
 
 
 def _together(summaries: Sequence[_Summary]) -> _Summary:
+    """One summary for several chunks: all ids, the distinct types, and the largest event's size."""
     types = dict.fromkeys([type_ for summary in summaries for type_ in summary[1]])
     return (
         b"".join([summary[0] for summary in summaries]),
@@ -293,7 +298,7 @@ def _together(summaries: Sequence[_Summary]) -> _Summary:
 
 
 def _checked(summary: _Summary, event_bytes_max: int) -> CheckedEvents:
-    """Validate the sizes, ids and types of a whole part from its summary."""
+    """Validate the sizes, ids and types of one stream's events from their summary."""
     ids, types, largest = summary
     if largest > event_bytes_max:
         raise event_too_large(event_bytes_max, largest)
@@ -345,9 +350,9 @@ def array_length(packed: bytes | memoryview) -> int:
     """The declared length of a msgpack array, or 0 for any other value. Lets callers reject an excessive
     length before decoding."""
     kind = packed[0] if packed else 0
-    if 0x90 <= kind <= 0x9F:
+    if 0x90 <= kind <= 0x9F:  # the low 4 bits are the length
         return kind - 0x90
-    if 0xDC <= kind <= 0xDD:
+    if 0xDC <= kind <= 0xDD:  # the length follows in 2 or 4 bytes
         return int.from_bytes(packed[1 : 3 if kind == 0xDC else 5], "big")
     return 0
 

@@ -57,8 +57,8 @@ def too_far_ahead(partition: int, after_us: int, now_us: int, wait_max_us: int =
 def with_after(request: AppendRequest, after_us: int) -> AppendRequest:
     """The append, to be dated later than `after_us`, unless it has a time of its own.
 
-    This also applies to an append of marks alone, or `restore --until` could keep a group's position
-    without its handler's output.
+    This also applies to an append that only moves marks, such as a consumer group's position. Otherwise,
+    `restore --until` could keep that position without the events that the group's handler has written.
     """
     if request.timestamp_us is not None or after_us <= request.after_us:
         return request
@@ -78,9 +78,9 @@ def is_administrative(request: AppendRequest) -> bool:
 def after_rejection(
     request: AppendRequest, error: TimestampAhead, observed_us: int
 ) -> AppendRequest | None:
-    """The append to send after `TimestampAhead`, with a lower `after_us`. None if the error must reach the
-    caller, who has explicitly asked to be ordered after `observed_us`, and that timestamp is too far
-    ahead."""
+    """The append to send after `TimestampAhead`, with a lower `after_us`. `observed_us` is the timestamp
+    after which the caller has explicitly asked to be ordered. If that is itself too far ahead, the result
+    is None and the caller gets the error, unless the append `is_administrative`."""
     now_us = error.details.get("now_us")
     if isinstance(now_us, int) and observed_us <= now_us + AHEAD_MAX_US:
         return request._replace(after_us=max(now_us, observed_us))
@@ -119,7 +119,7 @@ class HybridClock:
         self.observed_us = 0
         """The highest timestamp that the application has passed to `observe`, unless it was given up."""
         self._partition = -1
-        """The only partition in which `seen_us` was seen, if that is known."""
+        """The only partition in which `seen_us` was seen; -1 if there are several, or it is unknown."""
         self._raised_by_observe_us = 0
         """The value to which `observe` last raised `seen_us`. Such a timestamp need not be in the store."""
         self._ignored_us = 0
@@ -131,6 +131,7 @@ class HybridClock:
     def advance(self, timestamp_us: int, partition: int = -1) -> None:
         """Note a timestamp in a response."""
         if timestamp_us > self.seen_us:
+            # Accept it if no leader has rejected it, or if that leader would accept it by now.
             if timestamp_us > self._ignored_us or timestamp_us <= self._limit_base_us + self._steady_us():
                 self.seen_us, self._partition = timestamp_us, partition
         elif timestamp_us == self.seen_us and partition != self._partition:
@@ -162,7 +163,7 @@ class HybridClock:
             case EventIdConflict(), {"timestamp_us": int(timestamp_us)}:
                 self.advance(timestamp_us)
             case TimestampAhead(), {"retry_after_ms": _}:
-                pass
+                pass  # the leader's clock will soon catch up, so the timestamp is kept
             case TimestampAhead(), {"after_us": int(after_us), "now_us": int(now_us)}:
                 self._give_up(after_us, now_us)
         return self.seen_us < before_us
@@ -173,9 +174,10 @@ class HybridClock:
         If the store itself holds such timestamps, the next read would bring them back, and every append
         after a read would fail. So they are ignored until the leader's clock has caught up with them.
         """
-        if after_us != self._raised_by_observe_us:
+        if after_us != self._raised_by_observe_us:  # it came from the store
             self._ignored_us = max(self._ignored_us, after_us + _CREEP_US)
             self._limit_base_us = now_us + AHEAD_MAX_US - self._steady_us()
+        # Fall back if `seen_us` is too far ahead, unless it has since risen above what was rejected.
         if now_us + AHEAD_MAX_US < self.seen_us <= max(after_us, self._ignored_us):
             if self.observed_us > now_us + AHEAD_MAX_US:
                 self.observed_us = 0

@@ -104,7 +104,7 @@ FORMAT_WITH_LABELS = 4
 FORMAT_WITH_ARCHIVES = 5
 """The newest format."""
 _WITH_DELETIONS = 1
-"""The only flag."""
+"""The only flag: a record of format 4 or 5 also uses the features of format 3."""
 GAP_POSITIONS_MAX = (1 << 32) - 1
 _FORMAT_AT, _KIND_AT, _FLAGS_AT = 4, 5, 6
 _FIRST_INDEX = struct.Struct(">Q")
@@ -130,6 +130,7 @@ leaves room to keep counting within a signed 64-bit integer."""
 _VALUES_PER_BYTE = 10  # measured: a part of 60 bytes becomes structs and strings of 570
 """The bytes of memory that one byte of heads takes once it is decoded."""
 _ENTRY_BYTES = 300
+"""The approximate memory of an `Entry` object itself."""
 
 _Number = Annotated[int, msgspec.Meta(ge=1, lt=NUMBERS_END)]
 _Natural = Annotated[int, msgspec.Meta(ge=0, lt=NUMBERS_END)]
@@ -269,7 +270,7 @@ class NewAppend(NativeStruct, frozen=True, gc=False):
 
 
 class StoredAppend(NativeStruct, frozen=True, gc=False):
-    """An append that is in a log. `index` is as in `AppendResult`."""
+    """An append that is in a log. `index` combines its log index and history id (`history.stamped`)."""
 
     partition: int
     index: int
@@ -417,6 +418,7 @@ class Entry(NativeStruct, eq=False, gc=False):
                 partition=self.partition,
                 first_version=part.first_version + first,
                 first_position=located.first_position + first,
+                # It stays 0 for a stream without a tag.
                 first_tag_number=part.first_tag_number and part.first_tag_number + first,
                 timestamp_us=self.timestamp_us,
             )
@@ -494,6 +496,7 @@ def _is_deletion(mark: Any) -> bool:
 
 def archives(marks: Sequence[Any]) -> bool:
     """Whether an append with these marks archives erased versions."""
+    # The deletion record's own mark comes first, and the archive's marks follow it.
     return len(marks) > 1 and bool(marks[1].name[: len(ARCHIVE_MARKS)] == ARCHIVE_MARKS)
 
 
@@ -542,6 +545,7 @@ def decode_entry(record: bytes, *, whole: bool = True) -> Entry:  # noqa: C901
     source: bytes | memoryview = record if end < 10_000 else memoryview(record)
     if checksum.crc32(source[4:end]) != crc or end > len(record):
         raise Corrupt(f"log record fails its CRC (claims partition {partition}, index {index})")
+    # Each line rules out one format, with the flags and kinds that this format allows.
     if (
         (form != FORMAT or flags or kind not in _KINDS)
         and (form != FORMAT_WITH_DELETIONS or flags or kind not in (EVENTS, GAP))
@@ -552,6 +556,7 @@ def decode_entry(record: bytes, *, whole: bool = True) -> Entry:  # noqa: C901
             f"log record {partition}/{index}: unknown format {form}, kind {kind} or flags {flags}; "
             "a newer version wrote it"
         )
+    # `NUMBERS_END` is a power of two, so one comparison checks all four numbers.
     if (term | index | first_position | timestamp_us) >= NUMBERS_END:
         raise Corrupt(f"log record {partition}/{index}: a number in its header is too large")
     appends: tuple[Append, ...] = ()
@@ -633,10 +638,12 @@ def _fault_of(appends: tuple[Append, ...], record: bytes, end: int, count: int) 
                 events_seen += head.count
                 at = after
             if events_seen != part_end:
+                # Only a hollow part may lack its events, and only in a format that allows deletions.
                 if part.chunks or not _needs_deletions(record):
                     held = pluralize(events_seen - part_end + events, "event")
                     return f"chunks of {stream!r} hold {held}, not {events}"
                 events_seen = part_end
+            # A part has tag numbers exactly if its stream has a tag.
             if (first_tag_number > 0) != ("{" in stream and tag_of(stream) != ""):
                 return f"events of {stream!r} are numbered from {first_tag_number}; a tag counts from 1"
             if not (stream.isascii() and stream.isprintable()) and (fault := _fault_of_name(stream)):
@@ -713,7 +720,7 @@ def span_of(record: bytes) -> tuple[int, int]:
 
 
 def _heads_bytes(record: bytes) -> int:
-    size: int = _CRC.unpack_from(record, _HEADS_BYTES_AT)[0]
+    size: int = _CRC.unpack_from(record, _HEADS_BYTES_AT)[0]  # a u32, like the CRC
     return size
 
 
@@ -745,6 +752,7 @@ class Configuration(NamedTuple):
             decoded = _decode_configuration(payload)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise Corrupt(f"unreadable configuration entry: {error}") from error
+        # `decoded.fork` is `(after, history)`. Its default, with `ORIGIN`, means that there is no fork.
         fork = None if decoded.fork[1] == ORIGIN else Fork(decoded.fork[0], decoded.fork[1], decoded.cause)
         return cls(decoded.voters, decoded.learners, decoded.outgoing, fork)
 

@@ -404,4 +404,4 @@ def _classes_by_code(cls: type[AllsourceError]) -> dict[str, type[AllsourceError
 
 _BY_CODE = _classes_by_code(AllsourceError)
 
-compat.install(__name__)
+compat.install(__name__)  # keeps the names of earlier releases importable

@@ -31,6 +31,7 @@ EVENT_TYPE_BYTES_MAX = 255
 _IDS_AT_ONCE = 256
 _split = struct.Struct("16s" * _IDS_AT_ONCE).unpack
 _COUNTDOWN = bytes(reversed(range(_IDS_AT_ONCE)))
+"""The counter byte of each id in a batch. It descends, because ids are taken from the end."""
 _VARIANT = bytes(byte & 0x3F | 0x80 for byte in range(256))
 """A translation table that sets a byte's top two bits to the UUID variant."""
 
@@ -132,6 +133,7 @@ class NewEvent(_Fields):
         else:
             raw = id.bytes if isinstance(id, UUID) else id
             _check_id(raw)
+        # True is `lenient`: a key that is no string, or a lone surrogate, only causes a warning.
         packed = b"" if metadata is None else json_of(metadata, "metadata", True)
         return new_tuple(cls, (raw, type, json_of(data, "data", True), packed, JSON))
 
@@ -151,6 +153,7 @@ class NewEvent(_Fields):
         return self.type, self.data, self.metadata, self.encoding, self.id
 
 
+# `NewEvent` was once a dataclass, so functions such as `dataclasses.replace` must still accept it.
 compat.keep_dataclass_functions(NewEvent)
 
 
@@ -273,6 +276,7 @@ _MAKE_ONE = 'make one with NewEvent.json("OrderPlaced", {"total": 42})'
 
 def as_events(events: Events) -> Sequence[NewEvent]:
     """Normalize the events of an append to a sequence. Raises `InvalidRequest` for other values."""
+    # The common case: a list that holds only `NewEvent` objects.
     if type(events) is list and (  # ten times faster than a loop
         type(events[0]) is NewEvent if len(events) == 1 else set(map(type, events)) == {NewEvent}
     ):

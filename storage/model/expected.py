@@ -2,7 +2,7 @@
 
 On the wire and in memory an expectation is one integer, so that the hot path compares integers:
 a version >= 1 means exactly that version, 0 means `no_stream`, and two negative numbers stand for
-the words. The words are those of the HTTP API.
+`any` and `exists`. The HTTP API uses the same three keywords.
 """
 
 from __future__ import annotations
@@ -29,7 +29,8 @@ _WORDS = {"any": ANY, "exists": EXISTS, "no_stream": NO_STREAM}
 _NAMES = {value: word for word, value in _WORDS.items()}
 VERSION_MAX = NUMBER_MAX
 NEVER_MET = VERSION_MAX
-"""A version that no stream has. A deletion that expects it only checks whether it would be allowed."""
+"""A version that no stream has. A deletion that expects it always fails, and its error shows whether the
+deletion would be allowed."""
 
 
 def parse_expected(value: object) -> ExpectedVersion:

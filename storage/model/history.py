@@ -2,13 +2,13 @@
 
 A restore and `unsafe-recover` continue a log from a point before its real end, so later events reuse the
 indexes, positions and versions of events that were lost. Each such continuation starts a new *history*: the
-configuration entry that starts it (`forced`) carries a random id. A new cluster or store reuses all numbers
+Raft configuration entry that starts it carries a random id. A new cluster or store reuses all numbers
 of the one that it replaces, so it starts a history too, before its first event. The stores that release 0.3
 or earlier has created all begin in the history `ORIGIN`.
 
 A history id is used by one log only, and a log is linear within a history. So two logs that have the same
 history at some number are equal up to that number, as Raft's logs are with terms. Cursors, consistency
-tokens and table rows therefore store the history of the last event that they have seen.
+tokens and read models therefore store the history of the last event that they have seen.
 """
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ class Fork(NamedTuple):
     after: int
     history: int
     cause: str = ""
-    """`FOUNDED`, `CONTINUED`, or empty if it was not recorded. Release 0.3 records none, and reads
-    only pairs (`pairs_of`)."""
+    """`FOUNDED`, `CONTINUED`, or empty if it was not recorded. It is serialized apart from the other two
+    fields, because release 0.3 reads a fork as a pair (`pairs_of`)."""
 
 
 Lineage = Sequence[Fork]
@@ -45,8 +45,8 @@ Lineage = Sequence[Fork]
 
 
 def history_id(entropy: bytes) -> int:
-    """A history id that depends on these bytes alone. It is never `ORIGIN`, nor 1, which restores of 0.3
-    used."""
+    """A history id that depends on these bytes alone. It is at least 2: 0 is `ORIGIN`, and 1 is taken by
+    logs that release 0.3 has restored."""
     return zlib.crc32(entropy) % (HISTORY_MAX - 1) + 2
 
 
@@ -75,8 +75,8 @@ def lineage_in(details: Mapping[str, Any]) -> Lineage:
 def founding_of(lineage: Lineage) -> Lineage:
     """The lineage before any restore or recovery.
 
-    A position that was saved without a history is taken to have this one. The library of release 0.2
-    saves such positions, also of a new cluster, and they must stay valid there.
+    A position that was saved without a history is assumed to belong to this lineage. Clients of release 0.2
+    know no histories, and their positions must be valid in a newly founded cluster too.
     """
     return tuple([fork for fork in lineage[:1] if fork.cause == FOUNDED])
 
@@ -116,9 +116,10 @@ def common_end(seen: Lineage, number: int, lineage: Lineage) -> int | None:
     history = history_at(seen, number)
     if history_at(lineage, number) == history:
         return number
-    # In PostgreSQL, a deletion can move the start of a stream's history past the number.
-    own = list(dropwhile(lambda fork: fork.history != history, lineage))
-    return number if own and all(number <= fork.after for fork in own) else end_of(lineage, history)
+    # In PostgreSQL, a deletion can move the start of a stream's history past the number. Nothing was lost
+    # if the reader's history and all later ones start after the number.
+    forks = list(dropwhile(lambda fork: fork.history != history, lineage))
+    return number if forks and all(number <= fork.after for fork in forks) else end_of(lineage, history)
 
 
 def stamped(index: int, history: int) -> int:

@@ -3,6 +3,10 @@
 Looking up every expected row would cause random reads, and holding all rows would take unbounded memory.
 Instead, each side is scanned once: keys are hashed into a few thousand buckets, and the row hashes in each
 bucket are summed. Only the buckets whose sums differ are read again and compared row by row.
+
+A *part* is the events that one append adds to one stream. A *filler* is what is left of a deleted part, and
+has no rows. In a row, `index` is the log index of an entry, and `part` and `append` count from 0 within
+that entry. A *mark* is a named position in the partition, with a row for each change.
 """
 
 from __future__ import annotations
@@ -119,7 +123,7 @@ def removed_rows(old: Iterable[Entry], new: Entry) -> list[list[Row]]:
 def _labelled_parts(entry: Entry) -> Iterator[tuple[tuple[int, int, int], Part]]:
     """Yield `((position, log index, number in the entry), part)` for each part with labels."""
     position = entry.first_position
-    for number, part in enumerate(entry.parts if entry.has_format_4 else ()):
+    for number, part in enumerate(entry.parts if entry.has_format_4 else ()):  # lower formats lack labels
         if part.labels:
             yield (position, entry.index, number), part
         position += part.count
@@ -145,7 +149,7 @@ class MemoryIndexes:
         index, number = entry.index, 0
         for ordinal, append in enumerate(entry.appends):
             for part in append.parts:
-                if part.chunks or not is_filler(part):
+                if part.chunks or not is_filler(part):  # the first test only saves the call
                     piece = part.first_version, part.count, index, number, entry.timestamp_us
                     self.slices.setdefault(part.stream, []).append(new_tuple(StreamSlice, piece))
                     self.ids[part.first_id] = new_tuple(Place, (index, ordinal))
@@ -201,6 +205,8 @@ class MemoryIndexes:
 
 
 def _remove(lists: dict[Any, list[Any]], name: Any, key: Any, key_of: Callable[[Any], Any]) -> None:
+    """Remove the item with this key from the sorted list `lists[name]`, and the list if it is then
+    empty."""
     items = lists[name]
     del items[bisect_left(items, key, key=key_of)]
     if not items:
@@ -231,7 +237,8 @@ def contradictions(
 ) -> Iterator[str]:
     """Yield a message for each wrong, missing or extra row.
 
-    `expected` is the digest of the `right` rows. If the digests differ, both sides are scanned again.
+    `right` scans the rows that follow from the log, and `expected` is their digest. `stored` scans the
+    index. If the digests differ, both sides are scanned again.
     """
     kind, stored_sums = expected.kind, Sums(expected.kind)
     stored_sums.add(stored())

@@ -44,7 +44,7 @@ def json_of(value: Any, what: str = "the value", lenient: bool = False) -> bytes
     """
     try:
         raw = _encode_quickly(value)  # it rejects cycles, but accepts types that JSON lacks
-        if len(raw) > DEPTH_MAX:
+        if len(raw) > DEPTH_MAX:  # a shorter text cannot be too deep
             limit_depth(raw)
         if _is_plain(value):
             return raw
@@ -57,14 +57,14 @@ def json_of(value: Any, what: str = "the value", lenient: bool = False) -> bytes
             with suppress(InvalidRequest, TypeError, ValueError, RecursionError):
                 raw = _encode_leniently(value)
                 limit_depth(raw)
-                parse_json(raw, what)
-                if compat.tolerates("json_values"):
+                parse_json(raw, what)  # rejects keys that have become equal
+                if compat.tolerates("json_values"):  # warns; False if the warning is set to be an error
                     return raw
         raise
 
 
 def json_bytes(value: Any) -> bytes:
-    """`json_of` as release 0.1 offered it."""
+    """A lenient `json_of`, kept for programs that were written for release 0.1."""
     return json_of(value, lenient=True)
 
 
@@ -160,6 +160,7 @@ def is_too_deep(value: bytes) -> bool:
     # Drop escaped backslashes and quotes. Then keep only quotes and brackets, with braces as brackets.
     marks = value.replace(b"\\\\", b"").replace(b'\\"', b"").translate(_SQUARE, _NOT_STRUCTURE)
     brackets = b"".join(marks.replace(b'""', b"").split(b'"')[::2])  # those outside strings
+    # The change of depth over each 1000 brackets: the opening ones minus the closing ones.
     steps = (2 * brackets.count(b"[", at, at + 1000) - 1000 for at in range(0, len(brackets), 1000))
     return any(depth > DEPTH_MAX for depth in accumulate(steps))
 
@@ -219,6 +220,7 @@ def check_utf8(text: bytes) -> None:
 
 _DELETE = "\x7f"
 _TOKEN = re.compile(r'("(?:[^"\\]|\\.)*")|[ \t\r\n]+')
+"""Matches a JSON string, as group 1, or white space outside strings."""
 
 
 def one_line(text: str) -> str:
@@ -260,5 +262,6 @@ _encode = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False, allow_nan=
 _encode_quickly = msgspec.json.Encoder().encode
 _STRICT = json.JSONDecoder(object_pairs_hook=_unique, parse_constant=_refuse_constant)
 _LENIENT = json.JSONDecoder(parse_int=str, parse_constant=_refuse_constant)
+"""Accepts repeated keys, and integers of any length, which it leaves as text."""
 _skip = msgspec.json.Decoder(msgspec.Raw).decode
 """Checks the syntax of JSON without building its values."""

@@ -1,7 +1,8 @@
 """Labels, the queries that select events by them, and the conditions of appends.
 
-A label is an indexed string that all events of one part of an append share. A query is a list of `Match`
-items, and selects the events that match any of them. The classes are sent on the wire as they are.
+A label is an indexed string on a *part*: all events that one append adds to one stream. A query is a list
+of `Match` items, and selects the events that match any of them. The classes are sent on the wire as they
+are.
 """
 
 from __future__ import annotations
@@ -47,6 +48,8 @@ def _is_list(values: Any) -> bool:
 def _unique(
     argument: str, values: Any, plural: str, check: Callable[[object], None], most: int
 ) -> tuple[str, ...]:
+    """Validate a list of at most `most` distinct strings, and drop repetitions. Error messages call the
+    list `argument`, and its items `plural`."""
     if values is None or (type(values) is tuple and not values):
         return ()
     if not _is_list(values):
@@ -120,6 +123,7 @@ class Condition(_ConditionFields):
         return condition
 
     def _replace(self, **changes: Any) -> Self:
+        # `vars(self)` holds `history`, which the tuple's own `_replace` would lose.
         return type(self)(**{**self._asdict(), **vars(self), **changes})
 
     __replace__ = _replace  # type: ignore[assignment, unused-ignore]  # for `copy.replace`

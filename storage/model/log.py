@@ -40,7 +40,8 @@ class ConfigurationAt(NamedTuple):
 
 
 def forks_in(configurations: Sequence[ConfigurationAt]) -> Lineage:
-    """The lineage of a log with these CONFIG entries, by log index."""
+    """The log indexes at which a founding, restore or recovery began a new history, with the histories'
+    ids."""
     return tuple(
         [configuration.fork for _, configuration in configurations if configuration.fork is not None]
     )
@@ -154,7 +155,8 @@ class TagSlice(NamedTuple):
 
 
 class MarkAt(NamedTuple):
-    """A mark as an append left it. `index` and `ordinal` name that append (`entry.Place`)."""
+    """A mark, which is a named position with a fencing token (`generation`), as an append left it. That
+    append has the number `ordinal` in the entry at `index`."""
 
     position: int
     generation: int
@@ -191,6 +193,7 @@ def check_continues(write: PartitionWrite, last_index: int) -> None:
 
 
 def _folded(earlier: PartitionWrite, later: PartitionWrite) -> PartitionWrite:
+    """One write with the effect of both."""
     truncate_from, entries = earlier.truncate_from, list(earlier.entries)
     if later.truncate_from is not None:
         entries = [entry for entry in entries if entry.index < later.truncate_from]

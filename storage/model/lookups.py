@@ -47,7 +47,7 @@ class Lookups:
 
     def entry(self, index: int) -> Entry:
         """The entry at a log index. Raises `Corrupt` or `LimitReached`."""
-        self.charge(0)
+        self.charge(0)  # only checks the limit; the cost is known after the fetch
         (entry,) = self._store.entries_at(self._partition, [index])
         self.work += entry.memory_bytes
         return entry

@@ -1,4 +1,7 @@
-"""What an append's labels add to its validation, to its size, and to the comparison with a retry."""
+"""What an append's labels add to its validation, to its size, and to the comparison with a retry.
+
+A *part* is the events that one append adds to one stream. Each part has its own labels.
+"""
 
 from __future__ import annotations
 
@@ -57,10 +60,11 @@ def label_bytes(labels: Iterable[Iterable[str]]) -> int:
 
 
 def may_have_had(stored: Part, kept: Iterable[PackedEvent], labels: Sequence[str]) -> bool:
-    """Whether a stored part has these labels in any order, or may have lost them to scavenging. `kept` are
-    the events that are left of it."""
+    """Whether a stored part has these labels in any order, or may have had them: scavenging removes the
+    labels once all its events are deleted or erased. `kept` are the events that the log still holds."""
     if stored.labels or not labels:
         return set(stored.labels) == set(labels)
+    # An erased event has empty data, empty metadata and the encoding `JSON`.
     return all(event[2:] == (b"", b"", JSON) for event in kept)
 
 
@@ -70,12 +74,14 @@ def repeats_labels(
     content: Sequence[Sequence[Chunk]],
 ) -> bool:
     """Whether a retry gives each event its stored labels. `wanted` has the stream, the event count and the
-    labels of each of its parts, which may divide a stream's events differently."""
+    labels of each of the retry's parts, which may divide a stream's events differently. `content` has the
+    chunks of each `stored` part."""
     by_event: dict[str, list[Sequence[str]]] = {}
     for stream, count, labels in wanted:
         by_event.setdefault(stream, []).extend([labels] * count)
     for part, chunks in zip(stored, content, strict=True):
         left = by_event.get(part.stream, [])
+        # The retry's label lists for this part's events, except those that equal the stored list.
         others = set(left[: part.count]) - {part.labels}
         kept = unpack_chunks(chunks) if others else []
         if not all(may_have_had(part, kept, labels) for labels in others):

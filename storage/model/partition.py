@@ -36,7 +36,8 @@ AUDIT_STREAM = "$audit"
 DELETIONS = "$deletions/"
 """The prefix of the streams of deletion records, one in each partition (`model.deletion.deletions`)."""
 ARCHIVE_MARKS = "$erased/"
-"""The prefix of the marks that hold erased versions (`model.deletion.erasure_archive`)."""
+"""The prefix of the marks that hold erased versions (`model.deletion.erasure_archive`). A mark is a named,
+indexed number in a partition."""
 DELETION_MARKS = "$deleted/"
 """The prefix of the marks that point to deletion records."""
 TIMER_MARKS = "$timers/"
@@ -81,7 +82,8 @@ def is_reserved(stream: str) -> bool:
 
 
 def is_system_stream(stream: str) -> bool:
-    """Whether the store itself uses this stream. Log format 1 let applications use other reserved names."""
+    """Whether the store itself uses this stream. Another name with `$` can belong to an application that
+    created the stream before such names were reserved."""
     return stream in _CONTROL_STREAMS or stream == POLICY_STREAM or stream.startswith((GROUPS, DELETIONS))
 
 
@@ -92,13 +94,15 @@ def is_unlisted(stream: str) -> bool:
 
 def may_create_reserved(stream: str, expected: int) -> bool:
     """Whether an append with this expected version could create a reserved stream."""
+    # The first test only saves the call.
     return stream[:1] == SYSTEM_PREFIX and is_reserved(stream) and expected in (ANY, NO_STREAM)
 
 
 def check_own_stream(stream: str, expected: int = ANY) -> None:
     """Raise `InvalidRequest` if an append with this expected version could create a reserved stream.
 
-    Log format 1 reserved no names. Its streams accept appends that expect them to exist.
+    An application may have created such a stream in the oldest log format, which reserved no names. So an
+    append that expects the stream to exist is allowed.
     """
     if may_create_reserved(stream, expected):
         raise InvalidRequest(
@@ -202,7 +206,7 @@ def tag_of(stream: str) -> str:
     if "{" not in stream or stream[0] == SYSTEM_PREFIX:
         return ""
     tag = hash_tag(stream)
-    return tag if len(tag) < len(stream) else ""
+    return tag if len(tag) < len(stream) else ""  # without a tag, `hash_tag` returns the whole id
 
 
 def partition_of_tag(tag: str, partition_count: int = PARTITION_COUNT) -> int:

@@ -1,4 +1,4 @@
-"""Prepares text for people: escapes untrusted text so that it is safe on a terminal, and words counts.
+"""Escapes untrusted text so that it is safe on a terminal, and formats counts such as `2 events`.
 
 A name, event data or a peer's message can contain an escape sequence that clears the screen or injects
 input, a bidi override that reverses a line (CVE-2021-42574), a zero-width character that makes two names

@@ -2,6 +2,10 @@
 
 A bad argument raises `InvalidRequest` before it reaches a node or a backend. The exception is a read's
 `limit`, which the APIs name differently and so validate themselves. It may span several pages.
+
+A *part* is the events that one append adds to one stream. A *mark* is a named position in a partition,
+given as `(name, position, generation)`. In a read request, a start of 0 means the first event in reading
+order, and a time of 0 means no limit.
 """
 
 from __future__ import annotations
@@ -66,7 +70,8 @@ def stream_appends(
     timers: Iterable[Timer],
     cancel_timers: Iterable[str],
 ) -> Sequence[Any]:
-    """Convert either form of a repository's `append` arguments to one `StreamAppend` for each stream."""
+    """Convert a repository's `append` arguments to one `StreamAppend` for each stream. The caller has
+    passed either such values, or the fields of a single one, by position or by name."""
     named: dict[str, Any] = {}
     if stream is not None:
         named["stream"] = stream
@@ -102,8 +107,8 @@ def append_request(
 ) -> AppendRequest:
     """Build an append from a `StreamAppend`, or its three fields, for each stream. `argument` names
     `appends` in error messages. The HTTP API, which validates events itself, has its own `part_of`.
-    `given_timers` receives the caller's object for each of the request's timers. `rows` and `packed_max`
-    are those of `append_part`."""
+    `given_timers` receives the caller's object for each of the request's timers. `rows` receives the
+    unpacked events. A part of more than `packed_max` events is left for the caller to pack from `rows`."""
     if type(appends) not in _TUPLE_OR_LIST and (
         isinstance(appends, str | bytes) or not isinstance(appends, Iterable)
     ):
@@ -124,7 +129,7 @@ def append_request(
         stream, events, expected_version = append
         own_labels: tuple[str, ...] = ()
         has_timers = False
-        if isinstance(append, StreamAppend) and vars(append):
+        if isinstance(append, StreamAppend) and vars(append):  # labels and timers are instance attributes
             check_stream_id(stream)
             own_labels = labels_of("labels", append.labels)
             if append.timers != () or append.cancel_timers != ():
@@ -142,6 +147,7 @@ def append_request(
             )
             labels.append(own_labels)
             continue
+        # Without events, the item must check the stream's version or change its timers.
         check_stream_id(stream)
         expected = parse_expected(expected_version)
         if own_labels or (expected == ANY and not has_timers):
@@ -222,7 +228,9 @@ def marks_alone(partition: int, marks: Iterable[tuple[str, int, int]], partition
     moved = marks_of(marks)
     if not moved:
         raise InvalidRequest("marks is empty: name at least one")
-    return AppendRequest((), ANY, moved, partition, marks_history=_history_of(marks))
+    return AppendRequest(
+        parts=(), expected_tag=ANY, marks=moved, partition=partition, marks_history=_history_of(marks)
+    )
 
 
 def marks_of(marks: Iterable[tuple[str, int, int]]) -> tuple[Mark, ...]:
@@ -254,14 +262,14 @@ def stream_read(  # noqa: PLR0917
         stream,
         0 if from_version is None else _start("from_version", from_version),
         limit,
-        backward is False or not flag("backward", backward),
+        backward is False or not flag("backward", backward),  # forward; the default skips the validation
         () if types is _NO_TYPES else types_of("types", types),
         () if not_types is _NO_TYPES else types_of("not_types", not_types),
         0 if as_of is None else until_of(as_microseconds(as_of)),
         is_local(consistency),
         text("token", token),
-        False,
-        None,
+        False,  # waits
+        None,  # history
     )
     return new_tuple(ReadStream, fields)
 
@@ -286,7 +294,7 @@ def partition_read(  # noqa: PLR0917
     token: str = "",
 ) -> ReadPartition:
     """Build a partition read. The caller checks that the store has the partition."""
-    common, prefixes = prefix_fields(prefix_of(prefix))
+    common, prefixes = prefix_fields(prefix_of(prefix))  # `common` is the start that all prefixes share
     return ReadPartition(
         whole_number("partition", partition, 0),
         0 if from_position is None else _start("from_position", from_position),
@@ -330,8 +338,8 @@ def tag_read(  # noqa: PLR0917
 
 
 def with_query(read: ReadTag, query: Match | Iterable[Match]) -> ReadTag:
-    """The read with a query. It cannot also have a type filter, or a condition that is based on the read
-    would cover events that the reader has not seen."""
+    """The read with a query. It cannot also have a type filter: an append's condition with the same query
+    would then cover events that the reader has not seen."""
     if read.types or read.not_types:
         raise InvalidRequest("a read with a query takes no other filter; name the types in its items")
     return read._replace(query=query_of("query", query))
@@ -367,10 +375,10 @@ def find_read(  # noqa: PLR0917
     if tag is not None:
         check_tag(tag)
     return FindEvents(
-        0,
+        0,  # partition, which each request replaces
         wanted,
         tag or "",
-        0,
+        0,  # from_number
         limit,
         not flag("backward", backward),
         types_of("types", types),

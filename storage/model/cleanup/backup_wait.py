@@ -22,8 +22,8 @@ class BackupWait(NamedTuple):
     """Only records with these timestamps can wait."""
 
     def holds(self, command: Deletion, state: DeletionState) -> bool:
-        """Whether a record within that period waits: it is a user's deletion or truncation, and not of
-        snapshots."""
+        """Whether a record within `period_us` waits. It does if a user, and not retention, has deleted or
+        truncated a stream. Streams of snapshots never wait."""
         if state.by_retention or is_snapshot_stream(command.stream):
             return False
         return command.deletes_events
@@ -32,6 +32,7 @@ class BackupWait(NamedTuple):
 def newest_backup(known_us: int, reported_us: int, now_us: int) -> int:
     """The later of two backup times, where 0 means no backup. A time in the future comes from a wrong
     clock, so any valid time is preferred to it."""
+    # Prefer any backup to none, then a past time to a future one, then the later time.
     return max(known_us, reported_us, key=lambda at_us: (at_us > 0, at_us <= now_us, at_us))
 
 
@@ -47,10 +48,11 @@ def reported_backup(backup_us: int, sent_us: int, now_us: int) -> int:
 def waiting_period(backup_us: int, now_us: int, wait_us: int) -> range:
     """The timestamps of the deletions that wait: those since the backup, and within `wait_us` of now. A
     backup time in the future is ignored."""
-    return range(max(backup_us if backup_us <= now_us else 0, now_us - wait_us), now_us + wait_us)
+    since_us = backup_us if backup_us <= now_us else 0
+    return range(max(since_us, now_us - wait_us), now_us + wait_us)
 
 
 def is_filling(free_bytes: int, free_bytes_min: int, store_bytes: int) -> bool:
     """Whether a disk is too full to wait. Scavenging must begin well before appends are rejected, because
-    a purge writes new files before it removes the old ones."""
+    it writes new files before it removes the old ones. `free_bytes_min` is where rejections begin."""
     return free_bytes < max(_FREE_SPACE_FACTOR * free_bytes_min, store_bytes // _FREE_SPACE_FACTOR)

@@ -6,6 +6,10 @@ first version by a binary search in its index. It reads no events, except for `m
 at any step. Another can continue from its `Progress`.
 
 A round postpones a small excess (rule 108), unless it is `exact`.
+
+A `bound` is the last log index to consider. A `piece` or *slice* is the index row for one append's events
+in a stream. A consumer group stores its progress in *marks*, which are named numbers in a partition. It
+*parks* an event that it cannot handle, and still needs that event for a later retry.
 """
 
 from __future__ import annotations
@@ -31,6 +35,7 @@ SLACK = 10
 DELAY_MAX_US = 3_600_000_000
 """The longest that a round postpones expired events, or waits after the last append."""
 PAUSE_MIN_US = 2_000_000
+"""The shortest time without appends that counts as a pause of the writers."""
 _STREAMS_AT_ONCE = 128
 
 
@@ -70,6 +75,7 @@ def position_in(mark_named: Callable[[str], Mark | MarkAt | None], group: str) -
     if mark is None:
         return GroupPosition(group, 0)
     scope = mark_named(scope_mark(group))
+    # These marks store a scope as their position. One of another generation is outdated.
     follows = scope.position if scope is not None and scope.generation == mark.generation else 0
     prefixes = []
     for number in range(PREFIXES_MAX):
@@ -104,7 +110,9 @@ class Expired(NamedTuple):
     @property
     def effect(self) -> Effect:
         """Its share of the policy's effect."""
-        return Effect(self.prefix, int(self.events > 0), self.events, self.held, self.held * self.is_parked)
+        streams = int(self.events > 0)
+        held_by_parked = self.held if self.is_parked else 0
+        return Effect(self.prefix, streams, self.events, self.held, held_by_parked)
 
     def add_to(self, effects: dict[str, Effect]) -> None:
         """Add its share to the effects, which are by prefix."""
@@ -132,7 +140,7 @@ class Effect(NamedTuple):
 
     def plus(self, other: Effect) -> Effect:
         """The sum of two effects of one policy."""
-        return Effect(self.prefix, *map(int.__add__, self[1:], other[1:]))
+        return Effect(self.prefix, *map(int.__add__, self[1:], other[1:]))  # all fields after `prefix`
 
 
 class Holds:
@@ -140,6 +148,7 @@ class Holds:
 
     def __init__(self) -> None:
         self._counts: dict[tuple[str, str], Counter[bool]] = defaultdict(Counter)
+        """The number of held events, by group and prefix, and then by `Expired.is_parked`."""
 
     def add(self, expired: Expired) -> None:
         """Count the held events of a stream."""
@@ -148,7 +157,10 @@ class Holds:
 
     def listed(self) -> list[Hold]:
         """The sums, by group and prefix."""
-        return [Hold(*key, counts.total(), counts[True]) for key, counts in sorted(self._counts.items())]
+        return [
+            Hold(group, prefix, events=counts.total(), by_parked=counts[True])
+            for (group, prefix), counts in sorted(self._counts.items())
+        ]
 
 
 def slowest_follower(groups: Iterable[GroupPosition], stream: str) -> GroupPosition | None:
@@ -168,7 +180,16 @@ def held_back(expired: Expired, groups: Sequence[GroupPosition], unhandled: int)
             allowed, held_by, is_parked = versions[at], group.group, True
     if unhandled < allowed and (slowest := slowest_follower(groups, expired.stream)):
         allowed, held_by, is_parked = unhandled, slowest.group, False
-    return Expired(*expired[:3], allowed, allowed - first, expired.before - allowed, held_by, is_parked)
+    return Expired(
+        expired.partition,
+        expired.stream,
+        expired.prefix,
+        before=allowed,
+        events=allowed - first,
+        held=expired.before - allowed,
+        held_by=held_by,
+        is_parked=is_parked,
+    )
 
 
 def may_need_more(stream: str, planned: Iterable[GroupPosition], current: Iterable[GroupPosition]) -> bool:
@@ -245,6 +266,7 @@ class RetentionPlanner:
                     exact,
                 )
                 if partition >= first.partition and (limits.age_us or limits.events or limits.cut):
+                    # Only the partition in which the round resumes starts after a stream.
                     place = max(first, Progress(number, partition))
                     yield from self._partition(place, bounds[partition], limits)
 
@@ -255,20 +277,20 @@ class RetentionPlanner:
         prefix = policy.prefix
         empty_below, lowest_live_head = self._empty_below.get((partition, prefix), 0), bound + 1
         while heads := store.streams(partition, prefix=prefix, after=after, limit=_STREAMS_AT_ONCE):
-            after = heads[-1][0]
+            after, _ = heads[-1]
             for name, head in heads:
                 if head.index < empty_below or policy_for(self.policies, name) is not policy:
                     continue
                 if limits.may_affect(head):
                     stream = _LiveVersions(store, partition, name, head, bound)
-                    if stream.first > head.version:
+                    if stream.first > head.version:  # all its events are deleted
                         yield None
                         continue
                     yield stream.expired(prefix, limits)
                 lowest_live_head = min(lowest_live_head, head.index)
             self.progress = Progress(number, partition, after)
             yield None
-        if not start.after:
+        if not start.after:  # no stream was skipped
             self._empty_below[partition, prefix] = lowest_live_head
         yield None  # a search that finds no stream takes time too
 
@@ -286,6 +308,8 @@ class _Limits(NamedTuple):
     exact: bool
 
     def may_affect(self, head: StreamHead) -> bool:
+        """False if the head alone shows that the stream is within all limits: no size is exceeded, and the
+        stream is short and young enough."""
         return bool(
             self.cut or 0 < self.events < head.version or 0 < self.age_us <= self.now_us - head.created_us
         )
@@ -315,7 +339,8 @@ class _LiveVersions:
         self._name = name
         self._head = head
         self._bound = bound
-        self.first = state_at(store, partition, name, bound)[0].first_version
+        deletion_state, _ = state_at(store, partition, name, bound)
+        self.first = deletion_state.first_version
 
     def expired(self, prefix: str, limits: _Limits) -> Expired | None:
         """The stream's truncation under the strictest limit, less what groups still need; None if none is
@@ -370,6 +395,7 @@ class _LiveVersions:
             if piece.index > index:
                 break
             located = store.entries_at(partition, [index])[0].located_parts()[piece.part]
+            # How many of the slice's events are at or before `position`; not limited to its count.
             passed = position + 1 - located.first_position
             version = max(version, piece.first_version + min(passed, piece.count))
             if passed < piece.count:

@@ -7,7 +7,8 @@ again only if the total, which is then an upper bound, exceeds the limit.
 An event's size is its share of its chunk before compression. Only a chunk that has lost some of its events
 is unpacked.
 
-A *run* is a sequence of live events within one chunk, given as its first position, count and size.
+An event is *live* unless it is deleted or erased. A *run* is a sequence of live events within one chunk,
+given as its first position, count and size. A *part* is the events that one append adds to one stream.
 """
 
 from __future__ import annotations
@@ -151,11 +152,13 @@ class PrefixSize:
         """Mark as stale the segments up to the last event that each deletion record of the entry
         removes."""
         for located in entry.located_parts():
+            # Deletion records are the events of a system stream. A scavenged one has no chunks.
             if not (located.part.stream.startswith(DELETIONS) and located.part.chunks):
                 continue
             command, state = record_in(entry.chunks(located)[0])
             if policy_for(self._policies, command.stream) is not self._policy:
                 continue
+            # The highest version that is deleted or erased. `erased` has ascending ranges.
             version = max(1, state.first_version - 1, *(high for _, high in state.erased[-1:]))
             slices = self._store.slices(
                 entry.partition, command.stream, version, forward=True, slices_max=1
@@ -176,7 +179,7 @@ class PrefixSize:
         view = DeletionView(self._store, segment.partition, self._measured[segment.partition])
         for entries in self._pages(segment.partition, segment.first_index, segment.last_index):
             for runs in self._steps(entries, view):
-                yield [run[1:] for run in runs]
+                yield [(position, count, size) for _, position, count, size in runs]
 
     def _pages(self, partition: int, first: int, last: int) -> Iterator[list[Entry]]:
         while first <= last and (entries := self._store.entries(partition, first, last, _STEP_BYTES)):
@@ -202,11 +205,11 @@ def _runs(entry: Entry, located: LocatedPart, view: DeletionView) -> Iterator[tu
     """The first position, count and size of each run of live events in a part."""
     part = located.part
     state, version = view.state_of(part.stream), part.first_version
-    offset = located.first_position - version
+    offset = located.first_position - version  # converts a version to a position
     for number, head in enumerate(part.chunks):
         versions = range(version, version + head.count)
         version += head.count
-        if not state.blanks(versions[0], versions[-1]):
+        if not state.blanks(versions[0], versions[-1]):  # none of these is deleted or erased
             yield offset + versions[0], head.count, head.raw_size
         elif versions[-1] >= state.first_version:
             # Measure each event. A share of the chunk would change when its other events are scavenged.

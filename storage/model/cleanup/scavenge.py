@@ -19,6 +19,12 @@ Every step is idempotent and stores its progress atomically with its changes, so
 
 Each pass first *collects* the indexes of the affected entries, and then rewrites them with `_scavenged`. A
 `piece` is an index row that locates one part, here usually a deletion record.
+
+A *part* is the events that one append adds to one stream. A hollow part keeps their versions, types and
+first id, so that a retry is recognized during the deduplication *window*. Fillers and gaps only occupy
+positions and log indexes. A *mark* is a named, indexed number in a partition, called its `position`. A
+*move* sets it. An `ordinal` numbers an append within its entry. A *fork* is where a restore or recovery
+continued the log.
 """
 
 from __future__ import annotations
@@ -94,7 +100,7 @@ class ScavengeStore(RetentionLog, Protocol):
     """The part of `Storage` that scavenging needs."""
 
     @property
-    def has_format_4(self) -> bool: ...
+    def has_format_4(self) -> bool: ...  # False if the store cannot have timer records
 
     def load(self, partition: int) -> PartitionState: ...
 
@@ -123,8 +129,9 @@ def progress_of(store: ScavengeStore, partition: int) -> ScavengeProgress:
 
 
 def pending_barrier(store: ScavengeStore, partition: int, bound: int = NUMBER_MAX) -> MarkAt | None:
-    """The mark of the newest timer barrier up to `bound`, unless the timer records before it are pruned
-    (rule 126)."""
+    """The mark of the newest timer barrier up to `bound`, unless the timer records before it are pruned. A
+    barrier is a deletion record that declares the data of all ended timers deleted (rule 126). The mark's
+    position is that record's version."""
     name = mark_name(deletions_stream(partition, store.partition_count))
     mark = store.mark(partition, name, index_max=bound) if store.has_format_4 else None
     return mark if mark is not None and mark.index > progress_of(store, partition).timers else None
@@ -219,6 +226,7 @@ class Scavenge:
         if self._wait:
             yield from self._clear_ahead(self._wait)
         yield from self._prune("pruned")
+        # `COUNT_MARK` exists once the partition has had a timer.
         if self._store.has_format_4 and self._store.mark(self._partition, COUNT_MARK) is not None:
             yield from self._prune("timers")
 
@@ -255,6 +263,7 @@ class Scavenge:
     def _covers_waiting(self, command: Deletion, state: DeletionState) -> bool:
         """Whether this is a truncation by retention that follows a user's waiting deletion of the same
         stream. States are cumulative, so clearing it would also remove the events that wait (rule 109)."""
+        # Retention alone has deleted the versions from `expired_from` on, and a user the one before.
         return state.expired_from > self._current.state_of(command.stream).first_version
 
     def _collect_ahead(self, piece: StreamSlice, command: Deletion, indexes: set[int]) -> Iterator[None]:
@@ -266,6 +275,7 @@ class Scavenge:
         state = self._ahead[stream] = state_at(self._store, self._partition, stream, piece.index)[0]
         if command.operation == "erase":  # it also covers the deleted events that wait
             first, last = self._current.state_of(stream).first_version, state.first_version - 1
+            # An erasure without `versions` covers the whole stream.
             ranges = [(max(low, first), min(high, last)) for low, high in command.versions or [(1, last)]]
             indexes.update((yield from self._indexes_of(stream, ranges)))
 
@@ -322,17 +332,20 @@ class Scavenge:
         if (record := self._record_at(piece)) is None:
             return True
         command, state = record
+        # An import can start the window later than the record's timestamp.
         if forgets and state.remembered_from_us > self._forget_until_us:
             return False
         previous, previous_index = state_at(self._store, self._partition, command.stream, piece.index - 1)
         if forgets:
-            indexes.update({previous_index, piece.index} - {0})  # its own entry may hold an earlier record
+            # 0 means no previous record. The record's own entry may hold an earlier record too.
+            indexes.update({previous_index, piece.index} - {0})
             if not command.only_truncates:
                 yield from self._collect_replaced(command, state, piece.index, indexes)
             if state.by_user:
                 if command.stream not in self._deleted_by_user:
                     yield from self._collect_kept(command.stream, previous_index, indexes)
                 self._deleted_by_user[command.stream] = state.first_version
+            # Begin one version early: the previous deletion's last part has stayed hollow until now.
             ranges = [(max(1, previous.first_version - 1), state.first_version - 1)]
         else:
             erased = set(state.erased).difference(previous.erased)
@@ -365,8 +378,11 @@ class Scavenge:
         """Add the stream's records that the one at `index` replaces, back to the first that must stay."""
         name, bound = mark_name(command.stream), index - 1
         while bound and (mark := self._store.mark(self._partition, name, index_max=bound)):
+            # A record is in the first chunk of its append's first part.
             earlier = record_in(self._entry(mark.index).content(mark.ordinal)[0][0])
-            if earlier[1].archived or not replaces((command, state), earlier):
+            _, earlier_state = earlier
+            # Later records omit the `archived` ranges of erased versions, so a record with any stays.
+            if earlier_state.archived or not replaces((command, state), earlier):
                 break
             self._replaced.add((mark.index, mark.ordinal))
             indexes.add(mark.index)
@@ -419,7 +435,7 @@ class Scavenge:
                 if is_last := entry.timestamp_us > self._until_us[cursor]:
                     break
                 names = _moved_in(entry, timers=cursor == "timers")
-                if len(set(names)) < len(names):
+                if len(set(names)) < len(names):  # the entry supersedes one of its own moves
                     indexes.add(entry.index)
                 for name in set(names):
                     if previous := store.mark(partition, name, index_max=entry.index - 1):
@@ -442,6 +458,7 @@ class Scavenge:
         """Scavenge the entries at these indexes, and store them in steps of bounded work."""
         changed: list[Entry] = []
         current, expired = self._current, self._expired
+        # A step ends when the lookup work of both views together exceeds `end`.
         size, end = 0, current.end_of_step() + expired.work
         for index in sorted(indexes):
             entry = self._entry(index)
@@ -484,7 +501,8 @@ class Scavenge:
 
     def _save(self, progress: ScavengeProgress) -> None:
         if progress != self.progress:
-            stored = progress if progress.timers else progress[:-1]  # release 0.3 reads three cursors
+            # Omit `timers` while it is 0, because release 0.3 can decode only the other three fields.
+            stored = progress if progress.timers else progress[:-1]
             meta = {progress_key(self._partition): msgspec.msgpack.encode(stored)}
             self._store.rewrite(self._partition, (), meta)
             self.progress = progress
@@ -497,6 +515,7 @@ class Scavenge:
             located = every[at : at + len(append.parts)]
             at += len(located)
             appends.append(self._append(entry, ordinal, append, located))
+        # An entry without marks whose parts are all fillers becomes a gap.
         if not any(new.append.marks or not all(map(is_filler, new.append.parts)) for new in appends):
             return make_gap(entry, entry.index, entry.first_position)
         if all(new.append == old for new, old in zip(appends, entry.appends, strict=True)):
@@ -516,6 +535,7 @@ class Scavenge:
         self, entry: Entry, ordinal: int, append: Append, located: Sequence[LocatedPart]
     ) -> NewAppend:
         """One append without its obsolete marks, timer records and data."""
+        # Restores need a consumer group's claims and resets, and reads the bitmaps of erased versions.
         stays = sets_position(append.marks) or archives(append.marks)
         marks = tuple(
             mark
@@ -530,7 +550,7 @@ class Scavenge:
             marks = tuple(mark for mark in append.marks if mark in marks or _leaves_no_timers(mark))
         names = {mark.name for mark in marks} if append.timers else ()
         parts, timers = append.parts, tuple(record for record in append.timers if record.mark in names)
-        # A deletion record goes with its mark.
+        # A deletion record is removed with its mark. As in any stream, the first part stays hollow.
         is_record = bool(parts) and parts[0].stream.startswith(DELETIONS)
         if is_record and not (marks and marks[0].name.startswith(DELETION_MARKS)):
             gone = _hollow(parts[0]) if parts[0].first_version == 1 else filler(1)
@@ -553,6 +573,7 @@ class Scavenge:
     def _is_superseded(self, name: str, index: int, ordinal: int) -> bool:
         """Whether a later move of the mark, within the range that its pass has reached, replaces this
         one."""
+        # All marks of a timer record are superseded together, by its stream's next timer record.
         if own := stream_mark_of(name):
             name, bound = own, max(self._pruned["timers"], self._timers_cleared.get(own, 0))
         else:
@@ -563,6 +584,7 @@ class Scavenge:
     def _is_needed(self, entry: Entry, ordinal: int, record: LocatedPart) -> bool:
         """Whether exports and restores need a deletion record that is superseded (rule 114)."""
         command, state = record_in(entry.chunks(record)[0])
+        # A user's record stays until a user deletes more events of the stream.
         if state.by_user and state.first_version >= self._deleted_by_user.get(command.stream, 0):
             return True
         return not command.only_truncates and (entry.index, ordinal) not in self._replaced
@@ -610,6 +632,7 @@ def _moved_in(entry: Entry, *, timers: bool) -> list[str]:
 
 
 def _leaves_no_timers(mark: Mark) -> bool:
+    """Whether the mark points to an empty timer record: its position, the next due time, is 0."""
     return mark.name.startswith(STREAM_MARKS) and not mark.position
 
 
@@ -619,7 +642,7 @@ def _cleared(entry: Entry, located: LocatedPart, state: DeletionState) -> tuple[
     if part.last_version < state.first_version:
         return _hollow(part), []
     chunks = entry.chunks(located)
-    if state.blanks(part.first_version, part.last_version):
+    if state.blanks(part.first_version, part.last_version):  # any of these is deleted or erased
         version = part.first_version
         for at, chunk in enumerate(chunks):
             chunks[at] = state.blanked(chunk, version)

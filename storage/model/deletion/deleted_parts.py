@@ -1,8 +1,9 @@
 """The ids of deleted appends, as an export and an import carry them to another cluster (rule 134).
 
-The import attaches these parts to the deletion that skips their versions (rule 106), and the leader writes
-them as hollow parts. The destination then holds what scavenging has left in the source, and recognizes a
-retry in the same way.
+A *part* is the events that one append adds to one stream. An export lacks deleted events, so the import
+sends a deletion that *skips* their versions (rule 106), and attaches the deleted parts. The leader writes
+them as *hollow* parts, which have versions, types and a first id, but no data. The destination then
+recognizes a retry of a deleted append, as the source does.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ class DeletedPart(NamedTuple):
 
     @property
     def size(self) -> int:
-        """About its bytes on the wire."""
+        """Its approximate size on the wire, in bytes."""
         return 32 + sum([len(type_) + 2 for type_ in self.types])
 
 
@@ -46,8 +47,8 @@ class Remembered(NamedTuple):
     """The deleted parts that an imported deletion carries. They ascend, and lie in the versions that it
     skips.
 
-    A deletion with a timestamp of its own may be dated long before it happened. `from_us` is then the time
-    from which its deduplication window counts.
+    The ids identify retries for a limited time after the deletion. An import can backdate the deletion,
+    and that time then counts from `from_us` instead.
     """
 
     parts: Annotated[tuple[DeletedPart, ...], Meta(max_length=PARTS_MAX)]

@@ -11,6 +11,10 @@ A deletion is an append of one event to its partition's *deletion stream* (rule 
 An import's command can first *skip* versions that this cluster never had (rule 106).
 
 Readers apply the state to whatever the log still holds (rule 103). `scavenge` removes the bytes later.
+
+A *deleted* event is no longer returned. An *erased* one is returned without data and metadata. A *mark* is
+a named, indexed number in a partition, called its `position`. To *archive* erased versions is to move them
+from the state into bitmaps in marks, which keeps later records small.
 """
 
 from __future__ import annotations
@@ -128,8 +132,8 @@ class Deletion(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_f
         return self.stream.startswith(DELETIONS) and self == Deletion("truncate", self.stream)
 
     def as_recorded(self) -> Deletion:
-        """The command as its record holds it. Release 0.3 cannot read the last four fields. They are left
-        out, and their effect is stored in the state and the timer record."""
+        """The command as its record holds it: without the last four fields, so that release 0.3 can still
+        decode it. Their effect is stored in the state and with the stream's timers."""
         return msgspec.structs.replace(self, skip_to=0, deleted_at=0, timer_labels=(), by_retention=False)
 
     def encode(self) -> bytes:
@@ -155,7 +159,8 @@ class DeletionState(msgspec.Struct, frozen=True, omit_defaults=True):
     errors_only: bool = False
     """Whether an erased event loses only its error (`stored_errors`), as in the streams of a group."""
     remembered_from_us: int = 0
-    """The window begins no earlier than this. An import sets it if it backdates the record (rule 134)."""
+    """The deduplication window, in which deleted ids still identify retries, begins no earlier than this.
+    An import sets it if it backdates the record (rule 134)."""
     is_barrier: bool = False
     """Whether the record is a `timer_barrier`."""
     expired_from: int = 0
@@ -216,7 +221,7 @@ class DeletionState(msgspec.Struct, frozen=True, omit_defaults=True):
         """Whether any version from `first` to `last` is deleted or erased."""
         if first < self.first_version:
             return True
-        at = bisect_left(self.erased, first, key=itemgetter(1))
+        at = bisect_left(self.erased, first, key=itemgetter(1))  # skips the ranges that end earlier
         return at < len(self.erased) and self.erased[at][0] <= last
 
     def blanks_all(self, first: int, last: int) -> bool:
@@ -227,8 +232,8 @@ class DeletionState(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def blanked(self, chunk: Chunk, first_version: int, *, may_grow: bool = True) -> Chunk:
         """The chunk without the data and metadata of its deleted and erased events. Returns `chunk` itself
-        if that changes nothing. Raises `Corrupt`. A stored error is replaced by a fixed text instead, which
-        without `may_grow` is the shortest one."""
+        if that changes nothing. Raises `Corrupt`. With `errors_only`, a fixed text replaces each event's
+        error instead. If the events then overflow the chunk, `may_grow=False` selects a shorter text."""
         if not self.blanks(first_version, first_version + chunk.count - 1):
             return chunk
         stored = unpack_chunk(chunk)
@@ -274,7 +279,8 @@ class _WithArchive(DeletionState, frozen=True, kw_only=True):
 def listed(
     infos: Iterable[StreamInfo], state_of: Callable[[str], DeletionState], prefix: str
 ) -> list[StreamInfo]:
-    """A listing without deleted streams, and without unlisted streams unless `prefix` asks for them."""
+    """A listing without deleted streams. The streams of deletion records and of retention policies are left
+    out too, unless `prefix` begins with `$`."""
     return [
         info.beginning_at(state.first_version)
         for info in infos
@@ -323,6 +329,7 @@ def erasure(stream: str, versions: object = None, expected_version: Expectation 
     elif versions is not None:
         if isinstance(versions, str | bytes) or not isinstance(versions, Iterable):
             raise InvalidRequest(f"versions must be a list of versions, not {describe_value(versions)}")
+        # Each version begins as the range `(version, version)`.
         ranges = merged((whole_number("a version", version),) * 2 for version in versions)
         if not ranges:
             raise InvalidRequest("versions is empty; omit it to erase all events of the stream")
@@ -339,6 +346,7 @@ def erasures(stream: str, ranges: Ranges) -> Iterator[Deletion]:
     """The commands to erase any number of ranges. If it takes several, each adds no more than its record
     can archive."""
     start = blocks = 0
+    # Up to `RANGES_MAX` ranges fit one command, and are not split.
     for at, (low, high) in enumerate(ranges if len(ranges) > RANGES_MAX else ()):
         blocks += block_count(low, high)
         if at > start and (blocks > BLOCKS_MAX or at - start == RANGES_MAX):
@@ -392,8 +400,8 @@ def command_in(chunks: Sequence[Chunk]) -> Deletion:
             raise ValueError("only a truncation has a deleted_at, and it must be below its before")
         if command.by_retention and not command.only_truncates:
             raise ValueError("retention only truncates")
-        ends_there = command.operation == "truncate" and command.skip_to == command.before - 1
-        if command.skip_to and not (ends_there or command.operation == "delete"):
+        truncates_skipped = command.operation == "truncate" and command.skip_to == command.before - 1
+        if command.skip_to and not (truncates_skipped or command.operation == "delete"):
             raise ValueError("it must delete all versions that it skips")
     except (ValueError, Corrupt) as error:
         raise InvalidRequest(f"invalid deletion request: {error}") from None
@@ -403,9 +411,9 @@ def command_in(chunks: Sequence[Chunk]) -> Deletion:
 
 
 def erases_errors(command: Deletion) -> bool:
-    """Whether the command removes stored errors from a group's stream (rule 107). It must be small enough
-    to be archived whole. That raises the log format to 5, and so locks out release 0.4, which would erase
-    the whole events."""
+    """Whether the command removes stored errors from a consumer group's stream (rule 107). It must be small
+    enough to be archived whole. An archive keeps release 0.4 from opening the log, which is intended: that
+    release ignores `errors_only`, and would erase the whole events."""
     if command.operation != "erase" or not command.stream.startswith(GROUPS) or command.timer_labels:
         return False
     check_stream_id(command.stream)
@@ -425,8 +433,9 @@ def applied(command: Deletion, state: DeletionState, version: int) -> DeletionSt
         first, deleted_at = max(first, command.before), max(deleted_at, command.deleted_at)
     else:
         erased = merged([*erased, *(command.versions or [(1, version)])])
-        if erased[-1][1] > version:
-            return _beyond_the_end(command.stream, f"erase version {erased[-1][1]}", version)
+        _, last_erased = erased[-1]
+        if last_erased > version:
+            return _beyond_the_end(command.stream, f"erase version {last_erased}", version)
     erased = _from_version(erased, first)
     if len(erased) > _STATE_RANGES_MAX:
         return _too_many_ranges(len(erased))
@@ -439,10 +448,11 @@ def applied(command: Deletion, state: DeletionState, version: int) -> DeletionSt
         deleted_at,
         forever,
         erased,
-        erasure_archive.chosen(erased) if archives else (),
-        count if first <= version else 0,
-        errors_only,
-        state.remembered_from_us,
+        archived=erasure_archive.chosen(erased) if archives else (),
+        archived_before=count if first <= version else 0,  # a stream without events needs no archive
+        errors_only=errors_only,
+        remembered_from_us=state.remembered_from_us,
+        # Consecutive truncations by retention keep the version at which the first of them began.
         expired_from=(state.expired_from or state.first_version) if command.by_retention else 0,
         by_user=(has_effect and not command.by_retention) if command.deletes_events else None,
     )
@@ -507,7 +517,7 @@ def bitmaps_of(stream: str, mark: MarkLookup) -> Bitmaps:
 def record_marks(stream: str, number: int, state: DeletionState, mark: MarkLookup) -> tuple[Mark, ...]:
     """The marks that a stream's record moves. `number` is its version in the deletion stream."""
     blocks = erasure_archive.block_marks(_digest(stream), state.archived, bitmaps_of(stream, mark), number)
-    return Mark(mark_name(stream), number, 0), *blocks
+    return Mark(mark_name(stream), position=number, generation=0), *blocks
 
 
 def record_of(data: bytes, metadata: bytes) -> tuple[Deletion, DeletionState]:
@@ -532,6 +542,8 @@ def replaces(later: tuple[Deletion, DeletionState], earlier: tuple[Deletion, Del
     if command.operation != "erase":
         return False
     lowest = min((low for low, _ in old_command.versions), default=1)
+    # An erasure of the whole stream covers any earlier one. Otherwise, the later state must still list the
+    # earlier erasure's versions, and a state lists none below its `first_version`.
     return not command.versions or state.first_version == old_state.first_version <= lowest
 
 
@@ -560,6 +572,7 @@ def state_at(
     if mark is None:
         return INTACT, 0
     (entry,) = store.entries_at(partition, [mark.index])
+    # The state is the metadata of the append's first event (first part, first chunk).
     _, _, _, encoded, _ = unpack_chunk(entry.content(mark.ordinal)[0][0])[0]
     return _state_in(encoded, store, partition, stream, mark.index), mark.index
 

@@ -1,9 +1,9 @@
 """The erased versions that no longer fit into a stream's deletion records (rule 104).
 
 Each record repeats its stream's erased ranges (`deletions`), so their number must stay small. A record that
-has too many *archives* some: its append copies them to marks, and later records omit them. A mark's
-position is a bitmap of one *block* of consecutive versions. A reader therefore needs one index lookup for
-each block that it touches, however many versions are erased.
+has too many *archives* some: its append copies them to *marks*, which are named, indexed numbers, and later
+records omit them. Each mark's number, its `position`, is a bitmap of one *block* of consecutive versions. A
+reader therefore needs one index lookup for each block that it touches, however many versions are erased.
 
 An archiving record and its marks are never scavenged. Whoever follows the records finds every erased
 version in at least one of them, and needs no marks.
@@ -27,7 +27,7 @@ Bitmaps = Callable[[int], int]
 
 
 def block_mark(digest: str, block: int) -> str:
-    """The mark of a block of the stream with this digest."""
+    """The name of a block's mark. `digest` is the hash of the stream's name."""
     return f"{ARCHIVE_MARKS}{digest}/{block}"
 
 
@@ -41,7 +41,7 @@ def masks(low: int, high: int) -> Iterator[tuple[int, int]]:
     for block in range(low // BLOCK_VERSIONS, high // BLOCK_VERSIONS + 1):
         start = block * BLOCK_VERSIONS
         first, last = max(low - start, 0), min(high - start, BLOCK_VERSIONS - 1)
-        yield block, (2 << last) - (1 << first)
+        yield block, (2 << last) - (1 << first)  # the bits `first` to `last`, inclusive
 
 
 def chosen(ranges: Iterable[tuple[int, int]]) -> tuple[tuple[int, int], ...]:
@@ -57,8 +57,8 @@ def chosen(ranges: Iterable[tuple[int, int]]) -> tuple[tuple[int, int], ...]:
 
 
 def block_marks(digest: str, ranges: Iterable[tuple[int, int]], before: Bitmaps, number: int) -> list[Mark]:
-    """The moves that add these ranges to a stream's bitmaps. The record's `number` is their generation, so
-    a mark advances even if its bitmap stays the same."""
+    """The marks that add these ranges to the stream's bitmaps `before`. `number` is the deletion record's
+    version, and becomes their generation: a mark may keep its position only if its generation rises."""
     bitmaps: dict[int, int] = {}
     for low, high in ranges:
         for block, mask in masks(low, high):

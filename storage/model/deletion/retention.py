@@ -111,6 +111,7 @@ def _amount(name: str, value: object, units: Mapping[str, int], example: str) ->
 
 
 def _written_age(age: timedelta) -> str:
+    """An age as text such as `30d`: rounded up to milliseconds, in the largest unit that divides it."""
     us = -(-age // timedelta(milliseconds=1)) * 1000
     unit = next(unit for unit in reversed(_AGES) if us % _AGES[unit] == 0)
     return f"{us // _AGES[unit]}{unit}"
@@ -178,7 +179,7 @@ def changed_prefixes(old: Policies, new: Policies) -> list[str]:
 
 
 def scope_warnings(policies: Policies, prefixes: Iterable[str]) -> list[str]:
-    """A sentence if streams with one of these prefixes fall under a policy for all streams."""
+    """A warning if the policy with the empty prefix applies to one of these prefixes; otherwise none."""
     if not any((policy := policy_for(policies, prefix)) and not policy.prefix for prefix in prefixes):
         return []
     others = ", except those under another policy's prefix" if len(policies) > 1 else ""
@@ -238,6 +239,6 @@ def policies_in(chunks: Sequence[Chunk]) -> Policies:
 
 
 def stored_policies(event_type: str, data: bytes) -> Policies:
-    """The policies in the newest event of `POLICY_STREAM`. An application's event from log format 1 holds
-    none. Raises `InvalidRequest`."""
+    """The policies in the newest event of `POLICY_STREAM`. An event of another type holds none: an
+    application wrote it before names with `$` were reserved. Raises `InvalidRequest`."""
     return decode_policies(data) if event_type == POLICIES_SET else ()

@@ -1,8 +1,8 @@
 """Removes the errors that consumer groups have stored about deleted or erased events (rule 107).
 
 A handler's error may quote its event. Groups store errors in two kinds of record: a *link* points to a
-parked event, and a *failure* says why a member stopped or retries. This module finds the error in a record,
-and replaces it with a fixed text.
+*parked* event, which the group has set aside, and a *failure* says why a member stopped or retries. This
+module finds the error in a record, and replaces it with a fixed text.
 
 Nodes remove such errors in the background (`node.retention.stored_errors`). A link is in the same partition
 as its event, so a read can also hide its error at once (`served_link`).
@@ -23,8 +23,8 @@ from allsource.storage.model.chunks import PackedEvent
 from allsource.storage.model.stream_names.groups import FAILED, PARKED
 
 CRASHED = "members crashed while they handled it"
-"""The text that marks an event as parked for crashes. It is part of the error, because release 0.2 rejects
-a link with unknown keys."""
+"""The text that marks an event as parked because members crashed. It is part of the error, and not a field
+of the link, because release 0.2 cannot read a link with an unknown field."""
 HELD_UP = "an earlier event of its stream is parked"
 WHOLE_BATCH = "its whole batch was parked; only the error of a single event is stored"
 LOST = "parked before a restore, which lost the error"
@@ -84,6 +84,7 @@ def is_outdated(link: StoredError, metadata: bytes, removed: Removed) -> bool:
     if not removed.is_removed(link.stream, link.version):
         return False
     position = erased_as_of(metadata)
+    # Either the handler saw the event's data, or the stream has had another removal since the error.
     return not position or removed.has_record_after(link.stream, position)
 
 
@@ -93,8 +94,9 @@ def error_in(event_type: str, data: bytes) -> StoredError | None:
         return None
     try:
         stored = _decode(data)
-    except (ValueError, RecursionError, msgspec.MsgspecError):  # any consumer of the group may append
+    except (ValueError, RecursionError, msgspec.MsgspecError):  # a consumer can append any bytes
         return None
+    # Whether the record identifies an event. Only a link needs a version for that.
     has_event = stored.position and stored.stream and (stored.version or event_type == FAILED)
     return stored if has_event and stored.error not in _WITHOUT_QUOTATIONS else None
 

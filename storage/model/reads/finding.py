@@ -58,7 +58,8 @@ class FindEvents(NamedTuple):
     this partition, read only its events, by tag number.
 
     The node that authenticates the user sets `scope`, so that events which the user may not read do not
-    count towards the limit. The other fields are as in `ReadPartition`.
+    count towards the limit. A `from_number`, `since_us` or `until_us` of 0 sets no bound. With `local`, any
+    replica can respond, once it has the append that the consistency `token` names.
     """
 
     partition: Natural
@@ -82,7 +83,7 @@ class FindEvents(NamedTuple):
 
 
 class FoundPage(NamedTuple):
-    """A page of `FindEvents`. The slices may also hold events that are erased or have other types.
+    """A page of `FindEvents`. `slices` has the packed events, including erased ones and other types.
 
     `last_number` is the newest committed position or tag number. `next_from` is 0 at the end. Otherwise no
     event of a later page precedes the time `next_us` in reading order. `is_restricted` says that the
@@ -116,7 +117,7 @@ class Found(NamedTuple):
     next_us: int = 0
     is_restricted: bool = False
     history: int | None = None
-    """For a read of a tag, the history in which the page was read."""
+    """For a read of a tag, the id of the log's history, which a restore changes."""
 
     @classmethod
     def of(cls, search: Search, page: FoundPage | TagPage, events: list[Event]) -> Found:
@@ -138,8 +139,8 @@ def matching_events(search: Search, events: list[Event]) -> list[Event]:
 
 
 def seen_up_to(read: ReadTag, last_number: int, next_from: int) -> int:
-    """The highest tag number that a page has covered. A condition on a higher one would ignore events
-    that the reader has not seen."""
+    """The highest tag number that a page has covered. An append's condition that began after a higher
+    number would ignore events that the reader has not seen."""
     if read.forward:
         return min(next_from - 1, last_number) if next_from else last_number
     return min(read.from_number or last_number, last_number)
@@ -222,6 +223,7 @@ class MergedFind:
         """For each unfinished partition that has responded, the lowest key that its later pages can
         have."""
         self._ends: dict[int, int] = {}
+        """For each partition, the `last_number` of its first page."""
         self._waiting: list[tuple[_Key, Event]] = []
         """Fetched events that an event of a later page may precede."""
         self._waiting_counts = dict.fromkeys(partitions, 0)
@@ -268,6 +270,7 @@ class MergedFind:
         """Where another search continues after the last `take`. None if no event is left."""
         keys: Iterable[_Key] = [*self._bounds.values(), *(key for key, _ in self._waiting[:1])]
         key = min(keys, default=None)
+        # Never go back before this search's own start. Applying `_key` again undoes its negation.
         return None if key is None else FindCursor(*self._key(*max(key, self._start or key)))
 
     def _number_of(self, event: Event) -> int:
@@ -284,8 +287,9 @@ def _resumed(read: FindEvents, cursor: FindCursor | None) -> FindEvents:
     time_us, partition, number = cursor
     if read.partition == partition:
         return read._replace(from_number=number)
+    # Equal times are ordered by partition, so the partitions that come earlier are past the cursor's time.
     if read.forward:
         since_us = time_us + 1 if read.partition < partition else time_us
         return read._replace(since_us=max(read.since_us, since_us))
-    until_us = max(1, time_us - 1 if read.partition > partition else time_us)
+    until_us = max(1, time_us - 1 if read.partition > partition else time_us)  # 0 would mean no bound
     return read._replace(until_us=min(read.until_us or until_us, until_us))
