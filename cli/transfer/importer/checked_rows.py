@@ -46,7 +46,7 @@ class CheckedRows:
         self.has_own_ids |= not is_derived
         stream, version, event, place, time_us, _, labels = item
         self._batch.append(
-            (stream, version, tuple(event), tuple(place), time_us * self._keep_times, labels)
+            (stream, version, tuple(event), tuple(place), time_us if self._keep_times else 0, labels)
         )
         self._bytes += len(record.text) + _ROW_BYTES
         if self._bytes >= BATCH_BYTES:
@@ -72,11 +72,13 @@ class CheckedRows:
         """Forget the rows, and remove the temporary file."""
         self._is_discarded, self.first, self._batch = True, None, []
         if self._file is not None:
-            with suppress(OSError):  # a full disk fails the buffered rest again
+            with suppress(OSError):  # `close` flushes, which fails again if the disk is full
                 self._file.close()
 
 
 def _unpacked(rows: list[tuple[Any, ...]]) -> list[Stored]:
+    """Rebuild the rows. `new_tuple` is a fast constructor of named tuples. `b""` is the `copy_id`, which
+    only an undeleted event has."""
     return [
         new_tuple(
             Stored,

@@ -73,7 +73,7 @@ class Newest(NamedTuple):
     times_us: list[int]
     """The time of each partition's newest event; 0 if it has none that the user may read."""
     is_unused: bool
-    """Whether it is known never to have had an event."""
+    """Whether the cluster is known never to have had an event."""
 
 
 async def newest_of(destination: Destination) -> Newest:
@@ -84,7 +84,8 @@ async def newest_of(destination: Destination) -> Newest:
             page = await destination.retrying(
                 destination.client.read_partition, partition, backward=True, limit=1, timeout_s=CALL_S
             )
-            return page.events[0].timestamp_us if page.events else 0, not page.last_position
+            is_unused = not page.last_position
+            return (page.events[0].timestamp_us if page.events else 0), is_unused
         return 0, False
 
     times_us, are_unused = zip(
@@ -97,8 +98,8 @@ class InputCheck:
     """Call `add` with all records, and then `end`. Both raise `InvalidRequest` if the input must not be
     imported.
 
-    `newest.times_us` is empty if the events get new times. `resembling` applies rule 140. `rows` is a cache
-    that receives the parsed rows.
+    `newest.times_us` is empty if the events get new times. `resembling` looks for rows that are stored
+    under other ids (rule 140). `rows` is a cache that receives the parsed rows.
     """
 
     def __init__(
@@ -175,9 +176,9 @@ class InputCheck:
         if self._rows is not None:
             self._rows.discard()
         if "allsource_export" in fields:
-            if not self._newest:
+            if not self._newest:  # the events get new times
                 return False
-            header_in(record.text)
+            header_in(record.text)  # only to validate it
             self._end_export()
             self._in_export, self._has_several_parts, self._last = True, self.records > 0, {}
             if not self._is_partial:
@@ -212,13 +213,13 @@ class InputCheck:
         item = reader.read(record, fields, in_export=self._in_export)
         self._completeness.event()
         self.events += 1
-        if item is None:
+        if item is None:  # it repeats an earlier row
             return
         if (size := len(item.event.data) + len(item.event.metadata)) > self._bytes_max:
             raise event_too_large(self._bytes_max, size)
         # A stream with a reserved name may be renamed, so its partition is not known yet.
         if not is_reserved(item.stream):
-            if reader.derivation is None:
+            if reader.derivation is None:  # the id is not derived, so it may occur twice
                 self._reused = self._reused or ReusedIds(self._partitions)
                 self._reused.add([item])
             if self._newest:
@@ -266,6 +267,8 @@ class InputCheck:
         await self._resembling.check_options(destination, again, self.stored.complete, is_whole=is_whole)
         if self._decrease is not None:
             if self._reader.id_field:  # sorting changes no id, so only the missing rows count
+                # A `late` row is passed but missing. In a stream that `has_lost` events, it may be a
+                # deleted one.
                 self._is_overtaken = any(
                     not late.has_lost and late.earliest_us < self._newest[late.partition]
                     for late in self.stored.late

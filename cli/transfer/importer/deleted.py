@@ -5,7 +5,7 @@ that it is deleted. In other input, any of these does:
 
 - An earlier import has stored its line.
 - The stream has an event that follows it in the input.
-- The cluster still knows its id, or the first id of its part.
+- The cluster still knows its id, or the first id of its *part*: the events of one append to one stream.
 
 Without such evidence, `precautions.forgotten` gives a *verdict* from the order and the times.
 
@@ -56,8 +56,8 @@ class _Content(NamedTuple):
 
     version: int
     ids: dict[bytes, int | None]
-    """Maps each event's id to the digest of its content. The id's prefix is a key too, in case it is a copy
-    key."""
+    """Maps each event's id to the digest of its content. The id's prefix is a key too, because a copy's id
+    begins with its *copy key*, a hash of the original id."""
     first_us: int
     """The time of its first event."""
 
@@ -68,9 +68,8 @@ class _Content(NamedTuple):
 
     def has_other_content(self, incoming: Stored) -> bool:
         """Whether the stream has an event with this id but other content. Erased events never differ."""
-        return (
-            len({self.ids.get(incoming.event.id), _digest(incoming.event, incoming.labels)} - {None}) == 2
-        )
+        stored, given = self.ids.get(incoming.event.id), _digest(incoming.event, incoming.labels)
+        return stored is not None and given is not None and stored != given
 
     def has_copy(self, incoming: Stored) -> bool:
         return copy_key(incoming.stream, incoming.event.id) in self.ids
@@ -93,6 +92,7 @@ class _Missing:
             self.parts = await self._destination.parts_from(self._events)
             self.is_exact = all(part.is_exact for part in self.parts.values())
         part = self.parts.get(incoming.event.id)
+        # The stream's versions below `_first_version` are deleted.
         return 0 if part is None else max(0, min(part.last + 1, self._first_version) - part.first)
 
 
@@ -132,6 +132,7 @@ class DeletedEvents:
         """The last line that an earlier import has stored."""
         self.forgotten: Forgotten | None = None
         self.later = LaterLines(notes_events=False)
+        """What reading ahead has found in the input's later lines."""
         self.ends: dict[str, int] = {}
         """For each stream whose new events go to its end instead of their original versions, its newest
         version."""
@@ -165,7 +166,7 @@ class DeletedEvents:
         """The streams whose last event counted as deleted only because of `_left_in_part`."""
 
     def state_of(self, stream: str) -> DeletionState:
-        """`INTACT` unless the stream had lost events when its partition was last refreshed."""
+        """The stream's deletions as of the last `refresh`; `INTACT` if it had no deleted events."""
         return self._states.get(stream, INTACT)
 
     def erased_in(self, stream: str) -> DeletionState:
@@ -205,18 +206,19 @@ class DeletedEvents:
             stream, state = record.stream, record.state
             if state.first_version > 1:
                 self._states[stream] = state
+            # A record that removes no event has erased only timers.
             if state.deleted_at or state == INTACT:
                 self.emptied.add(stream)
+            # Both hold (first, last) ranges of versions. `erased_deleted` were erased after their deletion.
             if ranges := state.erased + record.erased_deleted:
                 erased.setdefault(stream, []).extend(ranges)
             if record.erased_deleted:
-                self._erased_late[stream] = max(
-                    record.erased_deleted[-1][1], self._erased_late.get(stream, 0)
-                )
+                _, highest = record.erased_deleted[-1]
+                self._erased_late[stream] = max(highest, self._erased_late.get(stream, 0))
             # An erased event may have another version in the input. With `by_version`, that happens only to
             # an undeleted copy, and so only after a deletion.
             if ranges and (not self.by_version or (state.first_version > 1 and state.erased)):
-                lowest = min(state.erased if self.by_version else ranges)[0]
+                lowest, _ = min(state.erased if self.by_version else ranges)
                 self._maybe_erased[stream] = min(lowest, self._maybe_erased.get(stream, lowest))
         self._erased |= {stream: self.erased_in(stream).with_erased(own) for stream, own in erased.items()}
 
@@ -297,6 +299,7 @@ class DeletedEvents:
                 self.present += 1
                 if are_original[at] and content.has_other_content(incoming):
                     self.edited.add(incoming.place)
+                # A present event ends a deleted part. The value -1 stays.
                 self._left_in_part[stream] = min(0, self._left_in_part.get(stream, 0))
                 self._counted.discard(stream)
                 outcome = None
@@ -316,7 +319,7 @@ class DeletedEvents:
             return content
         self._outdated.discard(stream)
         self._contents.drop([stream])
-        head = await self._destination.head(stream) or Head(0, 1)
+        head = await self._destination.head(stream) or Head(version=0, first_version=1)
         version, ids, first_us = (
             content if content and content.version <= head.version else (0, {}, NUMBER_MAX)
         )
@@ -380,6 +383,7 @@ class DeletedEvents:
         follows_counted = incoming.stream in self._counted
         self._counted.discard(incoming.stream)
         is_doubtful = count >= 0 or verdict not in (None, Verdict.NEW) or missing.parts is not None
+        # A *kept* id stays known however long ago its event was deleted.
         may_be_kept = self._destination.keeps_ids or not is_derived(incoming.event.id)
         # The event either begins a deleted part, lies within the count of one, or follows that count.
         if (is_doubtful or may_be_kept) and (known := await missing.deleted_from(incoming)):
@@ -429,6 +433,7 @@ class DeletedEvents:
             return incoming.erased()
         if self._unverified or incoming == incoming.erased():
             return incoming
+        # The event may have been erased at another version, or as a copy that is newer than the export.
         is_unsure = self._maybe_erased.get(incoming.stream, NUMBER_MAX) < state.first_version
         is_unsure |= self._erased_late.get(incoming.stream, 0) > self.later.last_version(incoming)
         if is_unsure or await self._erasures.is_imported(incoming.stream):
@@ -441,6 +446,8 @@ class DeletedEvents:
     def _is_erased(self, incoming: Stored, state: DeletionState) -> bool:
         """Whether a deleted event is certainly erased. If its version here is unknown, all deleted versions
         of the stream must be erased."""
+        # `blanks(first, last)` says whether any version of that range is erased, and `blanks_all` whether
+        # each is.
         erased, version = self.erased_in(incoming.stream), incoming.version
         if self.by_version and 0 < version < state.first_version:
             return erased.blanks(version, version) or self.later.has_erased_copy(incoming, erased)
@@ -454,9 +461,11 @@ class DeletedEvents:
             return _copy(await self._checked_for_erasure(incoming, state), state)
         self.skipped += 1
         is_truncated = state.first_version > state.deleted_at + 1
+        # An event without a version counts as `NUMBER_MAX`, which no deletion in the input covers.
         if is_snapshot_stream(stream):
             self._last_skipped[stream] = incoming.version or NUMBER_MAX
-        elif not (is_truncated and incoming.place.line <= self.imported_lines):  # as by a retention policy
+        # The user expects an imported event to be truncated later, for example by a retention policy.
+        elif not (is_truncated and incoming.place.line <= self.imported_lines):
             self._last_skipped[stream] = incoming.version or NUMBER_MAX
             self.missing.add(stream)
         return None
@@ -470,6 +479,7 @@ def _copy(incoming: Stored, state: DeletionState) -> Stored:
 
 def is_copy(event: Event, incoming: Stored) -> bool:
     """Whether `event` is an undeleted copy of `incoming`."""
+    # A copy's id is a UUID of version 8.
     return event.id[6] >> 4 == 8 and event.id.startswith(copy_key(event.stream, incoming.event.id))
 
 

@@ -1,4 +1,8 @@
-"""The mark in which a cluster records how far an export is imported (rule 136)."""
+"""The mark in which a cluster records how far an export is imported (rule 136).
+
+A *mark* is a named pair of numbers in a partition: a generation and a position. An export consists of
+*sections*, each of which ends in a line with counts and a cursor.
+"""
 
 from __future__ import annotations
 
@@ -33,8 +37,10 @@ async def _recovery_suffix(client: Client, partitions: int) -> str:
     """A suffix for the mark's name that changes with each forced recovery; empty if there was none.
 
     A recovery may lose imported events in one partition while the mark survives in another, so the import
-    must start over. A restore needs no new name, because it rewinds the mark too. A restore forks every
-    partition, so the histories that only some partitions have are those of recoveries.
+    must start over. A restore needs no new name, because it rewinds the mark too.
+
+    Both begin a new *history* of a partition's log, which the partition's *lineage* lists. A restore does
+    so in every partition, so a history that only some partitions have comes from a recovery.
     """
     sources = (EventSource("partition", partition) for partition in range(partitions))
     lineages = await asyncio.gather(*map(client._feed.lineage, sources))

@@ -221,7 +221,7 @@ class Import:
         self._shared, self._expected_events = check.stored.shared, 0 if check.is_done else check.events
         if check.is_done and not self._orders_causally:  # the export is stored while it is read
             self._expected_events = await self._look_ahead(batches())
-        if self._rows.first is not None:
+        if self._rows.first is not None:  # the rows are cached, so `_reader` will not see them
             self._reader.repeated = reader.repeated
             for warning in dict.fromkeys(self._skipped_text + warnings):
                 warn(warning)
@@ -236,7 +236,7 @@ class Import:
                     break
                 await asyncio.sleep(0)  # for signals and the client's connections
         except InvalidRequest:
-            if not check.records:  # the first event may lack what was skipped
+            if not check.records:  # the skipped text may explain why the first record fails
                 for warning in self._skipped_text:
                     warn(warning)
             raise
@@ -285,14 +285,14 @@ class Import:
                 await self._parse_and_store(client, records)
         if is_cached:
             await self._store_checked(client)
-        if problem := self._reader.schema_versions.problem:  # a file was checked for that
+        if problem := self._reader.schema_versions.problem:  # for a file, the check has raised it
             warn(problem)
         if not self._partial:
             self._check_end(is_blank=is_blank)
         await self._store_rest()
         await self._store_in_order()
-        if timers := self._sorted or self._part:
-            await self._set_timers(client, timers.timers, self._completeness.events, self._is_own_export)
+        if collected := self._sorted or self._part:
+            await self._set_timers(client, collected.timers, self._completeness.events, self._is_own_export)
 
     async def _store_checked(self, client: Client) -> None:
         """Store the rows that the check has cached."""
@@ -406,6 +406,7 @@ class Import:
             is_unordered = not (self._orders_causally or self._keep_times)
             await timers.store(client, keep_times=self._keep_times, is_unordered=is_unordered)
             for storing in self._storings:
+                # A stream is *spared* if the input deletes it, but `--undelete` has left that deletion out.
                 await storing.removing.record_spared(timers.streams())
         if self._undelete and self._storings and not self._skip_timers:
             spared = {stream for storing in self._storings for stream in storing.removing.spared}
@@ -423,7 +424,7 @@ class Import:
         if is_blank:
             raise InvalidRequest("the input is empty; if that is expected, pass --partial")
         if self._part is not None and self._part.imported is not None:
-            raise _differs_from_imported(self._last_line)
+            raise _differs_from_imported(self._last_line)  # the input has ended before the mark
         try:
             self._completeness.end()
         except InvalidRequest as error:
@@ -435,7 +436,8 @@ class Import:
         """Yield the records of a text, except the runs of event lines that `_buffer_event_lines`
         accepts."""
         for number, piece in enumerate(EVENT_LINES.split(text)):
-            if not (number % 2 and self._buffer_event_lines(splitter, piece)):
+            is_event_run = number % 2 == 1  # `split` puts the matches at the odd indexes
+            if not (is_event_run and self._buffer_event_lines(splitter, piece)):
                 yield from splitter.feed(piece)
 
     def _buffer_event_lines(self, splitter: Splitter, lines: bytes) -> bool:
@@ -446,7 +448,7 @@ class Import:
             return False
         if self._undelete or (events := self._reader.read_exported(lines, splitter.line)) is None:
             return False
-        if self._precautions.must_note(events):
+        if self._precautions.must_note(events):  # the precautions need to see each event
             return False
         splitter.skip(len(events))
         self._completeness.event(len(events))
@@ -544,6 +546,8 @@ class Import:
         has_all = header.selects if header is not None and not self._partial else lambda _: False
         streams = InputStreams(has_all, keeps_all=storing.renumbers, undelete=self._undelete)
         part = InputPart(header, storing, streams, whole, timers)
+        # The mark holds a byte offset. It is useless if another program has rewritten the export, which
+        # shows in a header that differs from its own encoding (`other_bytes`).
         if header is not None and self._uses_marks and other_bytes(header) == record.text + b"\n":
             part.size = len(record.text) + 1
             part.mark = ExportMark(client, header.export, partitions)
@@ -551,7 +555,8 @@ class Import:
             if part.imported and not all(
                 await asyncio.gather(*map(storing.deleted.load, range(partitions)))
             ):
-                part.mark = part.imported = None  # any stream may have lost events
+                # The user may not read the deletion records, so any stream may have lost events.
+                part.mark = part.imported = None
         if header is not None and self._orders_causally:
             part.order = CausalOrder(header.partitions, partitions)
         return part
@@ -577,7 +582,7 @@ class Import:
                 return
             event = self._reader.read(record, fields, in_export=part.header is not None)
         except InvalidRequest as error:
-            if isinstance(error, LinesMissing):  # their versions may have gaps
+            if isinstance(error, LinesMissing):  # the buffered events' versions may have gaps
                 part.items, part.ended = [], None
             raise InvalidRequest(f"{record.place}: {error.message}") from None
         self._completeness.event()
@@ -592,7 +597,7 @@ class Import:
         that this file matches the one that was imported."""
         deleted = part.storing.deleted
         deleted.imported_lines = record.place.line
-        key = event_key_in(record.text)
+        key = event_key_in(record.text)  # (stream, version, id), or None for another kind of line
         end = None if key else section_end_in(record.text)
         if key and deleted.state_of(key[0]) is INTACT and not is_reserved(key[0]):
             part.size += len(record.text) + 1
@@ -619,6 +624,8 @@ class Import:
         the items."""
         if (part := self._part) is None:
             return
+        # `held_from` is the index of a gap in a stream's versions. Only the section's end confirms that no
+        # line is missing there.
         ready = len(part.items) if part.held_from is None else part.held_from
         items, part.items = part.items[:ready], part.items[ready:]
         part.held_from = None if part.held_from is None else 0
@@ -651,7 +658,7 @@ class Import:
             )
         self._read_progress.end()
         self._expected_events = self.report.handled + part.order.events
-        part.storing.unindexed |= part.order.reused.take()
+        part.storing.unindexed |= part.order.reused.take()  # the lines whose ids occur twice
         for steps in part.order.batches():
             # An earlier run that has stored the last event has stored its causes too.
             is_repeated = len(steps) > 1 and await part.storing.has(steps[-1][-1])

@@ -61,9 +61,10 @@ class InputPart:
         if self.whole and self.streams.skips(item.stream, item.version):
             if self.held_from is None:
                 self.held_from, self.held_at = len(self.items), self.size
-            gap = Removal(item.stream, DeletionState(item.version), item.place, item.timestamp_us, True)
+            truncated = DeletionState(first_version=item.version)
+            gap = Removal(item.stream, truncated, item.place, item.timestamp_us, is_inferred=True)
             self.items.append(self.streams.remove(gap))
-        if item.version:
+        if item.version:  # 0 if the line has none
             self.streams.add(item.stream, item.version, item.event.id)
         self.items.append(item)
 

@@ -24,7 +24,7 @@ from allsource.client import InvalidRequest
 
 def _text_encoding(context: click.Context, option: click.Parameter, name: str | None) -> str | None:
     try:
-        "a".encode(name or "utf-8")  # `lookup` also knows codecs that are not for text
+        "a".encode(name or "utf-8")  # `codecs.lookup` alone would accept codecs that are not for text
     except LookupError:
         raise click.BadParameter(f"{name!r} is not a text encoding; one is windows-1252") from None
     return codecs.lookup(name).name if name else None
@@ -138,6 +138,7 @@ def load(
     that has other events than the export, unless you pass --behind. Other input, and an export that was
     filtered by type or time, is always appended after the existing events.
     """
+    # Each group of options is popped, and the remaining ones go to `Import` unchanged.
     given = FieldOptions(*map(options.pop, FieldOptions._fields))
     given.check()
     if options["keep_ids"] and options["index"] == "first":

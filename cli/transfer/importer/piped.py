@@ -46,9 +46,9 @@ class HeldPipe:
 
     async def fill(self, *, holds_rows: bool, holds_export: bool) -> None:
         """Buffer text until the pipe ends or pauses, or a limit is reached. `holds_rows` and `holds_export`
-        say whether rows and exports need buffering. If the input does not, this returns after its first
-        block."""
-        deadline, size, needs_buffer = 0.0, 0, holds_rows
+        say whether rows and exports need buffering. For an input that needs none, this returns after the
+        first block."""
+        deadline, size, needs_buffer = 0.0, 0, holds_rows  # the first text sets the deadline
         with suppress(TimeoutError, InvalidRequest):  # the source raises its error again after the text
             while not deadline or (time.monotonic() < deadline and size < HELD_BYTES_MAX):
                 self._readable.clear()
@@ -66,7 +66,7 @@ class HeldPipe:
 
     async def check(self, check: InputCheck, destination: Destination) -> list[str]:
         """Raise `InvalidRequest` if the cluster has a held event under another id. Returns warnings."""
-        with suppress(InvalidRequest):
+        with suppress(InvalidRequest):  # the import reports an invalid line when it gets there
             for batch in self.batches():
                 check.add(batch)
                 if check.is_done:
@@ -74,6 +74,7 @@ class HeldPipe:
                 await asyncio.sleep(0)  # for signals and the client's connections
         return await check.end(
             destination,
+            # Reads the records that have passed the check again, as one batch.
             lambda: [islice(chain.from_iterable(self.batches()), check.records)],
             is_whole=self.has_ended,
         )

@@ -26,6 +26,7 @@ class ImportReport:
     @property
     def handled(self) -> int:
         """How many events of the input are stored or skipped."""
+        # `known` events were stored already, and `repeated` ones occur twice in the input.
         counts = (
             each.new + each.known + each.undeleted_count + each.deleted.skipped for each in self._storings
         )
@@ -65,6 +66,7 @@ class ImportReport:
         for storing in self._storings:
             for stream, runs in storing.undeleted.items():
                 for original, version, count in runs:
+                    # `original` is the first version in the input, or 0 if the input has no versions.
                     what = _versions(original, count) if original else pluralize(count, "event")
                     say(f"{stream}: {what} undeleted as {_versions(version, count)}")
         if labelled := sum(storing.undeleted_with_labels for storing in self._storings):
@@ -95,6 +97,7 @@ class ImportReport:
         """Warn if rows were added to streams that have rows of another input, and no id could show whether
         the inputs overlap."""
         for storing in () if self._new_events else self._storings:
+            # `joined` counts the rows that were added to such streams.
             if storing.joined_without_id:
                 count, why = storing.joined_without_id, "without an id"
             elif storing.joined and not (storing.known or storing.undeleted or storing.deleted.skipped):
@@ -115,6 +118,7 @@ class ImportReport:
                 f"an id occurs twice in a partition, so the store cannot keep the ids of"
                 f" {pluralize(count, 'event')}. After their deletion, another import may store them again"
             )
+        # `--keep-ids` affects only the events that this import has stored itself.
         if any(each.keep_ids and (self.passed or each.known or not each.new) for each in self._storings):
             warn(
                 "if an earlier import has stored some of these events without --keep-ids, their ids expire"

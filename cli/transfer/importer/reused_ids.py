@@ -1,5 +1,7 @@
 """Finds the ids that an input has more than once in a partition.
 
+A *part* is the events that one append adds to one stream.
+
 A cluster indexes only the first id of each part, so it does not notice if an event inside a part reuses an
 id. An import usually begins a part with each event, and the second use would then be rejected. So of the
 events with one id, only one may begin a part. A temporary SQLite database holds the ids.
@@ -36,8 +38,9 @@ class ReusedIds:
         """Remember the ids of the next events. The events must still have their original times."""
         for each in events:
             key = each.event.id + partition_of(each.stream, self._partitions).to_bytes(2)
-            # `follows`: it has the stream and time of the previous event, so they may have shared a part.
-            self._rows.append((key, self._previous == (each.stream, each.timestamp_us), *each.place))
+            # With the stream and time of the previous event, this one may have been in the same part.
+            follows = self._previous == (each.stream, each.timestamp_us)
+            self._rows.append((key, follows, *each.place))
             self._previous = each.stream, each.timestamp_us
         if len(self._rows) >= _BATCH:
             self._write()

@@ -35,6 +35,7 @@ class SortedInput:
         self._reader = reader
         self._partial = partial
         self._completeness = Completeness()
+        """Counts an export's lines, and compares that with the counts in its section ends."""
         self.timers = InputTimers(None, partial=partial)
         """The input's timers. They are not sorted, because they are set after all events."""
         self._header: Record | None = None
@@ -60,7 +61,7 @@ class SortedInput:
         """The sort key; None for an export's header, section ends and timers."""
         in_export = self._header is not None
         if "allsource_export" in fields:
-            if self._last is not None:
+            if self._last is not None:  # a record precedes this header
                 raise InvalidRequest("--sort reads only one export, and nothing before it")
             self._header, self.timers = record, InputTimers(header_in(record.text), partial=self._partial)
             self._completeness.header()
@@ -84,7 +85,8 @@ class SortedInput:
         with explaining_disk_errors():
             if not self._partial:
                 self._completeness.end()
-            batch, size, events, deletions = [self._header] if self._header else [], 0, 0, 0
+            batch = [self._header] if self._header else []
+            size = events = deletions = 0
             for key, line, item, text in self._database.execute(
                 "SELECT * FROM records ORDER BY time, rowid"
             ):

@@ -70,8 +70,8 @@ class StoredRows:
         await for_each(list(self._ids), partial(self._read_stream, destination))
 
     async def _read_stream(self, destination: Destination, stream: str) -> None:
-        """Read a stream, and match its events with the rows by id, or by copy key if they were
-        undeleted."""
+        """Read a stream, and match its events with the rows by id. An undeleted event has a new id,
+        which begins with the `copy_key` of the row's id."""
         ids, passed = set(_split(self._ids.pop(stream))), self._passed.pop(stream, b"")
         found, copied, is_shared = set[bytes](), set[bytes](), False
         with suppress(AccessDenied):
@@ -87,6 +87,8 @@ class StoredRows:
                         copied.add(original)
                     elif is_derived(event.id) and event.type in self._types:
                         is_shared = True
+                    # Without passed rows, none can be late, so it is enough to know that the stream is
+                    # shared.
                     if len(found) == len(ids) or (is_shared and not passed):
                         break
             if len(found) == len(ids):
@@ -107,11 +109,12 @@ def _late_row(
 ) -> list[LateRow]:
     """The stream's first late row, as a list of at most one. If the stream's first events are deleted
     (`has_lost`), a missing row before a stored one counts as deleted and not as late."""
-    rows = list(_PASSED.iter_unpack(passed))
-    present = [at for at, row in enumerate(rows) if row[0] in found]
+    rows = list(_PASSED.iter_unpack(passed))  # each is (id, time, line, item)
+    present = [at for at, (id_, _, _, _) in enumerate(rows) if id_ in found]
     start = max(present, default=0) if has_lost else 0
     if not (missing := [row for row in rows[start:] if row[0] not in found]):
         return []
     _, time_us, *place = missing[0]
     earliest_us = min(row[1] for row in missing)
-    return [LateRow(Place(*place), time_us, partition, earliest_us, has_lost, has_lost and not present)]
+    may_be_lost = has_lost and not present
+    return [LateRow(Place(*place), time_us, partition, earliest_us, has_lost, may_be_lost)]

@@ -1,7 +1,9 @@
 """Appends imported events to their streams in order, exactly once, and at their original versions
 (rule 136).
 
-Partitions are written concurrently, and the appends of each in sequence.
+Partitions are written concurrently, and the appends of each in sequence. An append consists of *parts*,
+each with events for one stream. An *undeleted copy* is a deleted event that `--undelete` appends again,
+under its `copy_id`.
 
 **Conflicts.** Every append has expected versions. After a conflict, the stream is read, and the events that
 it already has are skipped. If it has other events, an export of whole streams raises `StreamMismatch`,
@@ -181,6 +183,7 @@ class Storing:
         self.renumbers = behind or undelete or not whole
         """Whether events may be stored at other versions than in the input."""
         self._destination = destination = Destination(client, partitions)
+        # Kept ids stay known after a deletion (rule 137). `keep_ids` is None if the user has not chosen.
         destination.keeps_ids, destination.finds_kept_ids = bool(keep_ids), keep_ids is not False
         self._keeps_own_ids = keep_ids is None and index != "first" and (behind or not whole)
         self.deleted = DeletedEvents(
@@ -261,8 +264,8 @@ class Storing:
         self._latest[partition] = item
 
     async def _name_for_reserved(self, stream: str) -> str:
-        """Where a format-1 stream with a reserved name goes. No client can create such a stream,
-        so `_` replaces the `$` unless the cluster already has it."""
+        """The name under which a stream with a reserved name is imported. Only the oldest log format let
+        clients create such streams, so `_` replaces the `$` unless the cluster already has the stream."""
         if stream not in self._reserved:
             self._reserved[stream] = f"_{stream[1:]}"
             with suppress(NotFound):
@@ -319,6 +322,7 @@ class Storing:
             # A reserved stream refuses an append that expects version 0.
             if any(is_reserved(incoming.stream) or self._was_passed(incoming) for incoming in left):
                 left = await self._missing_events(left)
+            # A chain can follow only a newly stored append whose events keep their times.
             if (done := await self._append(left)) and not done.duplicate and left[0].timestamp_us:
                 heads |= {stream: last_version for stream, _, last_version in done.streams}
             else:
@@ -333,14 +337,17 @@ class Storing:
         for events in appends:
             firsts = {each.stream: each for each in reversed(events)}
             size += sum(map(weight_of, events))
+            # A chain needs original times that are certainly in the cluster's past. 0 means a new time.
             if size > APPEND_BYTES_MAX or not 0 < events[0].timestamp_us < until_us:
                 break
+            # The chain also ends where a stream must be read first, or its original versions have a gap.
             if not all(map(self._is_plainly_new, events)) or any(
                 self._keeps_versions(stream)
                 and first.version != versions.get(stream, first.version - 1) + 1
                 for stream, first in firsts.items()
             ):
                 break
+            # Every stream's version is known if the cluster began empty and the cache has evicted none.
             knows_all = self.was_empty and len(self._last_versions) < PLACES_MAX
             is_confirmed = knows_all or versions.keys() >= firsts.keys()
             parts = self._parts(events, self._index_for(events), versions=versions)
@@ -411,6 +418,7 @@ class Storing:
         """Append the missing events, in one request if the size limit allows. Returns the result of the
         last request, unless that has failed."""
         keeps_ids, index = self._destination.keeps_ids, self._index_for(events)
+        # Merging parts leaves ids unindexed. If ids are to be kept, only events with versions may merge.
         may_merge = not keeps_ids or any(incoming.version for incoming in events)
         conflicts = 0
         while events:
@@ -430,7 +438,7 @@ class Storing:
                     continue
                 if may_merge and self._parts(events, "first", is_contended) != parts:
                     index = "first"  # the source can have an id twice
-                else:  # it would fail again, as if an id is in another stream
+                else:  # a retry would fail too, for example because another stream has one of the ids
                     cause = error if isinstance(error, EventIdConflict) else StreamMismatch(error.message)
                     if isinstance(cause, EventIdConflict):
                         advice = _REUSED_ID if events[0].version else _NEW_ID
@@ -447,6 +455,7 @@ class Storing:
                         continue
                 if self._is_earlier_version(events[0], done):
                     raise at_line(events[0].place, StreamMismatch(_EARLIER_VERSION))
+                # In reverse order, so that each stream's first event determines its entry.
                 searched = (
                     {each.stream: self._version_before(each) for each in events[::-1]}
                     if is_contended
@@ -499,9 +508,8 @@ class Storing:
         """After a conflict, read the new deletion records, and apply `DeletedEvents.without_stored`
         again."""
         partition = partition_of(events[0].stream, self._partitions)
-        self.deleted.reads_all_streams = (
-            self.deleted.by_field
-        )  # until a conflict, no stream needs to be read
+        # With `--id`, rows can be stored in any order, so from the first conflict on every stream is read.
+        self.deleted.reads_all_streams = self.deleted.by_field
         await self.deleted.refresh(partition, [incoming.stream for incoming in events])
         return await self.deleted.without_stored(events)
 
@@ -521,7 +529,7 @@ class Storing:
             version = versions[incoming.stream] = versions[incoming.stream] + 1
             if not incoming.copy_id:
                 self.new += 1
-                self.renumbered += incoming.version not in (0, version)
+                self.renumbered += incoming.version not in (0, version)  # 0: the line has no version
                 if incoming.stream in self.shared:
                     self.joined += 1
                     self.joined_without_id += not self.deleted.by_field and is_derived(incoming.event.id)
@@ -529,7 +537,8 @@ class Storing:
             self.undeleted_with_labels += bool(incoming.labels)
             runs = self.undeleted.setdefault(incoming.stream, [])
             original, first, count = runs[-1] if runs else (0, 0, 0)
-            if (original and original + count, first + count) == (incoming.version, version):
+            next_original = original + count if original else 0
+            if incoming.version == next_original and version == first + count:  # it continues the run
                 runs[-1] = Undeleted(original, first, count + 1)
             else:
                 runs.append(Undeleted(incoming.version, version, 1))
@@ -563,7 +572,7 @@ class Storing:
             before = versions[stream] if stream in versions else self._version_before(part_events[0])
             is_deleted = stream not in versions and before == self.deleted.state_of(stream).deleted_at
             new = [
-                new_tuple(NewEvent, (incoming.copy_id, *incoming.event[1:]))
+                new_tuple(NewEvent, (incoming.copy_id, *incoming.event[1:]))  # replaces only the id
                 if incoming.copy_id
                 else incoming.event
                 for incoming in part_events
@@ -579,6 +588,7 @@ class Storing:
     # -- where a stream's events belong
 
     def _keeps_versions(self, stream: str) -> bool:
+        # `deleted.ends` has the streams whose events go to their end, for example after undeleted copies.
         return self._whole and not self._behind and stream not in self.deleted.ends
 
     def _version_before(self, first: Stored) -> int:
@@ -641,7 +651,7 @@ class Storing:
             return 0
         partition, position, found, found_before = existing[0].partition, existing[0].position, 0, -1
         with suppress(AccessDenied):  # the user may read only some streams
-            while found_before < found < len(events):
+            while found_before < found < len(events):  # until a page has no match, or all are found
                 page = await self._destination.retrying(
                     self._client.read_partition,
                     partition,
@@ -662,7 +672,7 @@ class Storing:
     def _note_edits(self, incoming: Stored, event: Event) -> None:
         """Note for the report if a stored event differs from its line. Erased events are not compared."""
         new = incoming.event
-        if event.erased or (not new.data and new.encoding != BINARY):  # that is erased too
+        if event.erased or (not new.data and new.encoding != BINARY):  # empty JSON: an erased line
             return
         if (new.type, new.data, new.metadata, incoming.labels) == (
             event.type,
@@ -707,6 +717,7 @@ class Storing:
         before them; otherwise None."""
         first = events[0].version
         existing, head = await self._destination.read(events[0].stream, first, len(events))
+        # `read` reports version 0 for a deleted stream, which continues after `deleted_at`.
         head = head or self.deleted.state_of(events[0].stream).deleted_at
         if head < first:
             return _Existing(0, head) if head == first - 1 else None
@@ -738,7 +749,7 @@ class Storing:
                     self._note_edits(events[next_wanted], event)
                     if (next_wanted := next(wanted, len(events))) == len(events):
                         return _Existing(next_wanted, last_read)
-                elif numbers.get(event.id, 0) <= next_wanted:
+                elif numbers.get(event.id, 0) <= next_wanted:  # it is none of the later input events
                     self._note_passed(event)
                 elif await self._destination.may_have_fired(stream, event.id):
                     self._note_passed(event)
@@ -765,6 +776,7 @@ def _split_into_parts(
             continue
         for prefix, alike in groupby(own, lambda each: each.event.id[:_SHARED_BYTES]):
             some = list(alike)
+            # `prefix[6] >> 4` is the version of a UUID.
             is_generated = some[0].version and len(some) >= _GENERATED_MIN and prefix[6] >> 4 == 7
             for run in [some] if is_generated and index == "auto" else [[each] for each in some]:
                 if run[0].place in unindexed and run[0] is not own[0]:
@@ -813,7 +825,7 @@ def _forced_splits(events: Sequence[Stored], unindexed: Container[Place]) -> set
     before it, unless one of these has its id."""
     cuts: set[int] = set()
     last_with: dict[bytes, int] = {}
-    cut = start = 0
+    cut = start = 0  # the last cut, and the last index at which an append may start
     for at, incoming in enumerate(events):
         if incoming.place not in unindexed:
             start = at

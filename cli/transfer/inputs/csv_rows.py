@@ -84,7 +84,7 @@ class _Index:
                     f"column {column} has no name and holds row numbers, which are not imported."
                     f" --stream '{name}' takes them for the names of streams"
                 )
-        if not self._has_numbers[name] and name not in self._other_names:
+        if not self._has_numbers[name] and name not in self._other_names:  # the column holds data
             return False
         if not (is_number and self._has_numbers[name]):
             raise _nameless(column, cell)
@@ -112,6 +112,7 @@ def as_json(
         yield from chain([start], blocks)
         return
     above = start.splitlines()[: header.line - 1]
+    # A line such as `sep=;` only tells Excel the delimiter, and needs no warning.
     if any(re.search(rb"\w", line) and not re.match(rb"\W*sep=", line) for line in above):
         warn(f"the header is line {header.line}; the text above it is not imported")
     yield from _objects(
@@ -125,6 +126,7 @@ def _past_blanks(blocks: Iterator[bytes]) -> bytearray:
     for block in blocks:
         buffer += block
         blanks = blank.end() if (blank := _BLANK.match(buffer, blanks)) else blanks
+        # Read on while the rest is empty, or may be the beginning of a byte order mark.
         if not codecs.BOM_UTF8.startswith(buffer[blanks:]) or len(buffer) >= _HEADER_BYTES_MAX:
             break
     return buffer
@@ -170,6 +172,7 @@ def _likely_header(start: bytes) -> _Header | None:
     lines = [line for line in start[:_HEADER_BYTES_MAX].splitlines(keepends=True) if line[-1] in b"\r\n"]
     rows = [header for header in _headers(lines) if sum(map(bool, header.names)) > 1]
     shapes = Counter((row.delimiter, len(row.names)) for row in rows)
+    # Of equally common shapes, the one with the most cells wins.
     usual = max(shapes, key=lambda shape: (shapes[shape], shape[1]), default=None)
     if usual is None or shapes[usual] < 2:
         return None
@@ -274,7 +277,7 @@ def _object_of(cells: list[str], names: list[str], wanted: Collection[str], inde
         row = {
             name: cell if name in wanted else _event_value(name, str(cell))
             for name, cell in row.items()
-            if cell or name not in _OPTIONAL
+            if cell or name not in _OPTIONAL  # an empty optional cell counts as absent
         }
     return _encode(row)
 

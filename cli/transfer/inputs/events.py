@@ -109,7 +109,7 @@ def text_for_id(fields: Fields) -> bytes:
 def derived_id(previous: bytes, text: bytes) -> bytes:
     """A UUID of version 8. This derivation must never change, or a repeated import adds events."""
     raw = bytearray(blake2b(previous + text, digest_size=16).digest())
-    raw[6], raw[8] = raw[6] & 0x0F | 0x80, raw[8] & 0x3F | 0x80
+    raw[6], raw[8] = raw[6] & 0x0F | 0x80, raw[8] & 0x3F | 0x80  # the UUID's version and variant
     return bytes(raw)
 
 
@@ -143,7 +143,7 @@ class EventReader:
         id_field: str | None = None,
     ) -> None:
         self.id_field = id_field
-        self.beginning: Rows = tuple
+        self.beginning: Rows = tuple  # `tuple()` yields nothing
         """Yields the first objects of the input once more, to suggest a field for `--id`."""
         self.repeated = 0
         self.derivation: Derivation | None = None
@@ -191,7 +191,7 @@ class EventReader:
             if is_unlabelled and not self._has_reported_labels:
                 self._has_reported_labels = True
                 self._warn(f"{record.place}: {_LABELS_AS_DATA}. {_NOT_AGAIN}")
-        elif "specversion" in fields:
+        elif "specversion" in fields:  # a CloudEvent
             parsed = _cloud_event(record)._replace(timestamp_us=self._time_in(fields, "time"))
             parsed = parsed._replace(event=versions.applied(parsed.event, given, record.place))
             # A redelivery may have other attributes, such as `traceparent`.
@@ -210,7 +210,8 @@ class EventReader:
             # Without a stream or a type, the other keys are not the problem.
             missing = [f"{key!r} is missing" for key in ("stream", "type") if key not in fields]
             options = self._suggestion(fields, {}, record.text)
-            raise InvalidRequest(f"{[*missing, error.message][0]}. {options}") from None
+            problem = missing[0] if missing else error.message
+            raise InvalidRequest(f"{problem}. {options}") from None
         self._has_read = True
         stream = string_in(fields, "stream")
         check_stream_id(stream)
@@ -227,7 +228,7 @@ class EventReader:
                 parsed = parsed._replace(timestamp_us=time_in(fields, "timestamp"))
         if "labels" in fields:
             parsed = parsed._replace(labels=_labels(fields))
-        if "position" not in fields:
+        if "position" not in fields:  # with a position, allsource itself has written the line
             self._check_dropped_keys(fields, record.place)
         new = (
             parsed if in_export or id_ is None else self._unless_repeated(parsed, self._content_of(parsed))
@@ -269,6 +270,7 @@ class EventReader:
         try:
             return names.renamed(record, fields)
         except FieldMissing as error:
+            # An object with neither a type nor a time may be a document that contains the events.
             is_document = not error.present.keys() & {"type", "timestamp"}
             given = names.given if is_document else error.present
             options = self._suggestion(fields, given, record.text if is_document else b"")
@@ -296,6 +298,7 @@ class EventReader:
                 }
         except InvalidRequest:
             return None
+        # `new_tuple` builds a named tuple quickly from all its fields. Item 0 means outside an array.
         places = map(new_tuple, repeat(Place), zip(count(first_line), repeat(0)))
         rows = zip(
             lines.streams,
@@ -303,7 +306,7 @@ class EventReader:
             lines.events,
             places,
             map(times.get, lines.timestamps),
-            repeat(b""),
+            repeat(b""),  # no `copy_id`
             lines.labels,
             strict=False,
         )
@@ -411,8 +414,8 @@ def _labels(fields: Fields) -> tuple[str, ...]:
 
 
 def _version(fields: Fields) -> int:
-    raw = fields.get("version", b"0")
-    if not raw.isdigit() or len(raw) > 18:
+    raw = fields.get("version", b"0")  # 0 means that the event has no version
+    if not raw.isdigit() or len(raw) > 18:  # 18 digits always fit in 64 bits
         raise InvalidRequest(f"version must be the event's number in its stream, not {shown_json(raw)}")
     return int(raw)
 
@@ -464,4 +467,4 @@ def _cloud_event(record: Record) -> Stored:
     check_stream_id(subject)
     metadata = draft.metadata.raw if draft.metadata else b""
     event = NewEvent(draft.type, draft.data.raw, metadata, draft.data.encoding, draft.id)
-    return Stored(subject, 0, event, record.place, labels=labels)
+    return Stored(subject, version=0, event=event, place=record.place, labels=labels)

@@ -59,7 +59,7 @@ _ODD_CLOCK = re.compile(r"\d{4}-?\d\d-?\d\d\D\d\d(-\d+$|(:?\d\d)?[.,]\d*[1-9])")
 """The minutes of `14-15` would be read as an offset, and those of `14.15Z` as a fraction of a second."""
 _ADJACENT = re.compile(r"(?:%[YymdjHIMS]){2,}")
 _WIDTHS = {"%Y": (4,), "%y": (2,), "%j": (1, 2, 3)}
-"""The numbers of digits that `strptime` accepts for a directive, unless they are one and two."""
+"""The numbers of digits that `strptime` accepts for a directive. The others accept one or two."""
 _ONLY_NEW_ROWS = "If you have imported this file before, first remove the rows that are stored"
 """Advice for errors that ask for an edit, which gives a row another derived id."""
 _USE_OFFSET = (
@@ -71,7 +71,7 @@ CLOCK = re.compile(r"\d\d?:\d\d(?::\d\d(?:[.,]\d+)?)?(?: ?(?:[AP]M|Z|UTC|[-+][\d
 
 
 class FieldMissing(InvalidRequest):
-    """The first object lacks a field that the options name. `present` are the paths that it has."""
+    """The first object lacks a field that the options name. `present` are the named paths that it has."""
 
     def __init__(self, path: str, present: Mapping[str, str]) -> None:
         super().__init__(f"the field {path!r} is missing")
@@ -232,7 +232,7 @@ def _check_unix_time(text: str) -> None:
     if ROUNDED.fullmatch(text):
         raise InvalidRequest(f"the time {text} is rounded: write it with all its digits. {_ONLY_NEW_ROWS}")
     for clock, before_s in _TICKS if len(text) == 18 and text.isdecimal() else ():
-        if 0 <= int(text) // 10**7 - before_s < 1 << 32:
+        if 0 <= int(text) // 10**7 - before_s < 1 << 32:  # as ticks, it is between 1970 and 2106
             raise InvalidRequest(
                 f"the time {text} can be {clock} or a Unix time. To convert the former, divide it by"
                 f" 10000000 and subtract {before_s}. For a Unix time, add .0 to the number."
@@ -250,6 +250,7 @@ def _zone_name(text: str, time_format: str) -> str:
 
 def _date_format_of(text: str) -> str | None:
     """The format in which these digits are a date. No Unix time from 1980 to 2280 is taken for one."""
+    # Compares the leading digits: 1980 began at about 315,000,000 seconds of Unix time.
     if not text.isdigit() or text >= "315":
         return None
     for time_format in _DIGIT_FORMATS.get(len(text), ()):
@@ -304,6 +305,7 @@ def time_in(fields: Fields, key: str) -> int:
     _check_unix_time(text.strip())
     try:
         number = Decimal(text)
+        # The number's size determines its unit. 0 stands for an unreadable time, and is rejected below.
         time_us = next((int(number * unit) for low, unit in _UNITS if low <= number < 1000 * low), 0)
     except InvalidOperation:
         try:

@@ -34,18 +34,20 @@ def field_id(stream: str, type_: str, row: Fields, field: str) -> bytes:
         raise InvalidRequest(
             f"the field {field!r} of --id must be a number or a non-empty text, not {shown_json(raw)}"
         )
-    if ROUNDED.fullmatch(value):
+    if ROUNDED.fullmatch(value):  # such as a spreadsheet's 1.23E+15
         raise InvalidRequest(f"the id {value} is rounded: write it with all its digits")
     text = json.dumps([stream, type_, field.lower(), value]).encode()
     start = bytearray(blake2b(text, digest_size=16 - _SUFFIX_BYTES).digest())
-    start[6], start[8] = start[6] & 0x0F | 0x80, start[8] & 0x3F | 0x80
+    start[6], start[8] = start[6] & 0x0F | 0x80, start[8] & 0x3F | 0x80  # the UUID's version and variant
     return bytes(start) + _suffix(field)
 
 
 def possible_ids(stream: str, type_: str, row: Fields) -> dict[bytes, str]:
     """Maps each id that some `--id` could give the row to that field. Only `_FIELDS_MAX` fields are
     tried."""
-    found, values = {}, {**row, **scalars(row), **scalars(row, depth=_FIELDS_MAX)}  # deep ones last
+    found = {}
+    # `scalars` adds nested strings and numbers by their dotted paths. Deeply nested ones are tried last.
+    values = {**row, **scalars(row), **scalars(row, depth=_FIELDS_MAX)}
     for field in islice(values, _FIELDS_MAX):
         with suppress(InvalidRequest):
             found[field_id(stream, type_, values, field)] = field

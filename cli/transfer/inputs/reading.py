@@ -97,7 +97,8 @@ class Reading(NamedTuple):
         """The options on which a row's id can depend, as text. Imports store its digest to detect changed
         options (rule 140), so its form must not change."""
         names = self.names and (sorted(self.names.paths.items()), self.names.time_format, self.names.stream)
-        return json.dumps([self.encoding, names] + [self.id_field] * (self.id_field is not None))
+        id_option = [] if self.id_field is None else [self.id_field]
+        return json.dumps([self.encoding, names, *id_option])
 
     def texts(self, file: BufferedReader, bytes_max: int, warn: Callable[[str], object]) -> Iterator[bytes]:
         """The input as JSON objects, or arrays of them."""
@@ -105,8 +106,8 @@ class Reading(NamedTuple):
         if self.under is not None:
             return arrays_under(self.under, blocks, warn)
         wanted = [*self.names.paths.values()] if self.names else ["stream", "type"]
-        # This is the name of a CSV column without a header. Its row numbers are dropped unless it is
-        # wanted.
+        # "Unnamed: 0" stands for a first CSV column without a name. If it holds row numbers, `as_json`
+        # drops it unless it is in `wanted`.
         if self.id_field and self.id_field.startswith("Unnamed: "):
             wanted.append(self.id_field)
         return as_json(blocks, wanted, bytes_max, warn)

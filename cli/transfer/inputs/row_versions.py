@@ -44,6 +44,8 @@ class RowVersions:
         self._has_read = True
         if self.field is None and self._default is None and _VERSION_KEYS.isdisjoint(given):
             return event
+        # By path, the versions that the object states. `given_version` parses the field `KEY`, which is
+        # "schema_version".
         found = self._in_data(given, place) if is_wrapped else {KEY: given_version(given)}
         if self.field is not None and (raw := value_at(given, self.field)):
             self._has_field = True

@@ -31,9 +31,10 @@ class SeenRows:
         fails."""
         key = row.stream, row.version, row.event.id
         if earlier := self._recent.get(key) or self._older.get(key):
-            if earlier[0] != content:
+            earlier_content, earlier_place = earlier
+            if earlier_content != content:
                 raise InvalidRequest(
-                    f"a different event on {earlier[1]} has the same id; give each its own, or remove"
+                    f"a different event on {earlier_place} has the same id; give each its own, or remove"
                     " one if they are the same event"
                 )
             return True
@@ -62,4 +63,6 @@ class SeenRows:
 
 
 def _packed(key: _Key, content: int) -> tuple[bytes]:
-    return (key[2] + hash((key, content)).to_bytes(8, signed=True),)
+    """A row's key in the database, as the parameters of a statement."""
+    _, _, event_id = key
+    return (event_id + hash((key, content)).to_bytes(8, signed=True),)

@@ -62,12 +62,12 @@ def _peek(blocks: Iterator[bytes]) -> tuple[bytes, Iterator[bytes]]:
 
 
 def _from_gzip(blocks: Iterator[bytes]) -> Iterator[bytes]:
-    member = None
+    member = None  # decompresses the current one of the file's concatenated gzip streams
     try:
         for block in blocks:
             rest = block
             while rest := rest if member else rest.lstrip(b"\0"):  # members may be padded with zeros
-                member = member or zlib.decompressobj(wbits=zlib.MAX_WBITS | 16)
+                member = member or zlib.decompressobj(wbits=zlib.MAX_WBITS | 16)  # 16 selects gzip
                 yield member.decompress(rest, _BLOCK)
                 rest = member.unconsumed_tail
                 if member.eof:
@@ -112,7 +112,7 @@ class ReadAhead:
 
     def __init__(self, source: Iterator[bytes], notify: Callable[[], None]) -> None:
         self.first_text = b""
-        """What `take` has returned first."""
+        """The beginning of the first text that `take` has returned."""
         self._source = source
         self._notify = notify
         self._blocks: list[bytes] = []

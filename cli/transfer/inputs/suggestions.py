@@ -111,6 +111,7 @@ def _event_arrays(document: bytes, under: str | None, *, may_be_empty: bool = Fa
         if _can_be_typed(path)
         and (item or (may_be_empty and _EMPTY_ARRAY_NAMES.fullmatch(_letters_of(path))))
     }
+    # An array ranks first by whether it is named like events, and then by whether its item has a type.
     ranks = {
         path: (
             bool(_EVENT_ARRAYS.fullmatch(_letters_of(path))),
@@ -121,7 +122,7 @@ def _event_arrays(document: bytes, under: str | None, *, may_be_empty: bool = Fa
     best = max(ranks.values(), default=None)
     found = [path for path in arrays if ranks[path] == best]
     # An array inside the items of another one may be a field of the events, unless its name says otherwise.
-    inner = [path for path in found if not ranks[path][0]]
+    inner = [path for path in found if not ranks[path][0]]  # not named like events
     outer = [path for path in arrays if any(each.startswith(f"{path}.") for each in inner)]
     return {path: arrays[path] for path in [*outer, *found]}
 
@@ -135,6 +136,7 @@ def _for_arrays(
         return f"To read the events in one of its arrays, pass {_alternatives('--events', list(arrays))}"
     ((path, item),) = arrays.items()
     purpose, option = f"To read the events in the array {path!r}", _alternatives("--events", [path])
+    # Items in allsource's own format and CloudEvents (`specversion`) need no other option.
     is_own = {"stream", "type", "data"} <= item.keys() <= KEYS.keys()
     if not item or (not given.keys() - {"id"} and (is_own or "specversion" in item)):
         return f"{purpose}, pass {option}"
@@ -196,6 +198,7 @@ def _unique_fields(fields: Fields, given: Mapping[str, str], rows: Rows) -> list
             for path, seen in values.items():
                 with suppress(InvalidRequest):
                     seen.add(field_id("", "", row, path))
+    # Each row must have a value of its own, and a single row proves nothing.
     return [path for path, seen in values.items() if len(seen) == count > 1]
 
 
@@ -208,6 +211,7 @@ def _letters_of(path: str) -> str:
 
 
 def _can_be_typed(path: str) -> bool:
+    """Whether a user can enter the path on a command line."""
     return 0 < len(path) <= 200 and printable(path) == path
 
 
@@ -235,7 +239,7 @@ def _is_valid_as(key: str, raw: bytes) -> bool:
     with suppress(InvalidRequest):
         if key == "type":
             check_event_type(string_in({key: raw}, key).strip())
-        elif not raw.isdigit():
+        elif not raw.isdigit():  # a number is accepted as a stream's name
             check_stream_id(string_in({key: raw}, key).strip())
         return True
     return False
@@ -273,6 +277,7 @@ def _formats(fields: Fields, paths: Mapping[str, str]) -> list[str]:
     """The values of `--time-format` that read the time in these fields; `[""]` if none is needed."""
     if _is_time(fields, paths, None):
         return [""]
+    # Try the formats only if the first field begins like a date.
     if not re.match(r"\d{1,4}[-./]\d", text_of_value(value_at(fields, next(iter(paths.values()))))):
         return []
     formats = (date + clock for date in _DATES for clock in _CLOCKS)

@@ -20,6 +20,7 @@ from allsource.storage.model.errors import InvalidRequest
 _IN_STRING = re.compile(rb'(?:[^"\\\n]++|\\.)*+')
 _WORD = re.compile(rb'[^\s,:"\[\]{}]*+')
 _TOKEN = re.compile(rb'("(?:[^"\\\n]++|\\.)*+")(\s*+:)?|[\[\]{}]')
+"""A bracket, or a string (group 1). The string is a key if a colon (group 2) follows."""
 _EMPTY_ARRAY = re.compile(rb"\[\s*+\]")
 _KEY_BYTES_MAX = 1 << 16
 _ARRAYS_MAX = 20
@@ -51,6 +52,7 @@ class _Text:
         """Consume white space and byte order marks, and yield their line breaks."""
         while True:
             yield _line_breaks(self._consume(end_of(GAP, self._text, self._at)))
+            # Read on only if the block ends here, or within a byte order mark.
             if self._text[self._at : self._at + 3] not in (b"", b"\xef", b"\xef\xbb"):
                 return
             if not self._read_block():
@@ -75,8 +77,10 @@ class _Text:
         in_string = self.peek() == b'"'
         at, depth = self._at + 1, int(not in_string)
         while depth or in_string:
+            # `end_of` returns the offset at which the pattern's match ends.
             at = end_of(_IN_STRING if in_string else UNTIL_BRACKET, self._text, at)
             byte = self._text[at : at + 1]
+            # The block ends here, or within an escape sequence.
             if not byte or (byte == b"\\" and at + 1 == len(self._text)):
                 yield self._consume(at)
                 if not self._read_block():
@@ -184,7 +188,7 @@ class _Documents:
         if self._text.peek() == b"[":
             yield from self._text.value()
         elif self._text.peek() == b"n" and b"".join(islice(self._text.value(), 5)) == b"null":
-            yield b"[]"  # as Go writes an empty list
+            yield b"[]"  # Go writes an empty list as null
         else:
             raise InvalidRequest(f"--events needs an array, but {self._path!r} is none")
 
@@ -225,7 +229,9 @@ def first_items(text: bytes) -> dict[str, Fields]:
             opened.append((token[0], token.start(), (*keys, key)[:_ARRAYS_MAX] if outer == b"{" else keys))
         elif len(opened) > 1:
             bracket, start, keys = opened.pop()
-            if (opened[-1][0], bracket) == (b"[", b"{") and keys not in seen and len(keys) < _ARRAYS_MAX:
+            outer, _, _ = opened[-1]
+            is_object_in_array = outer == b"[" and bracket == b"{"
+            if is_object_in_array and keys not in seen and len(keys) < _ARRAYS_MAX:
                 seen.add(keys)
                 with suppress(InvalidRequest, ValueError):
                     found[".".join(map(json.loads, keys))] = rawjson.members(text[start : token.end()])

@@ -26,7 +26,8 @@ async def exported(database: Client) -> AsyncIterator[BufferedReader]:
     """An export of the whole store."""
     with TemporaryFile() as file:
         export = Export(Selection(), "beginning", {})
-        export.mentions_kept_ids = False  # `copy_events` keeps them
+        # The user needs no note about ids that outlast a deletion, because `copy_events` keeps them.
+        export.mentions_kept_ids = False
         await export.write_to(database, file)
         file.seek(0)
         with open(file.fileno(), "rb", closefd=False) as reader:  # noqa: ASYNC230
@@ -43,7 +44,7 @@ async def copy_events(
         skip_timers=True,
         keep_times=True,
         sort=not has_same_partitions,
-        keep_ids=keeps_ids or None,
+        keep_ids=keeps_ids or None,  # None is the default, whereas False means `--forget-ids`
     )
     try:
         with closing(command):
@@ -65,8 +66,8 @@ async def copy_timers(file: BufferedReader, cluster: Client) -> None:
     timers = InputTimers(header_in(file.readline().rstrip()), partial=False)
     for number, line in enumerate(file, 2):
         if line.startswith(TIMER_LINES):
-            timers.add(Record(line.rstrip(), Place(number)), 0)
+            timers.add(Record(line.rstrip(), Place(number)), events=0)
         elif end := section_end_in(line.rstrip()):
             timers.section_end(end)
     await timers.store(cluster, keep_times=True)
-    say(f"{pluralize(timers.end(0), 'pending timer')} moved")
+    say(f"{pluralize(timers.end(events=0), 'pending timer')} moved")

@@ -4,7 +4,8 @@ A group is created paused before the events are copied, and started after them. 
 but a read model's table still holds the old ones. So the group's definition gets an *origin*: the old and
 new ends of the partitions, with which a member converts the table's positions.
 
-A member *claims* a partition by raising the generation of the group's marks there.
+A *mark* is a named position in a partition, with a generation. A member *claims* a partition by raising the
+generation of the group's marks there. A partition's *lineage* lists the restores and recoveries of its log.
 """
 
 from __future__ import annotations
@@ -54,10 +55,10 @@ class MovedGroup:
     async def create_paused(self, time_us: int) -> None:
         """Create the group paused, so that a worker which starts too early does not handle the copied
         events. `time_us` dates the append, and must not be after any of those events."""
-        await self._set_positions([0] * self._cluster.partitions, 1)
+        await self._set_positions([0] * self._cluster.partitions, generation=1)
         events = defining(await read_definition(self._database, self._name), paused=True)
         part = AppendPart(stream_of_group(self._name), NO_STREAM, pack_events(events, compress=False))
-        with suppress(WrongExpectedVersion):
+        with suppress(WrongExpectedVersion):  # an earlier run has created it
             await self._cluster.append(AppendRequest((part,), timestamp_us=time_us))
 
     async def start(self, ends: Sequence[int]) -> None:
@@ -70,6 +71,7 @@ class MovedGroup:
         new = [NewPartition(end, await _lineage(client, partition)) for partition, end in enumerate(ends)]
         origin = Origin(self._generation, await self._old_partitions(), new)
         definition = await read_definition(self._database, name)
+        # `defining` returns the event with the definition, and a second event if the group is paused.
         created, *pause = defining(definition, paused=self._state.paused)
         data = msgspec.to_builtins(definition) | {"origin": msgspec.to_builtins(origin)}
         events = [NewEvent.json(created.type, data), *pause]
@@ -92,6 +94,7 @@ class MovedGroup:
         name, marks = self._name, self._source.marks[0]
         names = [table_mark(name), scope_mark(name), *(prefix_mark(name, n) for n in range(PREFIXES_MAX))]
         found = [marks[each] for each in names if each in marks]
+        # Marks of another generation are left over from earlier claims.
         return [mark for mark in found if mark.generation == found[0].generation]
 
     async def _old_partitions(self) -> list[OldPartition]:
@@ -103,8 +106,8 @@ class MovedGroup:
             note(f"allsource: group {name!r} has {count}, which only the database lists")
         commits, skips = map(self._source.marks_named, (committed_mark(name), skip_mark(name)))
         for partition, _, position, end in self._state.partitions:
-            # After a commit or a skip, the group's mark can be ahead of its table. Before, the two are
-            # equal.
+            # `commits` mirrors the positions in the table. Once the group has committed or skipped events,
+            # its own `position` can be ahead of the table's.
             if commits[partition].generation or skips[partition].position:
                 position = min(position, commits[partition].position)
             own = [event.position for event in discarded if event.partition == partition]

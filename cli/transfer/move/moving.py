@@ -60,6 +60,7 @@ async def move_store(url: str, target: Target, marks: str | None, *, dry_run: bo
             name = f"cluster {view['cluster_id']!r} at {', '.join(target.addresses)}"
             http = ", ".join(node["http_address"] for node in view["nodes"])
             cluster = Destination(client, len(view["partitions"]))
+            # The founding id tells this cluster from another one with the same name.
             new = Move(secrets.token_hex(8), view.get("founding_id", ""), f"{name} (HTTP: {http})", marks)
             moving = _Moving(store, database, target, cluster)
             if dry_run:
@@ -208,18 +209,20 @@ class _Moving:
         for group in groups:
             await group.create_paused(as_microseconds(oldest))
         is_same = cluster.partitions == self.store.partition_count
+        # This mark counts the appends whose ids stay known after a deletion (rule 137).
         kept = await self.store.marks([(each, KEPT_IDS_MARK) for each in range(self.store.partition_count)])
         keeps_ids = any(mark.position for mark in kept)
         await copy_events(file, self.target, has_same_partitions=is_same, keeps_ids=keeps_ids)
         if newest is None:
             return (0,) * cluster.partitions
+        # Finds the position of a partition's first event after `newest`, or else its next free position.
         later = partial(first_of, cluster.client._feed, start=newest + timedelta(microseconds=1))
         sources = [EventSource("partition", partition) for partition in range(cluster.partitions)]
         return tuple([await cluster.retrying(later, source) - 1 for source in sources])
 
     async def _copy_policies(self) -> None:
         client, policies = self.cluster.client, await self.database.retention()
-        if not (await client._policies(CALL_S)).version:
+        if not (await client._policies(CALL_S)).version:  # the cluster's policies were never set
             await self.cluster.retrying(client.set_retention, policies)
         if await client.retention() != policies:
             note("allsource: the cluster keeps the retention policies that were set there during the move")

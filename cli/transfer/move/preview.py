@@ -22,7 +22,7 @@ from allsource.storage.model.reads.subscriptions import Selection
 
 SAMPLE_S = 5.0
 _MOVE_PER_EXPORT = 7
-"""How many times as long as its export a move takes."""
+"""The duration of a move, as a multiple of the duration of its export."""
 _EXPORTS_ON_DISK = 3
 """The temporary disk space of a move, as a multiple of the export's size."""
 _SURVEY = """

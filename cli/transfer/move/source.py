@@ -57,8 +57,8 @@ class Source(NamedTuple):
     async def read(cls, client: Client, store: Store) -> Source:
         groups = await states_of_groups(client, counting_s=inf)
         marks: list[dict[str, Mark]] = [{} for _ in range(store.partition_count)]
-        for partition, *mark in await store.fetch(_MARKS, _REBUILT_MARKS):
-            marks[partition][mark[0]] = Mark(*mark)
+        for partition, name, position, generation in await store.fetch(_MARKS, _REBUILT_MARKS):
+            marks[partition][name] = Mark(name, position, generation)
         rows, outboxes = {}, []
         for (schema,) in await store.fetch(_SCHEMAS_WITH_OUTBOX):
             ((outbox, count, has_held),) = await store.fetch(_OUTBOX_STATE.format(schema))
@@ -70,20 +70,21 @@ class Source(NamedTuple):
 
     def marks_named(self, name: str) -> list[Mark]:
         """A mark in each partition, with zeros where it is not set."""
-        return [marks.get(name, Mark(name, 0, 0)) for marks in self.marks]
+        return [marks.get(name, Mark(name, position=0, generation=0)) for marks in self.marks]
 
     def marks_in_question(self, partitions: int) -> set[str]:
         """The names of the marks that the user must choose to copy or drop.
 
         These are the application's own marks. If the number of partitions changes, no mark can be copied,
-        so they include those of outboxes in other databases: without its marks, a relay may store a row
-        again.
+        so the user must also agree to drop the marks of outboxes in other databases. Without its marks, an
+        outbox's relay may store a row again.
         """
         needing_no_choice = (_OUTBOX,) if partitions == len(self.marks) else self.outboxes
         return {
             name
             for own in self.marks
             for name in own
+            # `mark_of_group("")` is the prefix of all groups' marks.
             if not name.startswith((mark_of_group(""), *needing_no_choice))
         }
 
@@ -130,7 +131,14 @@ class Source(NamedTuple):
 
     def _obstacles_of(self, group: GroupState) -> list[Obstacle]:
         """The reasons why a group cannot move. Both dictionaries map a reason to whether it applies."""
-        kinds = [self.marks_named(name(group.name)) for name in (table_mark, own_table_mark)]
+        table_marks = self.marks_named(table_mark(group.name))
+        custom_marks = self.marks_named(own_table_mark(group.name))
+        # A nonzero position flags a custom class of table. The flag counts only if the partition's last
+        # claim has set it, and the table mark has that claim's generation.
+        has_custom_table = any(
+            custom.position and custom.generation == table.generation
+            for table, custom in zip(table_marks, custom_marks, strict=True)
+        )
         transient = {
             f"has {pluralize(len(group.members), 'running member')}: stop the workers": group.members,
             f"has {pluralize(group.lag, 'unhandled event')}: {'resume it, and ' if group.paused else ''}"
@@ -139,10 +147,7 @@ class Source(NamedTuple):
         lasting = {
             f"has {pluralize(group.parked, 'parked event')}: replay or discard each": group.parked,
             "has its own class of table, whose positions cannot be converted: delete the group, and empty"
-            " its table and its read model": any(
-                own.position and own.generation == table.generation
-                for table, own in zip(*kinds, strict=True)
-            ),
+            " its table and its read model": has_custom_table,
         }
         return [
             Obstacle(f"group {group.name!r} {why}", why in transient and group.status == "running")

@@ -2,7 +2,8 @@
 (rule 137).
 
 A stream's *lost* events are its deleted ones, which are always its oldest. The cluster forgets their ids
-after the window, which leaves the order and the times as evidence:
+after the deduplication *window*, unless they are *kept* ids. That leaves the order and the times as
+evidence:
 
 - If the stream has a row of the input, the missing rows before that one were probably deleted.
 - Otherwise the first missing rows are *in doubt*: as many as the stream has lost, if they are old enough.
@@ -77,7 +78,7 @@ NO_ASSUMPTIONS = Assumptions()
 def _precision(patterns: Sequence[str], stream: str) -> int:
     """How specifically the best pattern matches the stream; 0 if none does."""
     if stream in patterns:
-        return len(stream) + 2
+        return len(stream) + 2  # more than the longest prefix with its `*`
     return max(
         (len(each) for each in patterns if each[-1:] == "*" and stream.startswith(each[:-1])), default=0
     )
@@ -130,9 +131,9 @@ class _Stream:
     def revised(self, verdict: Verdict | None, *, has_kept_ids: bool) -> Verdict | None:
         """Adjust the verdict on a row after the cluster has failed to recognize its id.
 
-        In a stream with kept ids, such a row is probably new. But ids can be missing there too, as after a
-        rollback to 0.4. So the user decides if other evidence suggests a deletion, or if the row may be
-        erased.
+        In a stream with kept ids, such a row is probably new. But ids can be missing there too, for example
+        after a rollback to release 0.4, which does not keep them. So the user must decide when other
+        evidence suggests a deletion, or when the row may be erased.
         """
         if (
             has_kept_ids
@@ -146,12 +147,14 @@ class _Stream:
         return Verdict.DISPUTED if self.has_known and verdict is Verdict.PROBABLY_DELETED else verdict
 
     def decide(self, stored: Collection[bytes]) -> None:
-        """Give the new rows their verdicts. `stored` has the stream's ids in order, and their copy keys."""
+        """Give the new rows their verdicts. `stored` has the stream's ids in order, and their prefixes: the
+        id of an undeleted row begins with the `copy_key` of its original id."""
         rows = list(map(_Row._make, _ROW.iter_unpack(self.rows)))
         self.rows.clear()
         present = {
             at for at, row in enumerate(rows) if row.id in stored or copy_key(self.name, row.id) in stored
         }
+        # If an earlier call has found a present row, none of these rows precedes the first present one.
         first_present = min(present, default=0) if self.present_us == NUMBER_MAX else 0
         last_present = max(present, default=0)
         last_derived = max((at for at in present if rows[at].is_derived), default=0)
@@ -162,9 +165,9 @@ class _Stream:
         for at, row in enumerate(rows):
             if row.id in stored:
                 self.present_us = min(self.present_us, row.time_us)
-            elif at in present:
+            elif at in present:  # only as an undeleted copy, so the original is a lost event
                 self.explained += 1
-            elif row.is_derived and at < last_derived:  # a derived id covers the rows before it
+            elif row.is_derived and at < last_derived:  # a later stored id was derived from this row's
                 self.explained += 1
                 self.verdicts[row.id] = Verdict.DELETED
             elif at in earlier:
@@ -204,7 +207,8 @@ class _Stream:
         )
         if self.has_erasures or may_be_reordered or (self.has_forgotten and was_likely_imported):
             return Verdict.UNDECIDED
-        # During the window, the cluster still lacks the ids of edited rows, and of those within a part.
+        # The row is not certainly new, even during the window: an edit may have changed its id, and only
+        # the first id of each part (an append's events for one stream) is indexed.
         return (
             Verdict.UNDECIDED if self.is_named and self.assumed is Verdict.DELETED else Verdict.PROBABLY_NEW
         )
@@ -217,6 +221,7 @@ class _Stream:
         self.late.add(row.id)
         if self.explained >= self.lost or row.time_us > self.until_us + ZONE_US:
             return Verdict.NEW
+        # An earlier import has read the row, and storing it again could undo a deletion or an erasure.
         if (
             row.number <= self.imported_rows
             and self.has_forgotten
@@ -251,15 +256,20 @@ class Forgotten:
             lost_earlier = await destination.lost_until(partition, start_us) if has_recent else {}
             first_erased: dict[str, int] = {}
             for each in records:
+                # The first range of each kind. `erased_deleted` were erased after their deletion.
                 for low, _ in each.state.erased[:1] + each.erased_deleted[:1]:
                     first_erased[each.stream] = min(low, first_erased.get(each.stream, low))
             for name, record in {each.stream: each for each in records}.items():
                 if (lost := record.state.first_version - 1) and not record.state.forever:
-                    flags = bool(record.state.deleted_at), first_erased.get(name, NUMBER_MAX) <= lost
-                    assumed = self._assumptions.of(name), name in named
-                    has_forgotten = not has_recent or name in lost_earlier
                     self.streams[name] = _Stream(
-                        name, lost, record.timestamp_us, *flags, *assumed, has_forgotten
+                        name,
+                        lost,
+                        until_us=record.timestamp_us,
+                        is_deleted=bool(record.state.deleted_at),
+                        has_erasures=first_erased.get(name, NUMBER_MAX) <= lost,
+                        assumed=self._assumptions.of(name),
+                        is_named=name in named,
+                        has_forgotten=not has_recent or name in lost_earlier,
                     )
 
         with suppress(AccessDenied):  # `DeletedEvents` reports that

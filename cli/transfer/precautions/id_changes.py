@@ -95,7 +95,7 @@ class IdChanges:
         whole = hash(comparable(item.event.data)) if is_wrapped else 0
         other = self._other_form(item, row)
         type_ = hash(item.event.type) if is_from_field(item.event.id, self._field or "") else 0
-        if type_ or any(other):
+        if type_ or any(other):  # it has a field id or an other form; `NO_ID` is all zeros
             packed = _ROW.pack(item.event.id, other, type_, whole, time_us, *item.place)
             self._rows.setdefault(item.stream, bytearray()).extend(packed)
 
@@ -163,6 +163,8 @@ class IdChanges:
         rows = [row for row in rows if row[0] in known_candidates]
         if rows and (stored := await _read(destination, stream, self._field or "")) is not None:
             rows = [row for row in rows if not stored.has(row[1])]
+            # With `--undelete`, a deleted row may come back unless it may be erased. `--new-events` allows
+            # that too.
             if self._undelete and (self._new_events or not await erasures.may_concern(stream)):
                 rows = [row for row in rows if stored.has(row[0])]
         known_present_ids = await _known(destination, stream, (row[1] for row in rows))
@@ -186,6 +188,7 @@ class IdChanges:
         until_us = stored.originals_until_us if is_in_use else stored.others_until_us
         for id_, other, type_, whole, time_us, *place in _ROW.iter_unpack(rows):
             is_equal, has_other = whole in stored.data, any(other) and stored.has(other)
+            # -1 is before every time: without an event of its type, a row is not in doubt.
             is_in_doubt = not self._new_events and time_us <= until_us.get(type_, -1)
             if (has_other or is_equal or is_in_doubt) and not stored.has(id_):
                 why = _OTHER_FORM if has_other else _OTHER_KIND
@@ -210,6 +213,7 @@ async def _read(destination: Destination, stream: str, field: str) -> _StoredEve
 
 async def _known(destination: Destination, stream: str, ids: Iterable[bytes]) -> set[bytes]:
     """The ids among these that the stream has indexed, including those of deleted events."""
+    # The lookup uses only the stream and the id. The other values are placeholders.
     items = [Stored(stream, 0, NewEvent("?", b"0", id=each), Place(0, 0)) for each in ids]
     return set(await destination.parts_from(items))
 
@@ -238,9 +242,11 @@ class _StoredEvents:
         if is_from_field(event.id, self._field):
             self.has_field_ids = True
             return
+        # If the event is an undeleted copy, this prefix is the `copy_key` of its original id.
         self._keys.add(event.id[:COPY_KEY_BYTES])
         self.others_until_us[hash(event.type)] = event.timestamp_us + ZONE_US
-        if int.from_bytes(event.id[COPY_KEY_BYTES:]) > event.version:  # a copy's id ends in a version
+        # A copy's id ends in a version that is at most its own, so a larger number shows an original.
+        if int.from_bytes(event.id[COPY_KEY_BYTES:]) > event.version:
             self.originals_until_us[hash(event.type)] = event.timestamp_us + ZONE_US
 
     def has(self, row_id: bytes) -> bool:
