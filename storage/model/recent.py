@@ -82,6 +82,7 @@ class Doorkeeper(Generic[K]):
 
     def __init__(self, size_max: int) -> None:
         """`size_max` is the cache's capacity. A key is remembered as long as its value would have been."""
+        # Each value is itself a size, so `int` serves as `size_of`.
         self._sizes: Recent[K, int] = Recent(size_max, int)
 
     def admits(self, key: K, size: int) -> bool:

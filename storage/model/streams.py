@@ -176,9 +176,11 @@ class EventStream:
 
         They may have reopened a deleted stream. `stored` lacks those that were deleted since.
         """
+        # The first save has reopened a deleted stream, so renumber the events from `first`.
         if not self._watermark and first > 1:
             self._events = [item._replace(version=at) for at, item in enumerate(self._events, first)]
             self._deleted = self._watermark = first - 1
+        # `stored` ends at version `last`. Drop any saved events before it, which are already deleted.
         deleted = last - len(stored)
         if deleted >= first:
             del self._events[: deleted - self._deleted]

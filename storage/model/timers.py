@@ -3,7 +3,11 @@
 This module has what callers and requests hold. `timer_records` decides what an append does to the timers.
 
 A stream remembers its past timers only by short digests, called *keys* (rule 123). The types that end in
-`Keys` carry those through an export.
+`Keys` carry those keys through an export.
+
+Each change stores all timers of the stream in a new *timer record*, and *revisions* number these records.
+A record's *history* says what became of the newest timer of each name. An import sets a *copy* of each
+timer that is pending in the *source*, the exporting cluster.
 """
 
 from __future__ import annotations
@@ -36,11 +40,12 @@ HISTORY_MAX = 256
 """How many names the history of a stream holds."""
 POINT_BYTES = 18
 GROUP_KEY_BYTES = 6
-"""The size of a group's digest. With two bytes for a partition, it has `KEY_BYTES`."""
+"""The size of a group's digest. The digest and a two-byte partition number make up `KEY_BYTES`."""
 
 Point = Annotated[bytes, Meta(min_length=POINT_BYTES, max_length=POINT_BYTES)]
 """An event's time, partition and position, packed by `point_of`."""
 Positions = Annotated[tuple[Natural, ...], Meta(max_length=1024)]
+"""One position for each partition."""
 NameKeys = Annotated[
     tuple[Annotated[bytes, Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)], ...],
     Meta(max_length=FIRED_MAX),
@@ -55,7 +60,8 @@ FormerKeys = Annotated[bytes, Meta(max_length=KEY_BYTES * TIMERS_MAX)]
 OmittedKeys = Annotated[bytes, Meta(max_length=2 * KEY_BYTES * TIMERS_MAX)]
 """For each pending timer that an export's filter leaves out, the keys of its name and of its event's id."""
 Reaches = Annotated[bytes, Meta(max_length=(KEY_BYTES + POINT_BYTES) * HISTORY_MAX)]
-"""For each group and timer name, the last event for which the group has cancelled the timer, packed."""
+"""How far each consumer group has got with its cancellations: for each group and timer name, the `Point` of
+the last event whose handler has cancelled that timer."""
 
 
 class Timer(NamedTuple):
@@ -117,7 +123,7 @@ class Cause(NamedTuple):
     last: Point
     step: Annotated[int, Meta(ge=0, le=(1 << 32) - 1)]
     is_in_order: bool = True
-    """Whether the consumer has handled all earlier events. That is unknown with `concurrency`."""
+    """Whether the consumer has handled all earlier events. False for concurrent or parked calls."""
     is_partial: bool = False
     """Whether the client has left events out of this append, because an earlier delivery has stored
     them."""
@@ -127,7 +133,7 @@ class Cause(NamedTuple):
     after: Positions = ()
     """For an ordered group with batches, its position in each partition before and after the call."""
     is_parked: bool = False
-    """Whether the call replays a parked event, which later events have overtaken."""
+    """Whether the call replays a parked (dead-lettered) event, which later events have overtaken."""
 
     @property
     def is_batch(self) -> bool:
@@ -148,33 +154,35 @@ class Edition(NamedTuple):
 
 
 class FiredTimers(NamedTuple):
-    """A stream's past timers, fired or not, as an import sends them (rule 139). In a request that also sets
-    timers, it only identifies the source of those timers."""
+    """What the source remembers of a stream's timers, as an import sends it (rule 139). Despite the name,
+    it also covers cancelled and replaced timers. In a request that sets copies, it only identifies their
+    source."""
 
     stream: str
     keys: NameKeys
     """The names whose newest timer has fired."""
     former_keys: NameKeys
-    """The names that an earlier run of the export listed as fired, and the latest does not."""
+    """The names that an earlier run of the export listed as fired, but the latest run does not."""
     number: Natural
-    """Counts the stream's states in the export, so that a return to an earlier state is not taken for a
-    retry."""
+    """Numbers the stream's successive states in the export. Without it, a state that equals an earlier one
+    would be mistaken for a retry."""
     ended: SettingKeys
-    """The newest timer of each name. It includes pending ones, which the import replaces with copies."""
+    """The newest timer of each name, even if it is still pending. The import then also sets a copy."""
     earlier: FormerKeys
-    """The timers before those."""
+    """The digests of older timers, which have left the source's history."""
     cancelled: NameKeys = ()
     """The names in `ended` that are neither fired nor pending."""
     source: Annotated[bytes, Meta(max_length=KEY_BYTES)] = b""
     """Identifies the exporting cluster."""
     cleared: Natural = 0
-    """The revision at which a deletion last removed all timers in the source. Copies from before it end."""
+    """The revision at which a deletion last removed all timers in the source, or 0. The import cancels
+    the copies of timers that were exported before that deletion."""
     reaches: Reaches = b""
     edition: Edition | None = None
-    """Once it is imported, an older edition can change only the `omitted` timers."""
+    """Once this edition is imported, an older one can change only the `omitted` timers."""
     omitted: OmittedKeys = b""
     retired: FormerKeys = b""
-    """The fingerprints of ended timers, which are the same in every cluster."""
+    """For each timer that is no longer pending, a digest that it shares with all its copies."""
 
 
 class Firing(NamedTuple):
@@ -240,7 +248,7 @@ def check_timers(timers: Sequence[SetTimer], cancelled: Sequence[CancelTimer], b
         for change in changes:
             check_name(change.name, "a timer's name")
             check_may_have_timers(change.stream)
-    if len({timer[:2] for timer in timers}) < len(timers):
+    if len({(timer.stream, timer.name) for timer in timers}) < len(timers):
         raise InvalidRequest(
             "an append can set each timer of a stream only once; give them different names"
         )
@@ -251,12 +259,13 @@ def check_timers(timers: Sequence[SetTimer], cancelled: Sequence[CancelTimer], b
         if len(timer.chunks) != 1 or timer.chunks[0].count != 1:
             raise InvalidRequest(f"timer {timer.name!r} must have exactly one event")
         check_chunks(timer.chunks, events_max=1, event_bytes_max=bytes_max)
-        check_not_erased([(timer.stream, 0, timer.chunks)], [timer.labels])  # its firing would be rejected
+        # A copy of an erased event cannot have labels. The firing would fail, so reject it now.
+        check_not_erased([(timer.stream, 0, timer.chunks)], [timer.labels])
         _check_due(timer.name, timer.due_us)
 
 
 def check_may_have_timers(stream: str) -> None:
-    """Raises `InvalidRequest` for a reserved stream."""
+    """Raises `InvalidRequest` for a reserved name: that of a system stream, `.` or `..`."""
     if stream[:1] == SYSTEM_PREFIX or stream in DOT_SEGMENTS:
         raise InvalidRequest(f"stream {stream!r} cannot have timers: its name is reserved")
 

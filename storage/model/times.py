@@ -14,6 +14,7 @@ _MICROSECOND = timedelta(microseconds=1)
 LAST_US = (datetime.max.replace(tzinfo=UTC) - _EPOCH) // _MICROSECOND
 """The end of the year 9999."""
 
+# A date, an optional time, and an optional zone. A space counts as the offset's sign only after a time.
 _TYPED = re.compile(
     r"(?P<date>\d{4}-\d\d-\d\d)(?:(?:T| +)(?P<time>\d\d?:\d\d(?::\d\d(?:[.,]\d+)?)?))?"
     r"(?: *(?:Z|UTC|GMT)| *(?P<sign>(?(time)[-+ ]|[-+]))(?P<offset>\d\d(?::?\d\d)?))?",
@@ -75,6 +76,7 @@ def time_of_append(
     the newest one and now."""
     if given_us is None:
         return max(now_us, newest_us, after_us + 1)
+    # Even in an empty partition, a timestamp must be positive.
     if given_us < max(newest_us, 1):
         fault = f"partition {partition} has reached {rfc3339(newest_us)}, and its times never decrease"
     elif given_us > now_us:

@@ -4,6 +4,7 @@ fails exactly if a read would return an event.
 An event matches an item if it has all the item's labels, and one of its types. It matches a query if it
 matches any item, or if the query has none. A deleted or erased event matches nothing.
 
+A *part* is what one append adds to one stream. Its events share their labels.
 `candidate_parts` finds parts in the index, and `matching_offsets` the events within a part.
 """
 
@@ -40,7 +41,8 @@ def matches(query: Sequence[Match], labels: Collection[str], event_type: str) ->
 
 
 def with_type_sets(query: Sequence[Match]) -> list[Match]:
-    """The query in a form that is faster to match against many parts. It cannot be sent."""
+    """The query in a form that is faster to match against many parts. Its types are sets, so it is
+    only for local use, not for a request."""
     return [new_tuple(Match, (item.labels, frozenset(item.types))) for item in query]
 
 
@@ -51,8 +53,11 @@ def matching_offsets(
     chunks: Callable[[], Iterable[Chunk]],
     first: int = 0,
 ) -> Iterator[int]:
-    """Yield the offsets of a part's matching events, from the offset `first` on. `state` is that of its
-    stream. `chunks` is called only if the part has both matching and other types. Raises `Corrupt`."""
+    """Yield the offsets of a part's matching events, from the offset `first` on. `state` says what is
+    deleted or erased in its stream.
+
+    `chunks` is called only if the part has both matching and other types. Raises `Corrupt`.
+    """
     wanted = {event_type for event_type in part.types if matches(query, part.labels, event_type)}
     first = max(first, state.first_version - part.first_version)
     if not wanted or not part.chunks or first >= part.count:
@@ -62,7 +67,7 @@ def matching_offsets(
     )
     for offset in offsets:
         version = part.first_version + offset
-        if not state.blanks(version, version):
+        if not state.blanks(version, version):  # neither deleted nor erased
             yield offset
 
 
@@ -71,7 +76,7 @@ def _of_types(chunks: Iterable[Chunk], types: Collection[str], first: int) -> It
     for chunk in chunks:
         if start + chunk.count > first:
             for offset, event in enumerate(unpack_chunk(chunk), start):
-                if offset >= first and event[1] in types:
+                if offset >= first and event[1] in types:  # a packed event is `(id, type, ...)`
                     yield offset
         start += chunk.count
 
@@ -86,6 +91,7 @@ def candidate_parts(
     candidates before the row have been yielded.
     """
     label_sets = dict.fromkeys(tuple(sorted(item.labels)) for item in query)
+    # An empty query, or an item without labels, can match any part.
     if not query or () in label_sets:
         label_sets = {(ANY_LABEL,): None}
     walks = [_intersection(labels, rows, number, forward) for labels in label_sets]

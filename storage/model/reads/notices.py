@@ -56,13 +56,15 @@ def loss_in(record: Event, prefix: Prefix) -> Notice | None:
     """The record's notice, if it says that a stream with this prefix has lost events. Snapshots are a
     cache, so their removal is not a loss."""
     notice = Notice.of(record)
+    # A stream that still begins at version 1 has all its events, even if some are erased.
     if notice is None or notice.first_version == 1 or not notice.stream.startswith(prefix):
         return None
     return None if is_snapshot_stream(notice.stream) else notice
 
 
 def only_notices(events: list[Event]) -> list[Event]:
-    """The events without timer barriers, and without the records that remove a group's stored errors."""
+    """Keep ordinary events and notices. Drop the deletion records that concern no user's stream: timer
+    barriers (rule 126), and erasures of a group's stored errors (rule 107)."""
     return [
         event
         for event in events
@@ -72,6 +74,7 @@ def only_notices(events: list[Event]) -> list[Event]:
 
 def without_records(events: list[Event], partition: int, partition_count: int) -> list[Event]:
     """A partition's events without deletion records and policies, or `events` itself if it has none."""
+    # The control partition is numbered after the data partitions, and has no deletion stream.
     if partition >= partition_count:
         return events
     records = deletions_stream(partition, partition_count)

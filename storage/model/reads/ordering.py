@@ -112,6 +112,7 @@ class _Partition:
         """Move the events that were known in this round, and do not sort after `bound`, to `events`.
         Returns how many deleted events their pages report."""
         bound_us, bound_partition = bound
+        # At the bound's own timestamp, the partition number breaks the tie.
         cut = bisect_right if self.number <= bound_partition else bisect_left
         deleted = 0
         while self.pages and not (page := self.pages[0]).is_gap:
@@ -163,6 +164,7 @@ class OrderedMerge:
         partitions = self._all
         if self._round == 1 and any(each.asked_in for each in partitions):
             return []  # so that all stored events are known in the same round
+        # The round of the newest held page. -1 means that no drained partition is read again now.
         newest = max([each.pages[-1].known_in for each in partitions if each.pages], default=-1)
         if any(each.asked_in and not each.has_more for each in partitions):
             newest = -1
@@ -252,7 +254,8 @@ class OrderedMerge:
                 return Delivery([], {partition.number: page.next}, page.deleted)
         before = [each.released for each in holding]
         drained = [each.drained_in for each in self._all if not each.pages and not each.has_more]
-        # Every drained partition was read again after this round, and so has no cause of its events.
+        # Every drained partition was read again after round `confirmed`, so none of them can hold a cause
+        # of the events known by that round.
         confirmed = min(drained, default=_NEVER) - 1
         oldest = min([each.pages[0].known_in for each in holding])
         events: list[Event] = []
@@ -285,6 +288,7 @@ class OrderedMerge:
         """The last events of a finite read: those up to the last one that existed when the reader began.
         Any newer event before that one stays, because it may be a cause."""
         count = len(events)
+        # Drop events from the end while they lie beyond where their partition ended at the start.
         while count and (last := events[count - 1]).position > (
             self._partitions[last.partition].first_end or 0
         ):
@@ -342,6 +346,7 @@ class BackwardMerge:
         further."""
         self._held.sort(key=_place_of)
         counts = Counter(event.partition for event in self._held)
+        # A partition with unread events (`before != 1`) and none held may have the newest event.
         if any(before != 1 and not counts[partition] for partition, before in self._unread.items()):
             return
         while self._held and self._has_room:

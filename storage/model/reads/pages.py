@@ -2,6 +2,8 @@
 
 A page holds slices of stored chunks, which stay packed until a reader asks for the events. The read engine
 (`storage.reading`) builds the pages, and the native protocol sends both reads and pages unchanged.
+
+A *history* is the id of a stretch of a partition's log. A restore reuses positions, so it starts a new one.
 """
 
 from __future__ import annotations
@@ -222,6 +224,7 @@ class PackedStreamPage(NamedTuple):
 
     def decoded(self) -> StreamPage:
         """The page with its slices decoded. Raises one of `UNREADABLE`."""
+        # Field 7 is `slices`. `new_tuple` builds a named tuple without the cost of its constructor.
         page: StreamPage = new_tuple(StreamPage, (*self[:7], _decode_slices(self.slices), *self[8:]))
         return page
 
@@ -266,7 +269,7 @@ class PartitionPage(NamedTuple):
 
     @property
     def runs(self) -> tuple[ChunkSlice, ...]:
-        """A released name of `slices`."""
+        """An alias of `slices`, for programs written against earlier releases."""
         return self.slices
 
     @property
@@ -309,7 +312,7 @@ def _origins(slices: Sequence[ChunkSlice], partition: int, labels: SliceLabels) 
             partition,
             position + skip,
             time_us,
-            number and number + skip,
+            number and number + skip,  # the tag number stays 0 without a tag
             labels_at.get(position, ()),
         )
         for stream, version, position, number, time_us, skip, take, _ in slices

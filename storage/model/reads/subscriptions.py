@@ -8,7 +8,8 @@ matches. Each span starts where the previous one ended, so a gap is always detec
 counts the deleted events that it covers.
 
 A `Cursor` holds the next number of each source. Subscribers store it as text, which also records the
-history of each source's last event (`history`).
+history of each source's last event. A *history* is a stretch of a log with a random id. A restore reuses
+numbers, so it *forks* a new history. A *lineage* lists a source's forks.
 """
 
 from __future__ import annotations
@@ -86,6 +87,7 @@ class Selection(NamedTuple):
     stream: str = ""
     tag: str = ""
     partition: int = -1
+    """-1 if no single partition is selected."""
     prefix: Prefix = ""
     types: tuple[str, ...] = ()
     not_types: tuple[str, ...] = ()
@@ -117,6 +119,7 @@ class Selection(NamedTuple):
     @property
     def hides_records(self) -> bool:
         """Whether its sources can hold deletion records that the subscriber did not ask for."""
+        # Either all prefixes name system streams or none does, so the first decides.
         is_system = each_prefix(self.prefix)[0].startswith(SYSTEM_PREFIX)
         return not (self.notices or self.stream or self.tag or is_system)
 
@@ -223,6 +226,7 @@ class Span(NamedTuple):
         if numbers[-1] >= self.next:
             raise Corrupt(f"{source}: a span up to {self.next} ends with event {numbers[-1]}")
         absent = self.next - first - len(self.events) - self.omitted
+        # Without a filter, every absent event must be deleted. With one, any number of them may be.
         if not (absent if selection.matches_all else 0) <= self.deleted <= absent:
             raise Corrupt(
                 f"{source}: a span from {first} to before {self.next} lacks {pluralize(absent, 'event')},"
@@ -309,11 +313,14 @@ def write_cursors(
         return [], cursor
     sources, numbers = list(cursor), list(cursor.values())
     place_of = {source.partition: at for at, source in enumerate(sources)}
-    places = [place_of.get(event.partition, 0) for event in events]  # 0 for a format-1 system stream
+    # A system stream from an old store (log format 1) can lie in another partition than its source says. It
+    # is then the only source, at place 0.
+    places = [place_of.get(event.partition, 0) for event in events]
     followings = [number + 1 for number in map(_NUMBER_OF[sources[0].kind], events)]
     version, histories = _histories({**cursor, sources[places[0]]: followings[0]}, lineages)
     fields, lines = [version, *_scope(sources), *numbers, *histories], []
     for at, following in zip(places, followings, strict=True):
+        # The numbers follow three fields: version, kind and scope.
         fields[3 + at] = numbers[at] = following
         lines.append(b2a_base64(pack(fields)))
     last = dict(zip(sources, numbers, strict=True))
@@ -332,6 +339,7 @@ def _histories(
     if not lineages:
         return _IN_ORIGIN, []
     if len(cursor) > 1:
+        # The short form applies if all sources that have passed an event share one fork: the founding one.
         distinct = {lineages.get(source, ()) for source, following in cursor.items() if following > 1}
         if len(distinct) == 1 and len(shared := distinct.pop()) == 1 and shared[0].cause == FOUNDED:
             return _FOUNDING_HISTORY, [shared[0].history]
@@ -369,6 +377,7 @@ def read_cursor_and_lineages(
 def names_history(text: str) -> bool:
     """Whether a cursor says which history its events belong to. Raises `InvalidRequest`."""
     version = _fields(text)[0]
+    # `_IN_ORIGIN` equals `_NO_HISTORY`, and differs only by being a float.
     return version != _NO_HISTORY or isinstance(version, float)
 
 
@@ -396,7 +405,8 @@ def _fields(text: str) -> tuple[object, object, object, list[int], list[int]]:
 
 
 def _scope(sources: Sequence[EventSource]) -> tuple[int, int]:
-    """A fingerprint that distinguishes the sources of different selections."""
+    """A cursor's kind (an index into `_KINDS`) and scope, which tell selections apart. The scope is the
+    number of partitions, the checksum of a name, or the one partition."""
     kind, partition, name = sources[0]
     if len(sources) > 1:
         return 0, len(sources)

@@ -31,6 +31,8 @@ class UserDeletion(NamedTuple):
 def user_deletions(entry: Entry, stream: str) -> Iterator[UserDeletion]:
     """The deletions of a stream's events in a log entry. Raises `Corrupt`."""
     for ordinal, append in enumerate(entry.appends):
+        # A deletion record is the first chunk of an append to a deletion stream. It holds the command, and
+        # the stream's state after it. A scavenged record has no chunks.
         if append.parts and append.parts[0].stream.startswith(DELETIONS) and append.parts[0].chunks:
             command, state = record_in(entry.content(ordinal)[0][0])
             if command.stream == stream and _is_by_user(command, state):
@@ -44,6 +46,7 @@ def _is_by_user(command: Deletion, state: DeletionState) -> bool:
     and counts as a user's if it may have deleted any (rule 109)."""
     if state.by_user is not None or state.by_retention:
         return bool(state.by_user)
+    # A truncation can have deleted events only if the stream now begins exactly where it asked.
     return command.operation == "delete" or (
         command.only_truncates and command.before == state.first_version
     )

@@ -33,7 +33,8 @@ RESTORED = "restored"
 initial members compare it before any of them votes."""
 GENERATION_OFFSET = "copy-offset"
 """A key of `Storage.put_meta`, in a restored data directory: the replica number, in decimal, that the
-initial members use. It is above every replica number in the restored logs."""
+initial members use. It is above every replica number in the restored logs, so that no new replica is
+mistaken for an old voter. "Generation" and "copy" both mean that number here."""
 
 
 def forced(
@@ -49,7 +50,7 @@ def forced(
 
     `why` is a text for the log. `term` is the highest term that an old voter may have reached. If the log
     may have lost entries, pass the id of a new `history`, so that readers can detect reused positions.
-    `cause` says why that history begins: `FOUNDED` or `CONTINUED`.
+    `cause` says why that history begins: `FOUNDED` for a new store, or `CONTINUED` for an existing log.
     """
     term = max(term, state.hard.term, state.last_term) + 1
     fork = Fork(_last_certain_index(state), history, cause) if history else None
@@ -62,7 +63,7 @@ def forced(
         timestamp_us=state.last_timestamp_us,
         payload=Configuration(tuple(sorted(voters)), fork=fork).encode(why),
     )
-    return PartitionWrite(state.partition, HardState(term, "", entry.index), None, [entry])
+    return PartitionWrite(state.partition, HardState(term, vote="", commit=entry.index), None, [entry])
 
 
 def _last_certain_index(state: PartitionState) -> int:
@@ -70,6 +71,7 @@ def _last_certain_index(state: PartitionState) -> int:
     the commit index. With fewer than three members, every quorum includes this replica, so it is the end of
     the log."""
     committed = [logged for logged in state.configurations if logged.index <= state.hard.commit]
+    # The member sets of the last committed configuration and of all later ones.
     in_force = {logged.configuration.members() for logged in state.configurations[len(committed) - 1 :]}
     if committed and len(in_force) == 1 and len(in_force.pop()) < 3:  # no quorum without this replica
         return state.last_index
@@ -86,7 +88,7 @@ def start_history(state: PartitionState, voters: Iterable[str], history: int) ->
 
 def found_history(partition: int, history: int) -> PartitionWrite:
     """The write that starts this history in the empty log of a store without a cluster."""
-    return forced(PartitionState(partition), (), "", history=history, cause=FOUNDED)
+    return forced(PartitionState(partition), voters=(), why="", history=history, cause=FOUNDED)
 
 
 def own_events(
@@ -96,7 +98,8 @@ def own_events(
     a single voter."""
     chunks = pack_events(events, compress=False)
     types = tuple(dict.fromkeys(event.type for event in events))
-    part = Part(stream, first_version, len(events), events[0].id, 0, types, chunk_heads(chunks))
+    no_tag_number = 0
+    part = Part(stream, first_version, len(events), events[0].id, no_tag_number, types, chunk_heads(chunks))
     return committed_append(state, NewAppend(Append((part,), ()), tuple(chunk.data for chunk in chunks)))
 
 

@@ -4,8 +4,10 @@ A stream's readable versions are consecutive. A restore that keeps the events be
 therefore store a *placeholder* at that version. If only version 2 of three is lost, readers get 1, an
 erased 2, and 3.
 
-A hollow part still has its versions, positions and tag numbers. A forgotten part has left only a filler or
-a gap, which names no stream. Its versions get unused tag numbers and positions between their neighbours.
+A *part* is what one append adds to one stream. Scavenging first makes a deleted part *hollow*: it loses its
+data, but keeps its versions, positions and tag numbers. Later the part is *forgotten*: only a *filler* part
+or a *gap* entry is left, which occupies the positions and names no stream.
+Forgotten versions get unused tag numbers and positions between their neighbours.
 """
 
 from __future__ import annotations
@@ -41,6 +43,7 @@ LOST = "$Lost"
 _PART_EVENTS_MAX = 1000
 
 _Content = tuple[Part, tuple[bytes, ...]]
+"""A part, and the data of its chunks."""
 
 
 class Forgotten(NamedTuple):
@@ -89,6 +92,7 @@ class Placeholders:
         by_tag: dict[str, list[Forgotten]] = {}
         for each in forgotten:
             by_tag.setdefault(tag_of(each.stream), []).append(each)
+        # Streams without a tag ("") need no tag numbers.
         numbered, unplaced = by_tag.pop("", []), list[Forgotten]()
         for tag, tagged in by_tag.items():
             free = self._free_numbers.get(tag, {})
@@ -103,6 +107,7 @@ class Placeholders:
 
     def filled(self, entry: Entry) -> list[Entry]:
         """The entries that replace this one. They have the same indexes and positions."""
+        # Every entry that scavenging has rewritten has the format flag `needs_deletions`.
         if not entry.needs_deletions or not self._first_versions:
             return [entry]
         if entry.kind == GAP:
@@ -127,6 +132,7 @@ class Placeholders:
         elif part.chunks or part.first_version < self._first_versions.get(
             part.stream, part.last_version + 1
         ):
+            # The part has its data, or stays hollow: its stream begins after it, or is not being filled.
             yield part, tuple(chunk.data for chunk in entry.chunks(located))
         else:
             yield _erased(part)
@@ -195,6 +201,8 @@ def _allocate(
     inside a free range. Yields `(versions, their numbers, the free range)`, and adds what does not fit to
     `unplaced`.
     """
+    # An item is `(order, (bounds, versions))`. The one whose bounds start first is last, to be popped
+    # first.
     waiting = sorted(enumerate(needs), key=lambda item: item[1][0].start, reverse=True)
     ready: list[tuple[int, int, Forgotten]] = []
     for unused in free:

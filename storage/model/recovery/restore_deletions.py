@@ -8,6 +8,10 @@ The restored log lacks the records of those deletions, so the restore appends ne
 
 Scavenging may also have removed a stream's last versions before the point without a trace. The versions
 that it may have had there are its *tail*. The stream continues after them, so that no version is reused.
+
+A *part* is what one append adds to one stream. Scavenging first makes a deleted part *hollow*, without
+chunks of data. It later *forgets* the part, and leaves a *filler* or a *gap*, which only occupy positions.
+An *archive* holds a stream's erased versions as bitmaps in marks (rule 104).
 """
 
 from __future__ import annotations
@@ -95,7 +99,7 @@ class LaterDeletions:
         self.by_users: set[str] = set()
         """The streams with a deletion that counts as a user's (rule 109)."""
         self.barrier: tuple[int, int] | None = None
-        """The timestamp and index of the last timer barrier."""
+        """The timestamp and index of the last timer barrier, which ends an erasure by search (rule 126)."""
         self._undelete = undelete
         self._records = deletions_stream(partition, partitions)
         self._record_count = 0
@@ -123,13 +127,16 @@ class LaterDeletions:
                 command, state = record_in(entry.chunks(located)[0])
                 if state.is_barrier:
                     self.barrier = max(self.barrier or (0, 0), (entry.timestamp_us, entry.index))
-                if not state.is_notice:  # the restored cluster removes stored errors again
+                # Skip barriers, and erasures of a group's stored errors, which the restored cluster
+                # repeats.
+                if not state.is_notice:
                     continue
                 self.states[command.stream] = state
                 # Track the unused numbers of this tag, from number 1 and position 1 on.
                 self._placeholders.tags[tag_of(command.stream)] = 1, 1
                 self._archived.setdefault(command.stream, []).extend(state.archived)
                 self.only_truncates &= command.only_truncates
+                # None means that the record names no author, which counts as a user.
                 if state.by_user is not False:
                     self.by_users.add(command.stream)
             elif is_same_backup:
@@ -142,6 +149,7 @@ class LaterDeletions:
             self._placeholders.read(entry)
         if entry.kind == GAP and entry.count:
             self._hole_position = entry.first_position
+        # Only entries of log format 5 have archives.
         for append in entry.appends if entry.has_format_5 else ():
             self._blocks.update((mark.name, mark) for mark in append.marks if archives(append.marks))
         for located in entry.located_parts():
@@ -175,6 +183,7 @@ class LaterDeletions:
             stream.blank += [event.version for event in entry.events_of(located) if event.erased]
         stream.version, stream.last_type = part.last_version, part.types[-1]
         stream.next_position = located.first_position + part.count
+        # It stays 0 for a stream without a tag.
         stream.next_tag_number = part.first_tag_number and part.first_tag_number + part.count
 
     def missing(self) -> list[Missing]:
@@ -206,6 +215,7 @@ class LaterDeletions:
                 for each in (*stream.forgotten, Forgotten(name, self._tail(name), range(0), range(0)))
                 if each.versions and each.versions[0] > firsts[name]
             ]
+            # Tails are appended after the log, so only the other ranges need room inside it.
             inner = [each for each in forgotten if each.versions[0] <= self._streams[each.stream].version]
             if not (unplaced := _over_limit(forgotten) or self._placeholders.place(firsts, inner)):
                 break
@@ -238,6 +248,7 @@ class LaterDeletions:
     def _blanked_later(self, name: str) -> list[int]:
         """The versions without data that no deletion before the point explains."""
         state = self._state_of(name)
+        # `blanks(first, last)` says whether any version in that range is deleted or erased.
         return [blank for blank in self._streams[name].blank if not state.blanks(blank, blank)]
 
     def _state_of(self, name: str) -> DeletionState:
@@ -273,6 +284,7 @@ class LaterDeletions:
         for name, deleted, erased in map(self._missing_in, sorted(self._streams)):
             stream, version = self._streams[name], self._last_version(name)
             if tail := self._tail(name):
+                # If the whole tail is deleted, one hollow part at its last version stands for it.
                 is_deleted, tag_number = self._first_versions[name] > version, 0
                 count = 1 if is_deleted else len(tail)
                 if tag := tag_of(name):
@@ -294,6 +306,7 @@ class LaterDeletions:
                 state = replace(outcome, by_user=False) if outcome.by_user else outcome
                 number += 1
                 marks = record_marks(name, number, state, blocks.get)
+                # The first mark points to the record, and the others are the archive's bitmaps.
                 blocks.update((mark.name, mark) for mark in marks[1:])
                 yield self._record(marks, next(event_ids), command, state)
 

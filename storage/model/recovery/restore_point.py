@@ -53,6 +53,7 @@ class RestoreSource(NamedTuple):
     """Checkpoints of one name are one backup, even if several commands made them."""
     cut: Sequence[int] | None
     taken_us: int
+    """When it was taken; 0 if that is unknown."""
     newest_us: int
     """The newest timestamp in any of its logs."""
     logs: Mapping[int, LogSummary]
@@ -94,14 +95,16 @@ def choose_restore_point(
         for candidate in sources
         if candidate.cut and len(candidate.cut) == partitions
     )
-    name = cuts[-1][1] if cuts else ""
+    name = cuts[-1][1] if cuts else ""  # of the backup with the newest cut
+    # A cut of that backup is usable if the longest log of every partition reaches it.
     usable = [cut for _, of, cut in cuts if of == name and all(map(int.__le__, cut, longest))]
     if usable and usable[-1] == longest:
         return RestorePoint(longest)
     if not cuts:
         no_cut = "the checkpoints contain no cut"
     elif not usable:
-        short = ", ".join(str(p) for p, index in enumerate(cuts[-1][2]) if index > longest[p])
+        _, _, newest_cut = cuts[-1]
+        short = ", ".join(str(p) for p, index in enumerate(newest_cut) if index > longest[p])
         no_cut = f"no checkpoint reaches the cut of {name!r} in partition {short}; name one of every node"
     elif all_events:
         no_cut = "all events were asked for"
@@ -179,6 +182,7 @@ class GroupRewind:
         """Follow the groups' marks through the next entries."""
         if self._horizon_us is not None:
             for entry in entries:
+                # Every entry that scavenging has rewritten has the format flag `needs_deletions`.
                 self._is_scavenged |= entry.needs_deletions
                 for append in entry.appends:
                     self._track_positions(
@@ -197,7 +201,9 @@ class GroupRewind:
             elif is_after_horizon and group in self._groups:
                 self._groups[group] = min(self._groups[group][0], mark.position), mark
             elif is_after_horizon and self._is_scavenged and not sets_position(marks):
-                self._groups[group] = 0, mark  # release 0.3 pruned all earlier moves
+                # The position at the horizon is lost, so the group starts over. Scavenging in release 0.3
+                # removed all earlier moves of a mark, even the one that began the group.
+                self._groups[group] = 0, mark
             else:
                 self._groups[group] = mark.position, mark
 
@@ -230,6 +236,7 @@ class RestoredTimers:
 
     def read(self, entries: Sequence[Entry]) -> None:
         """Count the timers in the next entries. Raises `Corrupt`."""
+        # Every entry with a timer record has the format flag `needs_deletions`.
         self.add(append for entry in entries if entry.needs_deletions for append in entry.appends)
 
     def add(self, appends: Iterable[Append]) -> None:

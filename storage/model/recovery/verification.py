@@ -4,7 +4,10 @@ The guarantee that indexes match the log (`storage.interface`) needs a check tha
 that maintains them. This module replays the raw records, and compares each index with the expected rows
 (`index_rows`). Stream heads, tag numbers and marks are held in memory.
 
-It is pure: the backend supplies the records and rows. Each problem is reported as a message for an
+A *part* is what one append adds to one stream. Scavenging replaces deleted parts with *fillers*, and whole
+entries with *gaps*, which only occupy positions.
+
+The module is pure: the backend supplies the records and rows. Each problem is reported as a message for an
 operator.
 """
 
@@ -90,6 +93,7 @@ class _Replay:
     has_holes: bool = False
     """Whether scavenging has removed parts so far. Versions and tag numbers may then skip ahead."""
     has_deletions: bool = False
+    """Whether any entry so far has the format flag `needs_deletions`, as deletion records do."""
     heads: dict[str, StreamHead] = field(default_factory=dict)
     tags: dict[str, int] = field(default_factory=dict)
     """The newest number of each tag."""
@@ -136,9 +140,8 @@ class _Replay:
             if is_filler(located.part):
                 self.has_holes = True
             else:
-                self.has_holes |= entry.needs_deletions and located.part.types == (
-                    LOST,
-                )  # a placeholder (rule 128)
+                # A restore writes placeholders of the type `LOST` for scavenged events (rule 128).
+                self.has_holes |= entry.needs_deletions and located.part.types == (LOST,)
                 self._check_part(entry, located)
         for ordinal, append in enumerate(entry.appends):
             for mark in append.marks:
@@ -149,7 +152,8 @@ class _Replay:
         at = f"index {entry.index}, stream {part.stream!r}"
         head = self.heads.get(part.stream)
         version = head.version if head else 0
-        is_skip = not part.chunks and part.first_version > version > 0  # by an import (rule 106)
+        # An import can skip versions of an existing stream, with a part that has no data (rule 106).
+        is_skip = not part.chunks and part.first_version > version > 0
         if not is_skip and not self._continues(part.first_version, version):
             say(f"{at}: it continues at version {part.first_version} after {version}")
         if part.chunks and (fault := _fault_of_chunks(entry, located)):
@@ -161,12 +165,14 @@ class _Replay:
     def _check_tag_numbers(self, at: str, part: Part) -> None:
         tag = tag_of(part.stream)
         newest = self.tags.get(tag, 0)
+        # A stream without a tag always has tag number 0, which is the successor of -1.
         if not self._continues(part.first_tag_number, newest if tag else -1):
             self.faults.append(f"{at}: its tag continues at number {part.first_tag_number} after {newest}")
         if tag:
             self.tags[tag] = part.first_tag_number + part.count - 1
 
     def _continues(self, number: int, newest: int) -> bool:
+        """Whether `number` may follow `newest`. After an unreadable record, any number may."""
         return number == newest + 1 or bool(self.skipped) or (self.has_holes and number > newest)
 
     def _check_mark(self, entry: Entry, ordinal: int, mark: Mark) -> None:
@@ -240,9 +246,11 @@ def _check_index(
 
     def stored() -> Iterable[Row]:
         rows = indexed.index_rows(replay.partition, kind)
+        # `row[kind.at]` is the log index of the entry that the row points to.
         return (row for row in rows if row[kind.at] not in skipped) if skipped else rows
 
     faults = list(contradictions(expected, right, stored))
+    # The ids of deleted events can be reused, so compare again with the slower `right_ids`.
     if faults and kind is IDS and replay.has_deletions:
         expected = Sums(kind)
         expected.add(right_ids())
@@ -251,4 +259,5 @@ def _check_index(
 
 
 def _is_deleted(part: Part, partition: int, indexed: Indexed) -> bool:
+    """Whether the part's data is scavenged, or its stream now begins after it."""
     return not part.chunks or part.last_version < state_at(indexed, partition, part.stream)[0].first_version

@@ -48,6 +48,7 @@ class GroupFilter(msgspec.Struct, frozen=True):
             has_types = not self.types and set(self.not_types) <= set(other.not_types)
         theirs = each_prefix(other.prefixes or other.prefix)
         has_streams = all(prefix.startswith(self.prefixes or self.prefix) for prefix in theirs)
+        # If the other filter passes deletion notices, this one must too.
         return has_types and has_streams and self.notices >= other.notices
 
     def __str__(self) -> str:
@@ -66,7 +67,7 @@ class Definition(msgspec.Struct, frozen=True):
     by: str = ""
     """The member that stored it."""
     filter: GroupFilter | None = None
-    """None after `reset_filter`, and in a group that only members of 0.3 or earlier have joined."""
+    """None if no member has stored one since the group was created or its filter was reset."""
     widened_from: tuple[GroupFilter, ...] = ()
     ordered: bool = False
 
@@ -115,6 +116,7 @@ def decide_filter(
     """Decide whether a member with the `wanted` filter and order may work. `is_waiting` says that it is
     already waiting because of a wider filter, whose members may still be at work after a reset."""
     changes_order = stored.filter is not None and stored.ordered != is_ordered
+    # An ordered group stays ordered, and an unordered one cannot change while others are at work.
     if changes_order and (stored.ordered or others == "busy"):
         return FilterDecision("order_conflict")
     if changes_order and others != "vacant":

@@ -4,6 +4,7 @@ A group's own stream records that the group exists, its filter, and whether it i
 a stream of parked (dead-lettered) events in each partition, so that one atomic append can park an event and
 move the group's mark past it.
 
+A *mark* is a named number in a partition: its *position*. It also has a *generation*, a fencing token.
 A member *claims* a partition by raising the generation of the group's marks there, which fences the
 previous holder. A *link* is a record in a parked stream. An operator can *discard* a parked event, or
 *skip* ahead. A read model also keeps its position in a *table* of the application's database.
@@ -47,8 +48,8 @@ _TYPES = frozenset(
 
 
 def is_group_event(stream: str, event_type: str) -> bool:
-    """Whether a consumer group wrote this event about itself. In log format 1, applications could use any
-    stream name, so the name alone does not decide it."""
+    """Whether a consumer group wrote this event about itself. The name alone does not decide it,
+    because old stores (log format 1) did not reserve the names of groups' streams."""
     return stream.startswith(GROUPS) and event_type in _TYPES
 
 
@@ -63,7 +64,7 @@ def is_bookkeeping(stream: str, event_type: str) -> bool:
 
 def group_exists(newest_type: str) -> bool:
     """Whether a group exists, given the type of the newest event in its own stream. An application's stream
-    from log format 1 may have the same name."""
+    may have the same name, if it was created before such names were reserved."""
     return newest_type in (CREATED, PAUSED, RESUMED)
 
 
@@ -167,7 +168,8 @@ def is_in_scope(stream: str, scope: int) -> bool:
 
 def cut_mark(name: str, partition: int, history: int) -> str:
     """The name of the mark in partition 0 that stores an ordered group's position in `partition`. The name
-    includes the history, because the position may not exist after a restore."""
+    includes the id of the log's history, which a restore changes, because the position may then not exist.
+    """
     return f"{_MARKS}{name}/cut/{partition}/{history}"
 
 
@@ -216,8 +218,8 @@ def claim_mark(name: str) -> str:
 
 def discarding(name: str, position: int, generation: int) -> Mark:
     """The move of the parking mark that tells a partition's holder about a discard. The holder moves that
-    mark with each link, so its next link is rejected. The jump passes any links that it writes
-    meanwhile."""
+    mark with each link, so its next link is rejected. The mark jumps by 2**24, to stay ahead of any links
+    that the holder has written since `position` was read."""
     return Mark(parking_mark(name), max(position, DISCARDS_BASE) + (1 << 24), generation)
 
 
@@ -250,7 +252,7 @@ def has_failures(stream: str) -> bool:
 
 @lru_cache(maxsize=512)
 def _streams_by_partition(prefix: str, partitions: int) -> dict[int, str]:
-    """For each partition, the first name of this prefix and a number that hashes to it."""
+    """For each partition, the first of the names `<prefix>0`, `<prefix>1`, ... that hashes to it."""
     streams: dict[int, str] = {}
     number = 0
     while len(streams) < partitions:

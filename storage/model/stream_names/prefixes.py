@@ -62,6 +62,7 @@ def check_prefix_fields(prefix: str, prefixes: tuple[str, ...]) -> None:
 
 
 def _common_start(prefixes: tuple[str, ...]) -> str:
+    # What the first and the last in sorted order have in common, all others share too.
     common, last = min(prefixes), max(prefixes)
     while not last.startswith(common):
         common = common[:-1]

@@ -21,7 +21,7 @@ SNAPSHOT = "Snapshot"
 _USUAL = "snapshots-"
 _SCOPED = "~snapshots-"
 _DIGITS = 12
-"""The length of a stream's hash, and of a kind's."""
+"""The hex digits of one hash. A name ends with two hashes: of the stream, and of the kind."""
 _NAME = re.compile(
     rf"(.*{_SCOPED}|{_USUAL}.*~)[0-9a-f]{{{2 * _DIGITS}}}"
     rf"|{_USUAL}([0-9a-f]{{64}}|[\w.]+\.[\w.<>]+(\[.*\])?\.\d+-.+)"  # the usual names up to release 0.6
@@ -40,7 +40,10 @@ def stream_of_snapshots(stream: str, kind: str, *, is_scoped: bool) -> str:
 
 
 def snapshot_stream(kind: str, stream: str) -> str:
-    """The usual name up to release 0.6. `kind` names the state's class and its version."""
+    """The usual name under which releases up to 0.6 stored snapshots.
+
+    `kind` names the state's class and its version.
+    """
     name = f"{_USUAL}{kind}-{stream}"
     if "{" not in stream and len(name.encode()) <= STREAM_ID_BYTES_MAX:
         return name
@@ -48,7 +51,7 @@ def snapshot_stream(kind: str, stream: str) -> str:
 
 
 def scoped_snapshot_stream(kind: str, stream: str) -> str:
-    """The scoped name up to release 0.6."""
+    """The scoped name under which releases up to 0.6 stored snapshots."""
     suffix = _SCOPED + _hash(f"{kind}-{stream}", 2 * _DIGITS)
     return _shortened(stream, len(suffix)) + suffix
 

@@ -53,6 +53,8 @@ from allsource.storage.model.timers import (
 )
 
 Decision = NewAppend | DuplicateIds | ExpectationFailed | Unfinished
+"""An append to write, a retry of a stored one, a rejection with the log index on which it rests, or a
+request to decide again later."""
 
 TIMERS_UNCHANGED = "timers_unchanged"
 """The `reason` of a conflict whose events were stored without some of its changes of timers."""
@@ -108,7 +110,7 @@ def drafting(
             return (yield from changes.decide(decision))
         except StepEnds:
             if scan is not None:
-                return Unfinished(0)
+                return Unfinished(checked_to=0)
 
 
 class Draft(NamedTuple):
@@ -160,7 +162,9 @@ class _Changes:
             return overlap
         if keys and (repeated := (yield from self._repetition(keys))) is not None:
             return repeated
-        if keys and isinstance(decision, DuplicateIds):  # its marks are in place, but it has not moved them
+        # The request is no retry, yet its marks already have the requested values: another append moved
+        # them.
+        if keys and isinstance(decision, DuplicateIds):
             return ExpectationFailed(MarkRefused(*request.marks[0]), decision.place.index)
         if isinstance(decision, DuplicateIds):
             return DuplicateIds(decision.place, (yield from self._conflict_if_unmade(decision.place)))
@@ -201,6 +205,7 @@ class _Changes:
         if not (original or is_stored):
             return None
         later = 0 if is_stored else later
+        # `keys[0]` covers the whole request. If only another key has matched, the metadata may differ.
         every = self._asked_by_stream(is_known=True, by_data=bool(original) and original != keys[0])
 
         # Returns whether the repetition has an effect, and the name of a timer that was moved since.
@@ -212,7 +217,8 @@ class _Changes:
             record = newest(log, stream)[0]
             # Each stream gets its share of the work for `moved_back`; -1 skips that check.
             share = -1 if is_stored else _DIGESTS_MAX * len(asked.new) // max(1, len(request.timers))
-            return asked.is_behind(record), asked.moved_back(record, later * (stream == first), share)
+            later_requests = later if stream == first else 0  # only the first stream counts them
+            return asked.is_behind(record), asked.moved_back(record, later_requests, share)
 
         found = yield from self.scan.examine("repetition", every, log, examine)
         if behind := {stream: every[stream] for stream, (is_behind, _) in found.items() if is_behind}:
@@ -237,6 +243,7 @@ class _Changes:
             if isinstance(undated := asked.applied(before), Rejected):
                 return ExpectationFailed(undated, place.index)
             version, index = log.head(stream)
+            # A negative version means that the stream is deleted.
             if version < 0 and undated.new and log.deletion(stream).forever:
                 return ExpectationFailed(StreamDeleted(stream), index)
             if keys and not changes:
@@ -266,11 +273,12 @@ class _Changes:
             before = log.timer_bytes
             return log.timer_bytes - before if every[stream].is_idle(stream, log) else None
 
+        # As an index, `remembers` is 1 or 0.
         first = list(every)[:remembers]
         sizes = yield from self.scan.examine("idle", list(every)[remembers:], log, size_if_idle)
         needed = first + [stream for stream, size in sizes.items() if size is None]
         idle = sorted([(size, stream) for stream, size in sizes.items() if size is not None])
-        # That note is unnecessary if a single event's handler appends events, whose ids identify a
+        # Idle streams need no record if a single event's handler appends events, whose ids identify a
         # repetition.
         cause = self.request.cause
         leaves_rows = cause is not None and (cause.is_batch or not self.request.parts)
@@ -339,6 +347,7 @@ def _deleting(request: AppendRequest, command: Deletion, decision: Decision, log
     if not (command.cancels_timers or command.timer_labels):
         return decision
     before, place = newest(log, command.stream)
+    # The stream has a timer record, but was not found because it has no events.
     if before.revision and isinstance(decision, ExpectationFailed) and type(decision.error) is NotFound:
         if command.forever:
             message = f"stream {command.stream!r} has only had timers; delete it without `forever`"

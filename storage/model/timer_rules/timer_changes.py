@@ -2,7 +2,8 @@
 
 A change can have been made by the original of a retry, by an earlier import (rule 139), or by a group's
 handler in an earlier delivery (rule 124). The record recognizes requests and timers by short digests,
-called *keys*.
+called *keys*. Its *history* has a row for the newest timer of each name, with the places in the log at
+which that timer was set and ended. A packed event is `(id, type, data, metadata, encoding)`.
 """
 
 from __future__ import annotations
@@ -152,6 +153,7 @@ class Asked:
                 continue
             now, row = pending[name], row_in(timers.history, key_of(name))
             timer = self._compared_with(now)
+            # A row's first three fields are the keys of the name, the event id and the due time.
             if row[:3] == timer_records.history_row_of(timer)[:3] and now.labels == timer.labels:
                 continue
             revisions = timer_records.revisions_that_moved(timers, now, timer, later)
@@ -168,6 +170,8 @@ class Asked:
         for name in {*self.cancelled, *self.new}:
             key = key_of(name)
             row = row_in(timers.history, key)
+            # Where a caller last changed the name; a firing does not count. If the history does not say,
+            # assume the latest possible place, which is where the history begins.
             changed_at = row.set_at if row.has_fired else max(row.set_at, row.ended_at)
             if changed_at == NOWHERE:
                 changed_at = timers.history_after
@@ -188,6 +192,7 @@ def request_keys(request: AppendRequest) -> tuple[bytes, ...]:
     whole request. The others leave out its context, or all metadata and labels."""
     keys = [request_key(request)]
     if request.timers and request.fired_timers is None:
+        # `own_key` is the key of the request before the client added its context to the metadata.
         if request.own_key is not None:
             keys.append(request.own_key)
         if request.compares_data:
@@ -202,6 +207,7 @@ def request_key(request: AppendRequest) -> bytes:
     If it sets timers, the ids of their events make it unique. If it only cancels, a handler's cause does,
     or else the random ids that the client library gives to cancellations.
     """
+    # `each[:2]` is a cancellation's stream and name, without its random id.
     cancelled: list[object] = [each[:2] if request.timers else each for each in request.cancelled_timers]
     if (cause := request.cause) is not None and not request.timers:
         cancelled = [
@@ -212,7 +218,8 @@ def request_key(request: AppendRequest) -> bytes:
         ]
     timers = [timer._replace(chunks=()) for timer in request.timers]
     events = [unpack_chunks(timer.chunks) for timer in request.timers]
-    # The keys that 0.4 has stored must stay valid, also those of its imports.
+    # `fired_timers` counts only in a request that sets no timers. Other requests thus keep the keys that
+    # release 0.4 has stored for them.
     imported = [request.fired_timers] if request.fired_timers and not timers else []
     return key_of(timers, events, cancelled, request.marks, request.checks, *imported)
 
@@ -238,6 +245,7 @@ def _overlap(stream: str, name: str) -> InvalidRequest:
 def _differs(timer: SetTimer, pending: StoredTimer, row: HistoryRow) -> bool:
     """Whether they differ in more than the id of the event."""
     if timer.is_delay:
+        # Only the history knows the original delay. An empty key means that it is unknown.
         is_moved = row.due_key not in (b"", timer_records.history_row_of(timer).due_key)
     else:
         is_moved = timer.due_us != pending.due_us
@@ -258,7 +266,7 @@ def asked_in(request: AppendRequest, *, is_known: bool = False) -> dict[str, Ask
         asked[stream].cancelled.append(name)
     for timer in request.timers:
         asked[timer.stream].new[timer.name] = timer
-        if timer[:2] in repeated:
+        if (timer.stream, timer.name) in repeated:
             asked[timer.stream].repeated[timer.name] = timer
     if request.fired_timers is not None:
         asked[request.fired_timers.stream].imported = request.fired_timers

@@ -15,6 +15,8 @@ Throughout, `timers` is the record here, and `imported` comes from the source. B
     omitted       the pending timers that an export's filter has left out
     cleared       the source's revision at the last deletion of all its timers
 
+A packed event begins with its id, so `event[0]` is the id.
+
 A stream keeps only its last fingerprints, so an old export could revive a forgotten timer. To prevent that,
 the stream also remembers the latest edition from each source. An older edition can change only the timers
 that the latest has omitted.
@@ -121,7 +123,10 @@ def with_imported(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
     """Merge the source's past timers into the record, and end the copies whose originals have ended."""
     if (omitted := _omitted_by_later_edition(timers, imported)) is not None:
         ended = tuple(setting for setting in imported.ended if setting[:KEY_BYTES] in omitted)
-        return _merged(timers, FiredTimers(imported.stream, (), (), 0, ended, b"")) if ended else timers
+        only_ended = FiredTimers(
+            imported.stream, keys=(), former_keys=(), number=0, ended=ended, earlier=b""
+        )
+        return _merged(timers, only_ended) if ended else timers
     if imported.source and imported.edition:
         others = [each for each in timers.editions if each.source != imported.source]
         editions = (*others, Imported(imported.source, imported.edition, imported.omitted))
@@ -190,6 +195,7 @@ def _merged(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
     rows = [row for key, row in source_rows.items() if key not in pending_names]
     # 3. Update the fired names. If the import has no row for a name, a change made here takes precedence.
     with_source_row = {setting[:KEY_BYTES] for setting in imported.ended}
+    # A row from an import has an `id_key`, and was set `NOWHERE` in this log. All other rows are local.
     changed_here = {
         *pending_names,
         *(key for key, row in local_rows.items() if row.set_at != NOWHERE or not row.id_key),
@@ -291,8 +297,8 @@ def _rows_to_import(timers: StreamTimers, imported: FiredTimers) -> tuple[dict[b
         elif (local_row.has_fired and local_row.set_at != NOWHERE) or not (
             name in fired or name in cancelled
         ):
-            continue
-        rows[name] = HistoryRow(name, event_id, due, NOWHERE, HERE, name in fired)
+            continue  # the timer has already fired here, or is still pending in the source
+        rows[name] = HistoryRow(name, event_id, due, set_at=NOWHERE, ended_at=HERE, has_fired=name in fired)
     pairs = [name + digest for name, digest in originals.items()]
     return rows, b"".join(pairs[-HISTORY_MAX:])
 

@@ -47,7 +47,7 @@ class Plan:
         """`new` has all timers that the append sets in the stream. `has_events` says whether it appends
         events too."""
         self._inherited = set(inherited_among(timers, new))
-        """The names whose timers were set without a history, as by release 0.4."""
+        """The names of the `new` timers that repeat one from a record without a history of past timers."""
         self._timers, self._has_events = timers, has_events
         self._consumer, self._cause = cause.consumer, stamp_of(cause)
         self._is_stored = cause.is_stored
@@ -82,6 +82,7 @@ class Plan:
                 action = setting_by_others(self._timers.causes, row, self._cause)
             if action is not Action.MAKE:
                 return action is Action.SKIP
+        # Skip the cancellation if it may be a repetition that precedes the consumer's current timer.
         if cancels and not (self._may_repeat and row.is_before(self._cause, current)):
             self.cancelled.append(timer.name)
         self.new.append(timer)
@@ -109,6 +110,8 @@ class Plan:
             self.new.append(timer)
         elif current.is_pending and current.digest == row.timer:  # the fired timer has replaced this one
             self.cancelled.append(timer.name)
+        # The timer is no longer owed (`settled`), and no later redelivered event replaces it
+        # (`is_interim`).
         row = row.settled(owed).after_change(self._cause, current, digests[0])
         self.rows.append(row._replace(is_interim=False))
         return True
@@ -139,6 +142,7 @@ class Plan:
         if claims:
             updated = updated.after_claim(self._cause)
         elif not (is_known or self._has_events) and updated.cancelled != row.cancelled:
+            # A batch counts each new cancellation, so that its events can claim them if it fails.
             updated = updated.counting(self._cause)
         if action is Action.MAKE or updated != row:
             self.rows.append(updated)

@@ -5,7 +5,11 @@ after the point, the state at the point may be lost. That later record's history
 last set and ended. The restore combines it with the last surviving record before the point, and appends the
 result. A timer is *doubtful* if it is restored as pending, but may have been cancelled by then.
 
-`ErasedTimers` finds the timers that a restore would bring back although their data was erased later.
+`ErasedTimers` finds the timers that a restore would bring back although their data was erased later. An
+erasure by label, tag or prefix leaves a *timer barrier* in the log for that purpose (rule 126).
+
+A stream's *mark* is the name under which its records are indexed, a *key* is the digest of a timer's name,
+and `timer.event[0]` is the id of a timer's event.
 """
 
 from __future__ import annotations
@@ -68,7 +72,8 @@ class ScavengedTimers:
                 self._revisions[name] = timers.revision, bool(timers.pending)
             elif name not in self._followed:
                 self._followed.add(name)
-                if timers.revision > self._revisions.get(name, (0, False))[0] + 1:
+                last_revision, _ = self._revisions.get(name, (0, False))
+                if timers.revision > last_revision + 1:
                     self.gaps[name] = timer_records.placed(timers, place)
 
     def read(self, entry: Entry) -> None:
@@ -77,6 +82,7 @@ class ScavengedTimers:
             if name in self.gaps:
                 self._before[name] = timer_records.placed(timers, place)
                 self._is_stored.update({timer.event[0]: False for timer in timers.pending})
+        # A firing has a timer record, so its entry has the format flag `needs_deletions`.
         for append in entry.appends if self._is_stored and entry.needs_deletions else ():
             for part in append.parts:
                 if part.first_id in self._is_stored:
@@ -110,6 +116,7 @@ class ScavengedTimers:
 
         def is_outdated(key: bytes) -> bool:
             """Whether `later` has a newer state of the name than `before`, up to the restore point."""
+            # The name was set after the timer in `before`, but not after the restore point.
             was_set_again = (
                 set_at(key, earlier_rows) < set_at(key, later_rows) < Place(self._certain + 1, 0)
             )
@@ -173,6 +180,7 @@ class ErasedTimers:
             for _, timers, _ in _records_in(entry):
                 if (stream := timers.stream) not in undecided:
                     continue
+                # A record after the barrier counts only if the revision before it is missing.
                 counts = entry.index <= barrier or timers.revision != revisions.get(stream, 0) + 1
                 revisions[stream] = timers.revision
                 if counts and not undecided[stream] <= _contents(timers):
@@ -183,11 +191,12 @@ class ErasedTimers:
 
 
 def _contents(timers: StreamTimers) -> set[bytes]:
-    """A digest of each pending timer without its time and id, so that a timer keeps it when it moves."""
+    """A digest of each pending timer without its time and id, so that rescheduling does not change it."""
     return {key_of(timer.name, timer.event[1:], timer.labels) for timer in timers.pending}
 
 
 def _records_in(entry: Entry) -> Iterator[tuple[str, StreamTimers, Place]]:
+    # Every entry with a timer record has the format flag `needs_deletions`.
     for ordinal, append in enumerate(entry.appends if entry.needs_deletions else ()):
         for name, content in append.timers:
             yield name, timers_in(content), Place(entry.index, ordinal)

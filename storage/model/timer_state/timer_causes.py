@@ -108,6 +108,7 @@ class Reach(NamedTuple):
 
     def cancellation(self, cause: Stamp, own: int) -> Action:
         """The action for a cancellation by another consumer of the group, whose partition is `own`."""
+        # An ordered group's batch spans partitions, but this reach covers only one.
         if own == ALL_PARTITIONS != self.partition and cause.is_batch:
             return Action.DIVIDE if cause.first <= self.point else Action.MAKE  # its partitions are unknown
         if self._covers(cause.last):
@@ -218,6 +219,7 @@ class Row(NamedTuple):
         claimed = cause.including(self.claimed)
         if self.unclaimed > 1:
             return self._replace(unclaimed=self.unclaimed - 1, claimed=claimed)
+        # This is the last claim, so the batch's stamp shrinks to the events that have claimed.
         frontier = claimed if self.frontier.ends_with(self.cancelled) else self.frontier
         return self._replace(unclaimed=0, claimed=NEVER, cancelled=claimed, frontier=frontier)
 
@@ -284,8 +286,9 @@ class Row(NamedTuple):
         if current.exists and current.digest != self.timer:
             return None
         for state in () if cause.precedes(self.changed) else (self.displaced, self.displaced_other):
+            # A state is the timer's digest, and a last byte that is 1 if the timer has fired.
             if state[:-1] in digests:
-                return Current(state[:-1], not state[-1], bool(state[-1]))
+                return Current(state[:-1], is_pending=not state[-1], has_fired=bool(state[-1]))
         return None
 
     def seen_again(self, cause: Stamp, digests: Collection[bytes], current: Current) -> Row:
@@ -302,7 +305,7 @@ class Row(NamedTuple):
         if cause.follows(self.changed) or self._was_overtaken(cause):
             return self
         row = self._ending_at(cause)
-        # If the timer was set after the cancellation, an ordered group may now get that after it.
+        # If the timer was set after the cancellation, an ordered group's redelivery may reverse the two.
         is_reordered = cause.overlaps(self.cancelled) and not self.changed.overlaps(self.cancelled)
         return row._replace(changed=self.changed) if is_reordered else row
 
@@ -430,6 +433,7 @@ def _superseded_in(rows: Iterable[Row]) -> Iterator[Reach]:
     """For each row, the reach of the superseded changes: it ends just before the row's last change."""
     for row in rows:
         timestamp_us, partition, position = _event_at(row.changed.first)
+        # Both are 0 in a row without a change, such as an imported one.
         if timestamp_us and position:
             point = point_of(timestamp_us - 1, partition, position - 1)
             yield Reach(_superseded_key(row), _partition_in(row.key), point)

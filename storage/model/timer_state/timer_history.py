@@ -16,6 +16,7 @@ from allsource.storage.model.entry import Place
 from allsource.storage.model.timers import HISTORY_MAX, KEY_BYTES
 
 NOWHERE = Place(0, 0)
+"""No place, or an unknown one. Real log indexes start at 1."""
 HERE = Place(0, 1)
 """Stands for the place of the record that holds it, which is unknown until the record is written."""
 
@@ -84,6 +85,7 @@ def with_rows(history: bytes, new: Sequence[HistoryRow]) -> tuple[bytes, bytes, 
     replaced = []
     for row in new:
         if (at := offset_of(history, row.name_key)) >= 0:
+            # An old row with the same setting describes the same timer, which is then only updated.
             if not history.startswith(setting_of(row), at):
                 replaced.append(history[at : at + _ROW.size])
             history = history[:at] + history[at + _ROW.size :]
@@ -99,7 +101,7 @@ def setting_of(row: HistoryRow) -> bytes:
 
 
 def settings_in(history: bytes) -> list[bytes]:
-    """The settings of all rows that have one."""
+    """The settings of all rows, except those whose `id_key` is empty (packed as `_NO_KEY`)."""
     return [
         history[at : at + 3 * KEY_BYTES]
         for at in range(0, len(history), _ROW.size)
@@ -110,6 +112,7 @@ def settings_in(history: bytes) -> list[bytes]:
 def offset_of(rows: bytes, key: bytes, size: int = _ROW.size) -> int:
     """The offset of the row that begins with this key, or -1."""
     at = rows.find(key)
+    # Skip matches that are not at the start of a row.
     while at > 0 and at % size:
         at = rows.find(key, at + 1)
     return at

@@ -97,6 +97,7 @@ class StoredTimer(NamedTuple):
     name: str
     due_us: Natural
     event: PackedEvent
+    """`(id, type, data, metadata, encoding)`, so `event[0]` is the id."""
     labels: tuple[str, ...]
 
 
@@ -152,8 +153,8 @@ class StreamTimers(msgspec.Struct, array_like=True, frozen=True, gc=False):
     originals: bytes = b""
     """For the names that imports stored last: the name's key, and the digest of its timer in the source."""
     cleared: int = 0
-    """The revision at which a deletion last removed all timers. An import ends the copies from before
-    it."""
+    """The revision at which a deletion last removed all timers. Another cluster that imports this record
+    cancels its copies of the timers from before that deletion."""
     copies: bytes = b""
     """Where the imported timers come from, as `timer_imports` packs it. Some may no longer be pending."""
     salvaged: Salvaged | None = None
@@ -237,6 +238,7 @@ def placed(timers: StreamTimers, place: Place) -> StreamTimers:
 def newest(log: TimerLog, stream: str) -> tuple[StreamTimers, Place]:
     """The stream's newest record, `placed`, and its place. Every change starts from this."""
     timers, place = log.timers(stream)
+    # The record was written without a history, so its pending timers become `inherited`.
     if timers.pending and not (timers.history or timers.former or timers.inherited):
         rows = [INHERITED.pack(key_of(each.name), each.event[0], each.due_us) for each in timers.pending]
         timers = replace(timers, inherited=b"".join(rows))
@@ -420,6 +422,7 @@ class Undated(NamedTuple):
                     actual=actual,
                 )
         pending.sort(key=attrgetter("due_us"))
+        # The stream is queued no earlier than now, unless it is already queued (not 0) at an earlier time.
         return _with_pending(replace(timers, queued_us=min(timers.queued_us or now_us, now_us)), pending)
 
 
@@ -451,6 +454,7 @@ def _own_id(event_id: bytes, timer: SetTimer, revision: int) -> bytes:
     """The id of a timer's stored event: a UUID of version 8. It keeps the time prefix of the caller's id,
     so that it sorts near other recent ids in the index."""
     digest = blake2b(pack((event_id, timer.stream, timer.name, revision)), digest_size=10).digest()
+    # The masks set the UUID's version and variant bits.
     return event_id[:6] + bytes([0x80 | digest[0] & 0x0F, digest[1], 0x80 | digest[2] & 0x3F]) + digest[3:]
 
 
@@ -486,6 +490,7 @@ def revisions_that_moved(timers: StreamTimers, pending: StoredTimer, timer: SetT
     """The revisions at which the `pending` timer can have replaced `timer` with another time or other
     labels. At least the `later` newest records were written after the one that set `timer`."""
     differs = pending.labels != timer.labels or not (timer.is_delay or pending.due_us == timer.due_us)
+    # A delay cannot be compared with a stored time, so any of the `later` records may have moved it.
     count = REQUESTS_MAX if differs else later if timer.is_delay else 0
     return range(max(0, timers.revision - count), timers.revision)
 
@@ -525,6 +530,7 @@ def without_pending(timers: StreamTimers) -> StreamTimers:
 
 def remembers_timers(timers: StreamTimers) -> bool:
     """Whether the record identifies a timer, or a timer may have fired or been cancelled."""
+    # The history does not reach back to the first record, so unknown timers may have ended.
     has_gap = timers.history_after != NOWHERE and timers.revision > 1
     return has_gap or bool(
         timers.pending or timers.fired or timers.history or timers.former or timers.causes
@@ -551,7 +557,7 @@ def ended_in(timers: StreamTimers) -> tuple[bytes, ...]:
 
 def setting_of_copy(name_key: bytes, stored_id: bytes, due_us: int) -> bytes:
     """The setting with which an import copies the timer whose stored event has this id."""
-    return name_key + key_of(stored_id) + key_of(due_us, False)
+    return name_key + key_of(stored_id) + key_of(due_us, False)  # False: a time, not a delay
 
 
 def identity_of(timers: StreamTimers, name_key: bytes) -> bytes:
@@ -595,6 +601,7 @@ def _request_ends(requests: Sequence[bytes]) -> list[int]:
 
 
 def _with_pending(timers: StreamTimers, pending: Sequence[StoredTimer]) -> StreamTimers:
+    # At least 1, because 0 means that no timer is pending.
     queued_us = max(pending[0].due_us, timers.queued_us, 1) if pending else 0
     return replace(timers, pending=tuple(pending), queued_us=queued_us)
 
@@ -652,6 +659,7 @@ def _records_of(every: Sequence[StreamTimers], spare_bytes: int) -> tuple[TimerR
         if (room := room - sum(map(len, least))) < 0:
             return too_many_timer_bytes(2 * TIMER_BYTES_MAX - room)
         room += min(spare_bytes, _SPARE_BYTES_MAX)
+        # The smallest needs come first, so that what they leave of their shares goes to the larger ones.
         by_need = sorted(range(len(every)), key=lambda at: sizes[at] - len(least[at]))
         for done, at in enumerate(by_need):
             if sizes[at] - len(least[at]) > (share := room // (len(every) - done)):
@@ -671,6 +679,7 @@ def _abridged(timers: StreamTimers, room: int) -> bytes:
         map(digest_of_setting, settings_in(timer_history.newest(timers.history, _ABRIDGED_MAX)))
     )
     former = (timers.former + newest)[-KEY_BYTES * min(count, TIMERS_MAX) :]
+    # The newest imported digests fill what `former` leaves of the `count` digests that fit.
     imported = timers.imported[max(0, len(timers.imported) + len(former) - KEY_BYTES * count) :]
     timers = replace(without_history(timers), causes={}, inherited=b"", originals=b"", copies=b"")
     timers = replace(timers, salvaged=None, retired=b"", editions=editions)

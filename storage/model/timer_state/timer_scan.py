@@ -45,6 +45,7 @@ class TimerScan:
 
     def __init__(self) -> None:
         self._found: dict[tuple[object, str], tuple[MarkAt | None, Any]] = {}
+        """By question and stream: the mark that pointed to the stream's timer record, and the answer."""
         self._derived: dict[str, Any] = {}
 
     def once(self, name: str, derive: Callable[[], _Found]) -> _Found:
@@ -62,12 +63,14 @@ class TimerScan:
         `question` is the cache key for `answer`, which must depend only on the stream's timer record. A
         result from an earlier step is reused if the stream's mark still points to the same record.
         """
+        # `log.timer_bytes` is a running total of the bytes of timer records read.
         every, end = list(streams), log.timer_bytes + STEP_BYTES
         new: dict[str, _Found] = {}
         for stream in every:
             if (question, stream) in self._found:
                 continue
             if log.timer_bytes > end:
+                # Keep this step's answers for the next step.
                 for name, found in new.items():
                     self._found[question, name] = log.mark(stream_mark(name)), found
                     yield

@@ -61,6 +61,7 @@ class Stamp(NamedTuple):
         """Whether the handler makes this change before the other one, however the batches are cut."""
         if self.call == other.call:
             return self.step <= other.step
+        # Only the stamps of an ordered group with batches have positions.
         if self.after and other.before:
             return self.last <= other.newest and self._ends_within(other.before)
         return self.last < other.first
@@ -77,6 +78,8 @@ class Stamp(NamedTuple):
         """Whether any event of this call had been delivered at the other change."""
         if self.first > other.newest:
             return False
+        # Without positions, the points decide. With them, this call must also begin before the other one
+        # ends, in a partition where this call has events.
         return not (self.after and other.after) or any(
             self._in_own_partitions(map(lt, self.before, other.after))
         )
@@ -90,6 +93,7 @@ class Stamp(NamedTuple):
         return (self.newest, self.after) == (other.newest, other.after)
 
     def _ends_within(self, positions: tuple[int, ...]) -> bool:
+        """Whether no event of the call lies after these positions. True if there are none to compare."""
         return all(self._in_own_partitions(map(le, self.after, positions)))
 
     def _in_own_partitions(self, by_partition: Iterator[bool]) -> Iterator[bool]:
@@ -112,6 +116,8 @@ class Stamp(NamedTuple):
         else:
             known = old.before
         spans = zip(self.before, self.after, known, strict=False)
+        # A partition with events in this call (`low < high`) keeps its positions. In the others, both rise
+        # to the known position.
         pairs = [(low, high) if low < high else (max(high, at),) * 2 for low, high, at in spans]
         before, after = zip(*pairs, strict=True)
         return stamp._replace(before=before, after=after)
@@ -132,6 +138,7 @@ NEVER = Stamp()
 def stamp_of(cause: Cause) -> Stamp:
     """The stamp of a change that a handler asks for."""
     _, first, last, step, is_in_order, _, _, before, after, is_parked = cause
+    # `(partition, (position before, position after))` for each partition in which the call has events.
     spans = [each for each in enumerate(zip(before, after, strict=False)) if lt(*each[1])]
     call = blake2b(pack((first, last, spans)), digest_size=KEY_BYTES).digest()
     return Stamp(call, step, first, last, last, before, after, is_in_order, is_parked)
