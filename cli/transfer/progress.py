@@ -28,6 +28,7 @@ class ProgressLine:
         self._doing = doing
         self._begun = self._shown_at = time.monotonic()
         self._shown = 0
+        """The length of the line on the terminal, which the next one must overwrite."""
         self._terminal = sys.stderr.isatty()
 
     def passed(self, events: int, share: float | None) -> None:
@@ -68,7 +69,7 @@ async def reporting_outages(events: Subscription) -> AsyncIterator[None]:
     async def watch() -> None:
         reported = False
         while True:
-            before = events.trouble
+            before = events.trouble  # the error that the subscription is retrying, or None
             await asyncio.sleep(OUTAGE_REPORT_S)
             if events.trouble is None:
                 reported = False

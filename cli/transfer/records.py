@@ -53,7 +53,7 @@ async def read_records(
     try:
         start = newest = (await client.stream_info(name)).current_version
     except NotFound:
-        return DeletionRecords([], 0, [])
+        return DeletionRecords(records=[], version=0, timer_removals=[])
     records: list[DeletionRecord] = []
     seen_streams: set[str] = set()
     erased_after_deletion: dict[str, list[tuple[int, int]]] = {}
@@ -65,9 +65,11 @@ async def read_records(
         start = page.next_from
         for event in page.events:
             command, state = record_of(event.data, event.metadata)
+            # An `errors_only` record erases only the error texts that a consumer group has stored.
             if event.version < first or event.timestamp_us > until_us or state.errors_only:
                 continue
             is_superseded = command.stream in seen_streams and command.operation != "erase"
+            # A truncation before version 1 removes no event, and concerns only timers.
             may_cancel = bool(state.deleted_at) or command.operation != "truncate" or command.before == 1
             record = DeletionRecord(
                 event.version, event.timestamp_us, command.stream, state, event.position, may_cancel
@@ -76,6 +78,7 @@ async def read_records(
                 timer_removals.setdefault(command.stream, record)
             if not (is_superseded or state.is_barrier):
                 seen_streams.add(command.stream)
+                # `last` is the last deleted version. An erasure without `versions` covers all versions.
                 if command.operation == "erase" and (last := state.first_version - 1):
                     erased_after_deletion.setdefault(command.stream, []).extend(
                         (low, min(high, last))
@@ -91,7 +94,10 @@ async def read_records(
 
 def _with_archives(records: list[DeletionRecord]) -> list[DeletionRecord]:
     """Merge each stream's archived ranges (rule 104) into its newest record, and drop the earlier records
-    that this makes redundant. A record before a truncation is never redundant."""
+    that this makes redundant. A record before a truncation is never redundant.
+
+    A record *archives* erased ranges if there are too many, and later records then omit them.
+    """
     archived: dict[str, list[tuple[int, int]]] = {}
     for record in records:
         if record.state.archived:

@@ -130,7 +130,7 @@ class AppendResult(_AppendResultFields):
     def history(self) -> int:
         """The id of the history in which the append was committed, which a restore changes; 0 outside a
         cluster."""
-        return unstamped(self.index)[1]
+        return unstamped(self.index)[1]  # of (log index, history)
 
     @property
     def token(self) -> str:
@@ -216,7 +216,9 @@ class Removals(NamedTuple):
     def of(cls, first_version: int, deleted_at: int, erased: Iterable[tuple[int, int]]) -> Removals:
         """Summarize the fields of a `DeletionState`."""
         return cls(
-            first_version, first_version > deleted_at + 1, sum(high - low + 1 for low, high in erased)
+            first_version,
+            is_truncated=first_version > deleted_at + 1,
+            erased=sum(high - low + 1 for low, high in erased),
         )
 
 
@@ -231,7 +233,9 @@ def with_removals(info: StreamInfo, removals: Removals) -> StreamInfo:
 
 def removals_of(info: StreamInfo) -> Removals:
     """The removals in a result of `stream_info`. Other calls report only the first version."""
-    return getattr(info, "_removals", None) or Removals(info.first_version, info.first_version > 1)
+    return getattr(info, "_removals", None) or Removals(
+        info.first_version, is_truncated=info.first_version > 1
+    )
 
 
 class PartitionStats(NamedTuple):
@@ -266,5 +270,6 @@ class ScavengeResult(NamedTuple):
     """The stored size of what was removed."""
 
 
+# These were dataclasses in an earlier release, so programs may pass them to the `dataclasses` functions.
 compat.keep_dataclass_functions(AppendResult)
 compat.keep_dataclass_functions(StreamInfo)

@@ -126,6 +126,7 @@ class EventBatch(Sequence[NewEvent]):
     def with_new_ids(self, id: UUID | bytes | None = None) -> EventBatch:
         """The same events with ids that are derived from `id`, by default a new one."""
         batch = object.__new__(EventBatch)
+        # Copy every column except the first, `ids`.
         vars(batch).update({name: getattr(self, name) for name in EventBatch._COLUMNS[1:]})
         vars(batch).update(_ids(id, None, len(self)), _distinct_types=self._distinct_types)
         return batch
@@ -177,6 +178,7 @@ def rows_of(events: Events) -> Sequence[PackedEvent]:
     """The events of an append in packed field order. Raises `InvalidRequest` for other values."""
     if type(events) is NewEvent:
         return (events,)
+    # The test for a list only avoids the slower `isinstance`. `as_events` handles an empty batch.
     if type(events) is not list and isinstance(events, EventBatch) and events.data:
         return events
     return as_events(events)
@@ -243,6 +245,7 @@ class StoredBatch(EventBatch):
         """The columns of events that a read or a subscription has returned."""
         if not events:
             return cls._of_columns(repeat(()))
+        # Only instances of a subclass of `Event` have labels.
         is_plain = set(map(type, events)) == {Event}
         labels = ((),) * len(events) if is_plain else tuple([event.labels for event in events])
         return cls._of_columns([*zip(*events, strict=True), labels])

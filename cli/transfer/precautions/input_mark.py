@@ -68,6 +68,7 @@ class InputMark:
     input has had. New options replace the digest only after that many rows were checked with them."""
 
     def __init__(self, reading: Reading, warn: Callable[[str], object], *, keep_times: bool) -> None:
+        # The digest lies above the special values: 0 for a mark that was never set, and `_SEVERAL`.
         self._options = _SEVERAL + 1 + int.from_bytes(_digest(reading.options.encode(), 7))
         self._reading, self.warn, self._keep_times = reading, warn, keep_times
         self.codec = codec_of(reading.encoding)
@@ -111,9 +112,10 @@ class InputMark:
         seen."""
         self._is_recorded = True
         try:
+            # A mark in partition 0 shows later imports that this field has served as `--id`.
             if (field := self._reading.id_field) is not None:
                 await destination.move_marks(
-                    0, (Mark(field_mark(field), 1, 1),), keep_times=self._keep_times
+                    0, (Mark(field_mark(field), position=1, generation=1),), keep_times=self._keep_times
                 )
             partition, old = await self._read(destination)
         except (AccessDenied, InvalidRequest) as error:
@@ -185,6 +187,7 @@ class RereadRows:
             own_id = id_in(given)
         if "data" in given and (self._is_marked or own_id is None):
             with suppress(InvalidRequest):  # no options store it as an event
+                # Only the event's data is used, so its type and id are placeholders.
                 event = laid_out_event({**given, "type": b'"T"'}, NO_ID, was_stored=False)
                 data = self._hash(in_codec(event.data, self._codec))
         packed = _ROW.pack(item.event.id, whole, data, hash(own_id), *item.place)
@@ -197,11 +200,15 @@ class RereadRows:
         the row's data or its `id`, or is erased."""
         if (own := await self._contents(destination, stream)) is None:
             return None
-        missing = [row for row in _ROW.iter_unpack(self.streams[stream]) if row[0] not in own[0]]
+        stored_ids, _ = own
+        missing = [row for row in _ROW.iter_unpack(self.streams[stream]) if row[0] not in stored_ids]
         doubtful = None
         for name in names if missing else ():
             contents = own if name == stream else await self._contents(destination, name)
-            if contents is not None and (first := self._first_among(missing, stream, name, contents[1])):
+            if contents is None:
+                continue
+            _, other_hashes = contents
+            if first := self._first_among(missing, stream, name, other_hashes):
                 if not first.may_be_chance:
                     return first
                 doubtful = first
@@ -216,10 +223,9 @@ class RereadRows:
         for row_id, whole, data, own_id, line, item in rows:
             is_identified = not others.isdisjoint((own_id, hash(row_id)))
             is_stored = is_identified or not others.isdisjoint((whole, data))
-            if first is None and (
-                is_stored or (None in others and (self._is_marked or own_id == _NO_OWN_ID))
-            ):
-                first = StoredOtherwise(Place(line, item), name, not is_stored)
+            may_be_erased = None in others and (self._is_marked or own_id == _NO_OWN_ID)
+            if first is None and (is_stored or may_be_erased):
+                first = StoredOtherwise(Place(line, item), name, is_erased=not is_stored)
             equal, has_id = equal + is_stored, has_id or is_identified
         if first is None or self._is_marked or has_id or equal >= _CONVINCING_ROWS:
             return first
@@ -234,6 +240,7 @@ class RereadRows:
         forever."""
         if (head := await destination.head(stream)) is None:
             return None
+        # A row is stored under its id, or after `--undelete` under an id that begins with its `copy_key`.
         ids = {row[0]: row[0] for row in _ROW.iter_unpack(self.streams.get(stream, b""))}
         ids |= {copy_key(stream, row_id): row_id for row_id in ids}
         found, others = set[bytes](), _Hashes()
@@ -246,6 +253,7 @@ class RereadRows:
                 if is_derived(event.id) and event.erased:
                     others.add(None)
                 elif is_derived(event.id):
+                    # The bytes that a file may have had, if some encoding has read them as this data.
                     raws = origins(event.data.decode(errors="replace"), is_any_codec=self._is_marked)
                     others.update(map(self._hash, {event.data, *raws}))
         return found, others

@@ -102,7 +102,7 @@ class Precautions:
                 self._warn(f"{record.place}: {_PIPE_UNCHECKED}")
         if (self._in_export or self._is_past_check) and event.stream in self.forgotten.streams:
             time_us = 0
-            with suppress(InvalidRequest):  # with new times, it needs none
+            with suppress(InvalidRequest):  # a row that gets a new time need not have a valid one
                 time_us = reader.time_of(record, fields, in_export=self._in_export)
             self.forgotten.add(event, number, time_us, is_derived=reader.derivation is not None)
 

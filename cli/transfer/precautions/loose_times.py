@@ -44,7 +44,7 @@ def possible_times(texts: Sequence[str]) -> list[datetime]:
 def _readings(text: str) -> Iterator[datetime]:
     """The times in UTC, and in the zone of each part of the text that looks like an offset."""
     yield from _in_zone(text, UTC)
-    for offset in _OFFSET.finditer(text):  # or the end of a date, as in 04-03-2021
+    for offset in _OFFSET.finditer(text):  # a match may also be the end of a date, as in 04-03-2021
         with suppress(ValueError, OverflowError):
             zone = datetime.strptime(offset[0], "%z").tzinfo
             yield from _in_zone(f"{text[: offset.start()]} {text[offset.end() :]}", zone or UTC)
@@ -72,5 +72,6 @@ def _in_zone(text: str, zone: tzinfo) -> Iterator[datetime]:
 def _digits(word: str) -> str:
     """A number or the name of a month, with two digits for each part of a time."""
     if word.isdigit():
+        # Restore a dropped leading zero, as in 4 for a day, or in 930 and 93000 for 09:30.
         return "0" * (len(word) in (1, 3, 5)) + word
     return f"{_MONTHS.index(word[:3]) + 1:02}" if word[:3] in _MONTHS else ""

@@ -86,6 +86,7 @@ def first_stored(
     matching times suffice as evidence.
     """
     # First try the two likeliest predecessors of each row.
+    # The id of a copy by `--undelete` begins with the `copy_key` of the original id.
     keys = {other.id[:COPY_KEY_BYTES] for other in others}
     stored_rows = {
         number
@@ -165,6 +166,7 @@ class EditedRows:
         for row in rows:
             if not row.item.version:  # versions tell the events of one time apart
                 self._by_time.setdefault((row.item.event.type, row.derivation.time_us), row)
+            # The text's first four lines are the stream, the type, the data and the metadata.
             ending = row.derivation.text.split(b"\n", 4)[-1]
             endings.setdefault(row.item.event.type, {}).setdefault(ending, row)
         self._endings = {kind: _first_and_last(list(own.items())) for kind, own in endings.items()}
@@ -183,6 +185,7 @@ class EditedRows:
         if row is not None or event.type not in self._endings:
             return row
         names = [json.dumps(name).encode() for name in (event.stream, event.type)]
+        # Try the metadata as it may have been before the import added a schema version to it.
         for metadata in before_version(event.metadata):
             start = b"".join(comparable(raw) + b"\n" for raw in (*names, event.data, metadata))
             for before, (ending, row) in product({NO_ID, previous}, self._endings[event.type]):
@@ -236,8 +239,10 @@ class UndatedRows:
             return self._next
         if not may_guess:
             return None
+        # No row is stored under its id, but the first two equal the last two events, which are distinct.
         if not self._next and len(set(last := self._others[-2:])) == 2 and [*self._contents[:2]] == last:
             return 0  # the input overlaps the end of an earlier one
+        # Look for `_RUN` consecutive matches, or for two if the stream has fewer such events.
         size = min(_RUN, max(2, len(self._others)))
         stored = {run for run in _runs(self._others, size) if len(set(run)) == size}
         runs = enumerate(_runs(self._contents[self._next :], size), self._next)
@@ -266,8 +271,8 @@ def _follows(event: Event, previous: bytes) -> bool:
 
 class OtherReading:
     """Looks for one row among its stream's events, as other options would have stored it. Call `add` with
-    each event, and then read `is_found`. This detects imports that did not record their options, as those
-    of 0.4.
+    each event, and then read `is_found`. This detects imports that did not record their options, such as
+    all imports by release 0.4.
 
     A row is stored *wrapped* if the whole row is the event's data, and *unwrapped* if only its field `data`
     is. `given` are the row's own fields, and `has_format` says that the present options have a
@@ -285,7 +290,7 @@ class OtherReading:
         self._text = derivation.text if derivation else b""
         self._has_format = has_format
         self._ids = bytearray(NO_ID)
-        """`NO_ID` and the derived ids in the stream."""
+        """`NO_ID`, the predecessor of a stream's first row, and the stream's derived ids: 16 bytes each."""
         self._is_unwrapped = False
         """Whether an event was found to be the unwrapped row."""
         self._wrapped: set[bytes] = set()
@@ -305,9 +310,10 @@ class OtherReading:
     def add(self, event: Event, *, has_lost: bool) -> None:
         """Compare the stream's next stored event with the row. With `has_lost`, deleted events precede the
         first."""
-        may_lack_previous = has_lost and self._ids == NO_ID
+        may_lack_previous = has_lost and self._ids == NO_ID  # no derived id has been read yet
         if (data := comparable(event.data)) != self._whole:
             self._is_unwrapped = self._is_unwrapped or (data in self._data and self._is_from_row(event))
+        # Without the previous id, `is_found` cannot rule out the present options. Another type does.
         elif is_derived(event.id) and (not may_lack_previous or event.type != self.item.event.type):
             self._wrapped.add(event.id)
         if is_derived(event.id):

@@ -7,6 +7,9 @@ This module reads the input and the cluster, and leaves the comparisons to `repe
 2. `check_options` looks for a changed `--id`, `--encoding` or other option.
 3. `check_rows` reads the streams of the doubtful rows. A stream is *suspect* if it lacks a row, and has or
    had imported events that match no row. Its rows are then read again, and compared with those events.
+
+A row without an id gets a *derived* one: a hash of the row and of the previous derived id in its stream. If
+`--undelete` stores a row again, the new id begins with the `copy_key` of the row's id.
 """
 
 from __future__ import annotations
@@ -294,7 +297,7 @@ class ResemblingRows:
         with suppress(AccessDenied):
             if (head := await destination.head(stream)) is not None:
                 return await _search(destination, stream, head, doubtful)
-        return _Search([], [], False)
+        return _Search(missing=[], others=[], may_be_lost=False)
 
     async def _check_stream(self, destination: Destination, stream: str) -> None:
         """Add the stream to `_suspects` if it may have a missing row under another id."""
@@ -311,7 +314,7 @@ class ResemblingRows:
         for records in again():
             for record in records:
                 fields = fields_of(record)
-                if "allsource_export" in fields:
+                if "allsource_export" in fields:  # the header of an export ends the rows
                     return
                 if not reader.is_event(fields, record, in_export=False):
                     continue
@@ -383,6 +386,7 @@ class ResemblingRows:
         if stored_row is not None and (search.may_be_lost or stored_row is rows[0] or not self._is_sorted):
             raise _refusal(stored_row.item, _CHANGED_IDS)
         if stored_row is not None:
+            # Sorting has put a new row before stored ones, which changes their ids.
             raise _refusal(rows[0].item, _LATE_EVENT)
         if search.may_be_lost:
             with suppress(AccessDenied):  # the append reports that with its line
@@ -506,11 +510,12 @@ async def _check_deleted(destination: Destination, rows: list[Row], *, is_sorted
     if not (rest := rows[start:]):
         return
     numbers = {event_id: number for number, event_id in shifted_ids(rest)}
-    for row in rows[:start]:  # an equal row has that id by right
+    for row in rows[:start]:  # these ids belong to the skipped rows, so they prove nothing
         numbers.pop(row.item.event.id, None)
     ids = list(numbers)
     if (known := await destination.first_known(rest[0].item.stream, ids)) is not None:
         raise _refusal(rest[numbers[ids[known]]].item, _CHANGED_IDS)
+    # The second case: the last part had several rows, and the next row is not newer than that part.
     if is_sorted and last and last.first < last.last and rest[0].item.timestamp_us <= last.timestamp_us:
         raise _refusal(rest[0].item, _MAY_BE_DELETED)
 
@@ -525,7 +530,7 @@ async def _search(destination: Destination, stream: str, head: Head, doubtful: l
     has_lost = head.first_version > 1
     previous, ids = None if has_lost else NO_ID, list[bytes]()
     copied = {copy_key(stream, each): index for each, index in wanted.items()} if has_lost else {}
-    contents = {None, *(each.content for each in doubtful)}
+    contents = {None, *(each.content for each in doubtful)}  # None stands for an erased event
     async with aclosing(destination.events(stream, head.first_version, head.version)) as events:
         async for event in events:
             if (index := wanted.get(event.id, copied.get(event.id[:COPY_KEY_BYTES]))) is not None:
@@ -542,4 +547,12 @@ async def _search(destination: Destination, stream: str, head: Head, doubtful: l
     missing = [each for each in doubtful[start:] if wanted[each.id] not in found]  # an id may recur
     contents = {None, *(each.content for each in missing)}
     others = [each for each in others if each.content in contents]
-    return _Search(missing, others, has_lost and not found, ids, has_lost, unmatched, bool(found))
+    return _Search(
+        missing,
+        others,
+        may_be_lost=has_lost and not found,
+        ids=ids,
+        has_lost=has_lost,
+        unmatched=unmatched,
+        has_rows=bool(found),
+    )

@@ -107,6 +107,7 @@ class StreamNames:
     @property
     def common_prefix(self) -> str:
         prefixes = self.prefixes
+        # What the first and the last in sort order have in common, all have in common.
         pairs = zip(min(prefixes), max(prefixes), strict=False)
         return "".join(one for one, _ in takewhile(lambda pair: pair[0] == pair[1], pairs))
 

@@ -12,6 +12,8 @@ these hold:
    event.
 
 If only condition 3 is unknown, the event is *in doubt*. Any other event stays.
+
+A *part* is the events that one append has added to the stream.
 """
 
 from __future__ import annotations
@@ -24,7 +26,8 @@ from allsource.storage.model.deletion.deleted_parts import DeletedPart
 from allsource.storage.model.deletion.deletions import DeletionState
 
 COPY_KEY_BYTES = 10
-"""The length of a `copy_key`."""
+"""The length of a *copy key*: a hash of an event's id. If `--undelete` appends the event again, its new id
+begins with that key."""
 
 
 class Doubt(NamedTuple):
@@ -59,8 +62,10 @@ class _PartMatch(NamedTuple):
         """Whether `new_event_id` can have returned `later` for the next event. It makes UUIDs of version 7,
         counts in their eighth byte, and takes a new time when that byte overflows."""
         overflows, counter = divmod(self.id[7] + self.steps, 256)
-        if not (self.id[6] >> 4 == later[6] >> 4 == 7 and later[7] == counter):
+        are_both_uuid7 = self.id[6] >> 4 == later[6] >> 4 == 7
+        if not (are_both_uuid7 and later[7] == counter):
             return False
+        # The first 7 bytes hold the id's time, and the first 6 of them are its milliseconds.
         if overflows:
             return self.id[:7] <= later[:7] and int.from_bytes(later[:6]) * 1000 <= self.timestamp_us
         return self.id[:7] == later[:7]
@@ -102,8 +107,10 @@ class DeletedCopies:
     def begin_within(self, part: DeletedPart, version: int, timestamp_us: int) -> None:
         """Start in the middle of a part, because the destination has truncated the stream before `version`.
         `timestamp_us` is when it stored the part's first event, or 0."""
-        before = version - part.first_version
-        self._match = _PartMatch(part, before, part.first_id, timestamp_us, before)
+        truncated = version - part.first_version
+        self._match = _PartMatch(
+            part, events=truncated, id=part.first_id, timestamp_us=timestamp_us, steps=truncated
+        )
 
     def add(self, event: Event) -> None:
         """Classify the destination stream's next event as a copy, as unsure, or as another event."""
@@ -111,8 +118,9 @@ class DeletedCopies:
         original = self._versions.get(event.id) or self._versions.get(event.id[:COPY_KEY_BYTES])
         self._match = None
         if part is not None:
+            first = 0 if event.erased else event.version
             self._match = _PartMatch(
-                part, 1, event.id, event.timestamp_us, first=event.version * (not event.erased)
+                part, events=1, id=event.id, timestamp_us=event.timestamp_us, first=first
             )
             self._identify(event.version, original or part.first_version)
         elif original:
@@ -127,9 +135,11 @@ class DeletedCopies:
 
     def _identify(self, version: int, original: int) -> None:
         """Record a certain copy. This can prove condition 3 for the unsure events before it."""
-        # An undeleted copy is out of order, and proves nothing about the events before it.
-        is_newer = original > next(reversed(self._unsure.values()), original)
-        if is_newer and original <= self._state.first_version and self._are_all_deleted:
+        # A copy that `--undelete` has appended is out of order, and proves nothing about earlier events.
+        last_unsure = next(reversed(self._unsure.values()), None)
+        follows_unsure = last_unsure is not None and original > last_unsure
+        is_deleted_or_first_remaining = original <= self._state.first_version
+        if follows_unsure and is_deleted_or_first_remaining and self._are_all_deleted:
             self.originals |= self._unsure
             self._unsure, self._unsure_types, self.doubt = {}, set(), None
         self.originals[version] = original
@@ -138,13 +148,15 @@ class DeletedCopies:
     def _follow(self, match: _PartMatch, event: Event) -> None:
         """Record an event that meets conditions 1 and 2, as a copy or as unsure."""
         original, state = match.part.first_version + match.events, self._state
-        if event.type in self._complete_types or match.part.last_version <= state.deleted_at:
+        is_stream_deleted_since = match.part.last_version <= state.deleted_at
+        if event.type in self._complete_types or is_stream_deleted_since:
             self._identify(event.version, original)
             return
         self._unsure[event.version] = original
         if event.erased:
             return
         self._unsure_types.add(event.type)
+        # Only the first part in doubt is reported. Each further event of that part extends the doubt.
         if match.first and (self.doubt is None or self.doubt.first == match.first):
             self.doubt = Doubt(match.first, event.version)
 
@@ -152,6 +164,7 @@ class DeletedCopies:
     def may_keep_erased(self) -> bool:
         """Whether an unidentified event can be the copy of an erased one that the input does not name."""
         state = self._state
+        # The erased versions whose ids the input has. `blanks` tests a range for deleted or erased ones.
         named = {at for at in self._versions.values() if at >= state.first_version and state.blanks(at, at)}
         erased = sum(high + 1 - low for low, high in state.erased)
         return bool(self._other_types or self._unsure_types) and len(named) < erased
@@ -161,11 +174,14 @@ class DeletedCopies:
         """Whether an unidentified event can be the copy of a deleted one that the input does not name."""
         deleted = range(self._since, self._state.first_version)
         named = {*self._versions.values(), *self.originals.values()}
-        types, listed = self._other_types | self._unsure_types, 0
+        unidentified_types = self._other_types | self._unsure_types
+        events_in_parts = 0
         for part in self._parts.values():
             following = range(part.first_version + 1, part.last_version + 1)
-            if not (types.isdisjoint(part.types) or named.issuperset(following)):
+            # A part names only its first event. An unidentified event may be one of the following ones.
+            if not (unidentified_types.isdisjoint(part.types) or named.issuperset(following)):
                 return True
             named.difference_update(range(part.first_version, part.last_version + 1))
-            listed += part.events
-        return bool(types) and listed + sum(map(deleted.__contains__, named)) < len(deleted)
+            events_in_parts += part.events
+        named_outside_parts = sum(map(deleted.__contains__, named))
+        return bool(unidentified_types) and events_in_parts + named_outside_parts < len(deleted)

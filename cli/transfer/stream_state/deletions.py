@@ -12,7 +12,12 @@ imported ones. So the import first identifies the *copies* of the source's event
    therefore sends only what is missing, and a concurrent append only causes another attempt.
 
 An export omits deleted events, which leaves a *gap* in a stream's versions. A command then skips those
-versions (rule 106), and carries the ids of their events (rule 134).
+versions (rule 106), and carries the ids of their events (rule 134). It carries them as *deleted parts*: the
+first id, the count and the types of the events that one append had added to the stream.
+
+In this module, `removal.state` describes a stream in the source, and `head` describes it in the
+destination. In both, the events below `first_version` are deleted, and `deleted_at` is the version at which
+the whole stream was deleted, or 0. `head` is None for a stream that is deleted forever.
 """
 
 from __future__ import annotations
@@ -49,7 +54,7 @@ from allsource.storage.model.stream_names.snapshots import is_snapshot_stream
 _EVENT = struct.Struct(">Q16s")
 """A version and an event id."""
 _PARTS_BYTES = 32 << 10
-"""The size of the deleted parts that one command takes along, unless one is larger."""
+"""The most bytes of deleted parts in one command. A larger part gets a command of its own."""
 _IDS_LEFT_OUT = (
     "the ids of deleted events of {}, such as {!r}, are left out, because {}. A consumer group that handles"
     " the imported events again may store its deleted outputs again, and repeat their changes of timers."
@@ -87,12 +92,13 @@ def copy_key(stream: str, event_id: bytes) -> bytes:
     """The beginning of the id of each copy that `--undelete` makes of this event, a UUID of version 8. This
     derivation must never change, or a repeated import adds the events again."""
     key = bytearray(blake2b(event_id + stream.encode(), digest_size=COPY_KEY_BYTES).digest())
-    key[6], key[8] = key[6] & 0x0F | 0x80, key[8] & 0x3F | 0x80
+    key[6], key[8] = key[6] & 0x0F | 0x80, key[8] & 0x3F | 0x80  # the UUID's version and variant
     return bytes(key)
 
 
 async def stream_mark(destination: Destination, kind: _MarkKind, stream: str) -> Mark:
-    """Read a mark in which imports record a version of the stream for later imports:
+    """Read a mark (a named number in the cluster). Its `position` is a version of the stream that an
+    earlier import has recorded, or 0:
 
     - `kept`: the last event of the stream's own that `--behind` has kept at a version which the input
       deletes. An import without `--behind` must not take that event for a copy.
@@ -103,7 +109,7 @@ async def stream_mark(destination: Destination, kind: _MarkKind, stream: str) ->
     name = f"import:{kind}/{blake2b(stream.encode(), digest_size=12).hexdigest()}"
     with suppress(AccessDenied):
         return await destination.mark(partition_of(stream, destination.partitions), name)
-    return Mark(name, 0, 0)
+    return Mark(name, position=0, generation=0)
 
 
 class DeletedLine(NamedTuple):
@@ -145,7 +151,7 @@ class Removal(NamedTuple):
 
     @property
     def id_after_gap(self) -> bytes:
-        """The id of the event whose version has shown this gap."""
+        """The id of the first event after this gap; empty if it is unknown."""
         first = self.state.first_version
         return next((event_id for at, event_id in _EVENT.iter_unpack(self.later) if at == first), b"")
 
@@ -182,7 +188,10 @@ class InputStreams:
 
     def skips(self, stream: str, version: int) -> bool:
         """Whether versions are missing before this one."""
-        return version > 1 and version - 1 > self._last.get(stream, (0,))[0]
+        if version <= 1:
+            return False
+        last_version, _ = self._last.get(stream, (0, b""))
+        return version - 1 > last_version
 
     def add(self, stream: str, version: int, event_id: bytes) -> None:
         """Remember the id of a stream's next input event."""
@@ -245,14 +254,14 @@ class InputStreams:
         if removal.is_inferred:
             removal = removal._replace(later=self._later.setdefault(stream, bytearray()))
         version, event_id = self._last.get(stream, (0, b""))
-        if version < first:
+        if version < first:  # the stream's last event is deleted too
             self._last[stream] = first - 1, b""
         if self._all is None:
             return removal._replace(earlier=_EVENT.pack(version, event_id) if event_id else b"")
         if removal.is_inferred or self._undelete:  # the deletion lines that follow may erase these events
             return removal._replace(earlier=bytes(self._all.get(stream, b"")))
         removal = removal._replace(earlier=bytes(self._all.pop(stream, b"")))
-        if kept := [_EVENT.pack(*event) for event in removal.earlier_events() if event[0] >= first]:
+        if kept := [_EVENT.pack(at, id_) for at, id_ in removal.earlier_events() if at >= first]:
             self._all[stream] = bytearray().join(kept)
         return removal
 
@@ -293,7 +302,7 @@ class Removing:
         if self._not_recorded:
             yield _NOT_RECORDED.format(min(self._not_recorded))
         for why in sorted(set(self._left_out.values())):
-            streams = [stream for stream, own in self._left_out.items() if own == why]
+            streams = [stream for stream, reason in self._left_out.items() if reason == why]
             yield _IDS_LEFT_OUT.format(pluralize(len(streams), "stream"), min(streams), why)
 
     async def apply(self, removal: Removal, *, is_repeated: bool = False) -> bool:
@@ -308,7 +317,7 @@ class Removing:
                 for command in await self._commands(removal, head, is_repeated=is_repeated):
                     await self._run(command, head, removal)
                     has_changed = True
-                    if command.skip_to:
+                    if command.skip_to:  # it has carried the parts beyond the stream's end
                         unsent_parts = [part for part in unsent_parts if part.first_version <= head.version]
                 if unsent_parts and not is_repeated:
                     await self._check_known(removal.stream, unsent_parts[-1])
@@ -325,13 +334,13 @@ class Removing:
         if command.operation == "delete" and not command.forever:
             command = await self._sparing_timers(command, head, removal)
         skipped = [part for part in removal.parts if head.version < part.first_version <= command.skip_to]
-        *first, last = _portions(skipped)
-        for parts in first:
+        *earlier_portions, last_portion = _portions(skipped)
+        for parts in earlier_portions:
             end = parts[-1].last_version
             step = Deletion("truncate", command.stream, before=end + 1, skip_to=end)
             await self._send(step, head, removal, parts)
-            head = Head(end, end + 1)
-        await self._send(command, head, removal, last)
+            head = Head(version=end, first_version=end + 1)
+        await self._send(command, head, removal, last_portion)
 
     async def _sparing_timers(self, command: Deletion, head: Head, removal: Removal) -> Deletion:
         """The command to send for the deletion of a whole stream, which would cancel all its timers.
@@ -360,10 +369,12 @@ class Removing:
     async def _send(
         self, command: Deletion, head: Head, removal: Removal, parts: Sequence[DeletedPart]
     ) -> None:
-        """Send one command with these deleted parts, and with the start of their window (rule 134). An
-        older node gets the command alone."""
+        """Send one command with these deleted parts, and with `from_us`, the start of the period in which
+        the cluster remembers deleted ids (rule 134). A node that supports neither gets the command
+        alone."""
         time_us, from_us = removal.timestamp_us, 0
-        if time_us and command.operation != "erase":  # the record is dated by the events around it
+        # `time_us` comes from the events around the deletion, and may be too early to start that period.
+        if time_us and command.operation != "erase":
             now_us = time.time_ns() // 1000
             from_us = now_us if parts else min(removal.deleted_us, now_us)
         if parts or from_us > time_us:
@@ -387,7 +398,7 @@ class Removing:
         if removal.state.erased:
             self._unmatched[removal.stream] = head.first_version - 1
         if not head.has_events:
-            return await self._commands_by_version(removal, head, 0) if self._whole else []
+            return await self._commands_by_version(removal, head, known=0) if self._whole else []
         if self._renumbers:
             return await self._commands_by_id(removal, head, is_repeated=is_repeated)
         state = removal.state
@@ -422,7 +433,8 @@ class Removing:
         ):
             verified_version = last_deleted
         # Stop if a readable version that the input lists or deletes is still unverified.
-        if max(last_deleted, version) >= max(verified_version + 1, head.first_version):
+        first_unverified = max(verified_version + 1, head.first_version)
+        if max(last_deleted, version) >= first_unverified:
             raise _other_events(removal.stream, head, last_deleted)
         return await self._commands_by_version(removal, head, verified_version)
 
@@ -439,6 +451,7 @@ class Removing:
             return True
         copies, start = removal.copies(), max(parts[0].first_version, head.first_version)
         async for event in self._destination.events(removal.stream, start, version):
+            # At the first event read: the destination may have truncated the first part's beginning.
             if parts[0].first_version < start == event.version:
                 copies.begin_within(parts[0], start, await self._time_of(parts[0], event, removal.place))
             copies.add(event)
@@ -455,10 +468,11 @@ class Removing:
         position = await destination.append_with(later.stream, part.first_id)
         if position is not None and position == await destination.append_with(later.stream, later.id):
             return later.timestamp_us
-        first = NewEvent(
-            part.types[0], b"0", id=part.first_id
-        )  # release 0.4 matches it once it is scavenged
-        stored = await destination.parts_from([Stored(later.stream, 0, first, place, labels=later.labels)])
+        # The lookup takes a whole event, so b"0" stands in for the unknown data. Only a node of release 0.4
+        # compares the data, and only until it has physically removed the deleted event's data.
+        first = NewEvent(part.types[0], b"0", id=part.first_id)
+        wanted = Stored(later.stream, version=0, event=first, place=place, labels=later.labels)
+        stored = await destination.parts_from([wanted])
         return stored[first.id].timestamp_us if stored else 0
 
     async def _commands_by_version(self, removal: Removal, head: Head, known: int) -> list[Deletion]:
@@ -467,16 +481,19 @@ class Removing:
         stream, state = removal.stream, removal.state
         first, deleted_at = state.first_version, state.deleted_at
         clipped = ((max(low, head.first_version), min(high, known)) for low, high in state.erased)
-        commands = await self._erasure(stream, head, tuple(span for span in clipped if span[0] <= span[1]))
+        to_erase = tuple((low, high) for low, high in clipped if low <= high)
+        commands = await self._erasure(stream, head, to_erase)
         if self._spares(removal) and head.has_events and head.first_version < first:
             return commands
-        skip_to = first - 1 if first - 1 > head.version else 0
-        is_deleted = deleted_at == first - 1 >= max(head.version, 1)
-        if state.forever or (is_deleted and head.deleted_at < deleted_at):
+        last_deleted = first - 1
+        skip_to = last_deleted if last_deleted > head.version else 0  # a shorter stream advances to it
+        was_deleted_whole = deleted_at == last_deleted  # and not truncated since; also true if both are 0
+        deletes_all_here = was_deleted_whole and deleted_at >= 1 and deleted_at >= head.version
+        # The same events are gone here, but the stream counts as truncated instead of deleted and reopened.
+        is_only_truncated = was_deleted_whole and head.first_version == first and head.is_truncated
+        if state.forever or (deletes_all_here and head.deleted_at < deleted_at):
             commands.append(Deletion("delete", stream, forever=state.forever, skip_to=skip_to))
-        elif head.first_version < first or (
-            head.first_version == first == deleted_at + 1 and head.is_truncated
-        ):
+        elif head.first_version < first or is_only_truncated:
             commands.append(
                 Deletion("truncate", stream, before=first, skip_to=skip_to, deleted_at=deleted_at)
             )
@@ -492,6 +509,7 @@ class Removing:
         wanted = [
             (low, min(high, last)) for low, high in self._erased.get(stream, INTACT).erased if low <= last
         ]
+        # `blanks_all` says whether a state covers every version of a range.
         lacking = tuple(span for span in wanted if not erased.blanks_all(*span))
         while lacking and (head := await self._destination.head(stream)) is not None:
             try:
@@ -522,15 +540,16 @@ class Removing:
             self._not_recorded.add(stream)
         if not originals:
             return []
-        in_place = len(originals) == head.version + 1 - head.first_version
-        if self._whole and in_place and all(map(int.__eq__, originals, originals.values())):
+        has_only_copies = len(originals) == head.version + 1 - head.first_version
+        if self._whole and has_only_copies and all(at == original for at, original in originals.items()):
             return await self._commands_by_version(removal, head, head.version)
         # The copies have moved. `first` is a version in the source, and `before` is the version here of the
         # first event that must stay.
         first = 1 if self._spares(removal) else state.first_version
         before = head.first_version
-        while originals.get(before, first) < first:
+        while originals.get(before, first) < first:  # while it is the copy of a deleted event
             before += 1
+        # `erases(low, high)` says whether the input deletes or erases a source version in that range.
         erases = DeletionState(first, erased=state.erased).blanks
         erased = [at for at, original in originals.items() if at >= before and erases(original, original)]
         commands = await self._erasure(stream, head, merged((at, at) for at in erased))
@@ -539,19 +558,19 @@ class Removing:
                 f"allsource: {removal.place}: stream {stream!r} has other events before those that the"
                 " input deletes, so they are erased instead"
             )
-        if before > head.version and state.deleted_at == first - 1:
+        was_deleted_whole = state.deleted_at == first - 1
+        if before > head.version and was_deleted_whole:
             commands.append(Deletion("delete", stream, forever=state.forever))
         elif before > head.first_version:
-            is_reopened = state.deleted_at == first - 1
-            commands.append(
-                Deletion("truncate", stream, before=before, deleted_at=before - 1 if is_reopened else 0)
-            )
+            deleted_at = before - 1 if was_deleted_whole else 0  # the remaining events have reopened it
+            commands.append(Deletion("truncate", stream, before=before, deleted_at=deleted_at))
         return commands
 
     async def _originals(self, removal: Removal, head: Head, *, is_repeated: bool) -> dict[int, int]:
         """Map the version of each copy in the stream to its version in the source. Raises `StreamMismatch`
         if an event is in doubt."""
-        if not (removal.earlier or removal.state.erased) and removal.since >= removal.state.first_version:
+        deletes_nothing_new = removal.since >= removal.state.first_version
+        if not (removal.earlier or removal.state.erased) and deletes_nothing_new:
             return {}
         copies = removal.copies()
         async for event in self._destination.events(removal.stream, head.first_version, head.version):
@@ -598,7 +617,8 @@ class Removing:
 
     async def _erasure(self, stream: str, head: Head, versions: Ranges) -> list[Deletion]:
         """The commands to erase these versions, unless they are erased. An event that was imported without
-        data needs them too: snapshots and notices use the record."""
+        data needs the commands too, because snapshots and subscribers learn of an erasure only from its
+        deletion record."""
         commands = list(erasures(stream, versions))
         if head.erased < sum(high - low + 1 for low, high in versions):
             return commands

@@ -3,6 +3,7 @@
 
 If the source has erased a timer, an import merely cancels its copy, which writes no deletion record. Purges
 and the checks of backups look only at deletion records, so the import writes a barrier afterwards.
+A *barrier* is a deletion record that removes no event, and stands for the timers that have ended before it.
 
 A mark records the last barrier that was applied from each source partition. A repeated import thus writes a
 barrier that an interrupted one has missed, but does not write the same barrier again.
@@ -54,6 +55,7 @@ async def erasing_ended(
     try:
         for partition in needed:
             request = deletion_request(timer_barrier(partition, count), new_event_id(), count)
+            # `UNDATED_US` does not advance the partition's time, so events with old times still fit.
             request = request._replace(timestamp_us=UNDATED_US if keep_times else None)
             with suppress(NotFound):  # no timer has changed since the last barrier
                 await destination.retrying(destination.client._append_reserved, request, CALL_S)
@@ -74,7 +76,9 @@ async def _new_marks(
     marks = {}
     for source, (timestamp_us, version, is_settled) in barriers.items():
         # A barrier counts as newer once it is settled: the export has then read the timers after it.
-        new = Mark(f"import:barrier/{key}/{source}", 2 * version + is_settled, timestamp_us)
+        new = Mark(
+            f"import:barrier/{key}/{source}", position=2 * version + is_settled, generation=timestamp_us
+        )
         with suppress(AccessDenied):
             old = await destination.mark(source % destination.partitions, new.name)
             if (old.generation, old.position) >= (new.generation, new.position):
@@ -87,6 +91,7 @@ async def _has_had_timers(destination: Destination, partition: int) -> bool:
     """Whether a stream of the partition remembers a timer. True if the cluster does not say."""
 
     async def read() -> bool:
+        # With `fired_after=0`, `page.fired` lists every stream that remembers timers, fired or not.
         async for page in timer_pages(destination.client, ReadTimers(partition, fired_after=0)):
             if page.fired:
                 return True

@@ -43,6 +43,7 @@ class Erasures:
     async def is_imported(self, stream: str) -> bool:
         """Whether an import has applied an erasure that may concern the stream's deleted events."""
         if stream not in self._has_imported_erasure:
+            # The mark's position is the last deleted version that such an erasure may cover, or 0.
             self._has_imported_erasure[stream] = bool(
                 (await stream_mark(self._destination, "erased", stream)).position
             )
@@ -55,6 +56,8 @@ class Erasures:
             self._deleted_counts[partition] = {}
             with suppress(AccessDenied):  # the report warns of undeleted labels
                 if erased_us := await self._last_by_label_us():
+                    # Deletion records from before the deduplication window may be gone, so count the
+                    # deleted events no earlier than at its start.
                     until_us = max(erased_us, await self._destination.window_start_us())
                     self._deleted_counts[partition] = await self._destination.lost_until(
                         partition, until_us
@@ -62,5 +65,5 @@ class Erasures:
         return self._deleted_counts[partition].get(stream, 0)
 
     async def _last_by_label_us(self) -> int:
-        """The time of the cluster's last erasure by label, or 0."""
+        """The time of the cluster's last erasure by label, or 0. A mark in partition 0 holds it."""
         return (await self._destination.mark(0, LABEL_ERASURE_MARK)).position

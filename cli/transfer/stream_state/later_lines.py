@@ -57,8 +57,8 @@ class LaterLines:
     def _note_event(self, place: Place, stream: str, version: int, event_id: bytes) -> None:
         key = self._key(stream, place)
         self._last_versions[key] = max(version, self._last_versions.get(key, 0))
-        # The id of an undeleted copy is a UUID of version 8: the copy key, and then a version up to its
-        # own.
+        # The id of an undeleted copy is a UUID of version 8: a hash of the original id (the copy key),
+        # followed by a stream version that is at most the copy's own.
         if event_id[6] >> 4 == 8 and int.from_bytes(event_id[COPY_KEY_BYTES:]) <= version:
             self._copies.setdefault(key, {}).setdefault(event_id[:COPY_KEY_BYTES], set()).add(
                 (version, event_id)
@@ -71,8 +71,11 @@ class LaterLines:
         pending = {(item.version, item.event.id)}
         while copies and pending:
             pending.remove(oldest := min(pending))
-            for key in (copy_key(item.stream, oldest[1]), oldest[1][:COPY_KEY_BYTES]):
-                pending.update(each for each in copies.get(key, ()) if each[0] > oldest[0])
+            oldest_version, oldest_id = oldest
+            # Follow the later copies of this event and, if it is a copy itself, those of its original.
+            for key in (copy_key(item.stream, oldest_id), oldest_id[:COPY_KEY_BYTES]):
+                pending.update((at, id_) for at, id_ in copies.get(key, ()) if at > oldest_version)
+            # `blanks(low, high)` says whether a version in that range is erased or deleted.
             if any(erased.blanks(version, version) for version, _ in pending):
                 return True
         return False
@@ -113,6 +116,7 @@ class LaterLines:
             timers = self._timers.get(key, {})
             return item._replace(later_timers=frozenset(id_ for id_ in timers if timers[id_] > item.place))
         last, state = self._erased.get(key, (item.place, INTACT))
+        # Does a later line erase the event? Its version is 0 if its own line has none.
         if item.version and item.place < last and state.blanks(item.version, item.version):
             return item.erased()
         return item.erased() if self.has_erased_copy(item, state) else item

@@ -25,8 +25,8 @@ from allsource.storage.model.timer_state.timer_records import (
 from allsource.storage.model.timers import HISTORY_MAX, KEY_BYTES, FiredTimers, timers_of
 
 _REVISIONS = range(4096)
-"""Release 0.4 hashed the revision of the stream's timer record into a copy's id. These revisions are
-tried."""
+"""Release 0.4 hashed the revision (the change counter) of the stream's timers into a copy's id. That
+revision is unknown, so each of these is tried."""
 
 
 class Original(NamedTuple):
@@ -41,6 +41,7 @@ class Original(NamedTuple):
             return False
         if fingerprint_of(*self) == fingerprint_of(copy.name, copy.due_us, copy.event.id):
             return True
+        # The event ids differ. Test whether release 0.4 has derived the copy's id from this timer's.
         stored = StoredTimer(copy.name, copy.due_us, (copy.event.id, *copy.event[1:]), copy.labels)
         timer = Timer(copy.name, copy.due, NewEvent.json(copy.event.type, id=self.id))
         return has_event_of(stored, timers_of(copy.stream, timer)[0], _REVISIONS)
@@ -64,8 +65,9 @@ async def end_fired(client: Client, source: FiredTimers, pending: Sequence[Pendi
     """Cancel each `pending` timer whose original has fired.
 
     `source` is what the source remembers of the stream's timers: `keys` has the digests of the fired names,
-    and `ended` identifies past timers. Returns it with the originals added to `ended`, so that importing it
-    marks their names as fired.
+    and `ended` identifies past timers. Each entry of `ended` (a *setting*) begins with the digest of its
+    timer's name. Returns `source` with the originals added to `ended`, so that importing it marks their
+    names as fired.
     """
     listed, new = {setting[:KEY_BYTES] for setting in source.ended}, []
     for timer in pending:
@@ -76,7 +78,7 @@ async def end_fired(client: Client, source: FiredTimers, pending: Sequence[Pendi
                 await client.append(timer.stream, [], cancel_timers=[timer.name])
             if key not in listed:
                 new.append(setting_of_copy(key, original, timer.due_us))
-    return source._replace(ended=(*new, *source.ended)[-HISTORY_MAX:])
+    return source._replace(ended=(*new, *source.ended)[-HISTORY_MAX:])  # as many as a history holds
 
 
 async def possible_copies(client: Client, partitions: int, timers: Sequence[PendingTimer]) -> list[str]:
@@ -99,6 +101,7 @@ async def _fired_original(client: Client, copy: PendingTimer) -> bytes:
     none."""
     with suppress(NotFound, StreamDeleted):
         async for event in client.stream(copy.stream, types=[copy.event.type]):
+            # Copy and original share the first 6 bytes of their ids, which are cheap to compare.
             if event.id[:6] == copy.event.id[:6] and Original(
                 copy.name, copy.due_us, event.id
             ).is_original_of(copy):

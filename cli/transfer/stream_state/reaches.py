@@ -121,6 +121,7 @@ class ExportedEvents:
 
 
 def _point_of(event: Event) -> bytes:
+    """The event's time, partition and position, as bytes that sort by age."""
     return point_of(event.timestamp_us, event.partition, event.position)
 
 
@@ -130,6 +131,7 @@ class ImportedEvents:
     def __init__(self, destination: Destination, *, has_same_partitions: bool) -> None:
         self._destination, self._has_same_partitions = destination, has_same_partitions
         self._found: dict[tuple[str, UUID], tuple[int, bytes]] = {}
+        """By stream and id, the partition and the `_point_of` of each event."""
 
     async def find(self, exported: Iterable[ExportedReach]) -> None:
         """Look up the events that these reaches name."""
@@ -151,12 +153,13 @@ class ImportedEvents:
                 if versions.pop(event.uuid, None) is not None:
                     self._found[stream, event.uuid] = event.partition, _point_of(event)
 
-        head = 0
+        head = 0  # the stream's newest version
         for event_id, version in list(versions.items()):
             page, head = await self._destination.read(stream, version, 1)
             take(page)
             if event_id in versions:
                 break
+        # `take` has removed the ids that were found. If none is left, the range to scan is empty.
         async with aclosing(self._destination.events(stream, 1, head if versions else 0)) as events:
             async for event in events:
                 take([event])
@@ -173,5 +176,6 @@ class ImportedEvents:
         for each in exported:
             if found := self._found.get((each.stream, each.id)):
                 is_for_one = self._has_same_partitions and not each.all_partitions
-                reaches.append(Reach(each.key, found[0] if is_for_one else ALL_PARTITIONS, found[1]))
+                partition, point = found
+                reaches.append(Reach(each.key, partition if is_for_one else ALL_PARTITIONS, point))
         return packed_reaches(reaches)

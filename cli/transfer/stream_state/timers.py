@@ -9,9 +9,18 @@ Each run of `export` ends with two kinds of line:
   has *reaches*: the last events for which groups have changed the timers. A group that handles the imported
   events again then repeats no change.
 
-A repeated import sets nothing twice, because a stream remembers its imported timers. Release 0.4 only
-recognizes the retry of a whole append. So each timer gets an append of its own, which stays the same when
-the export grows.
+A repeated import sets nothing twice, because a stream remembers its imported timers. A node of release
+0.4 does not, and only recognizes the retry of a whole append. So each timer gets an append of its own,
+which stays the same when the export grows.
+
+A stream's history is an `EndedTimers` in a file, a `FiredTimers` in a request, and a row of `page.fired` in
+a response. Despite these names, each covers fired, cancelled and pending timers. It holds *keys*, which are
+short hashes (`key_of`). The main fields of a request are:
+
+- `keys`: the keys of the names whose newest timer has fired.
+- `ended`: a *setting* for the newest timer of each name. Its first `KEY_BYTES` are the key of the name.
+- `edition`: the time and the *revision* (a counter) of the last change of the stream's timers.
+- `cleared`: the revision at which a deletion last removed all the stream's timers.
 """
 
 from __future__ import annotations
@@ -110,7 +119,8 @@ class ExportedTimers(NamedTuple):
     positions: dict[int, int]
     """By partition, the position at which they were pending."""
     unfinished: list[EventSource]
-    """The sources whose cursor lies inside an append that changed timers. They need its other events."""
+    """The partitions or tags whose cursor lies inside an append that changed timers. The export must first
+    write the rest of that append."""
     ended: list[EndedTimers]
     """The histories that have changed since the previous run."""
     indexes: dict[int, int]
@@ -124,13 +134,14 @@ async def pending_at(
 ) -> ExportedTimers:
     """Read the timers as they were at the cursor, even if they have fired since. To get the ended timers
     too, pass the `indexes` of the earlier runs as `ended_after`."""
-    found = ExportedTimers([], {}, [], [], {}, {})
+    found = ExportedTimers(timers=[], positions={}, unfinished=[], ended=[], indexes={}, changed={})
     reaches: dict[str, tuple[int, bytes]] = {}
 
     async def read(source: EventSource) -> None:
         position = found.positions[source.partition] = await _position_before(
             client, source, cursor[source]
         )
+        # Ask for the histories that have changed after this log index: 0 means all, and None means none.
         after = None if ended_after is None else ended_after.get(source.partition, 0)
         request, index = ReadTimers(source.partition, at_position=position, fired_after=after), None
         async for page in timer_pages(client, request):
@@ -151,8 +162,8 @@ async def pending_at(
         await for_each(cursor, read)
     except UpgradeRequired:
         if ended_after is None:  # a cluster has no timers until every member runs 0.4
-            return ExportedTimers([], {}, [], [], {}, {})
-        if (await client.cluster()).get("has_format_4"):
+            return ExportedTimers(timers=[], positions={}, unfinished=[], ended=[], indexes={}, changed={})
+        if (await client.cluster()).get("has_format_4"):  # the log format that can hold timers
             note(_ENDED_LEFT_OUT.format("export"))
         return await pending_at(client, selection, cursor)
     found.timers.sort(key=lambda timer: timer.stream)
@@ -171,9 +182,9 @@ async def _add_reaches(
 
     async def add(at: int) -> None:
         ended = found.ended[at]
-        partition, own = reaches[ended.stream]
-        found.ended[at] = msgspec.structs.replace(ended, reaches=await events.exported(own))
-        if events.lacks_event_of(own):  # the next run has the event, and must write the line again
+        partition, packed = reaches[ended.stream]
+        found.ended[at] = msgspec.structs.replace(ended, reaches=await events.exported(packed))
+        if events.lacks_event_of(packed):  # the next run has the event, and must write the line again
             found.indexes.pop(partition, None)
 
     try:
@@ -192,7 +203,7 @@ def _ended_of(page: TimersPage, selection: Selection) -> list[EndedTimers]:
         EndedTimers(
             row.stream,
             row.keys,
-            tuple(keys for keys in row.ended if keys[:KEY_BYTES] not in omitted[row.stream]),
+            tuple(setting for setting in row.ended if setting[:KEY_BYTES] not in omitted[row.stream]),
             row.earlier,
             row.cleared,
             edition=row.edition,
@@ -214,7 +225,7 @@ async def _position_before(client: Client, source: EventSource, number: int) -> 
 
 
 def has_stream(selection: Selection, stream: str) -> bool:
-    """Whether the export selects the stream."""
+    """Whether the export selects the stream. An empty `selection.tag` allows any tag."""
     return stream.startswith(selection.prefix) and selection.tag in ("", tag_of(stream))
 
 
@@ -237,11 +248,13 @@ async def without_removed(
         now = {key for row in page.fired for key in row.keys}
         cleared = max([ended.cleared, *(row.cleared for row in page.fired)])
         fired = tuple(filter(now.__contains__, ended.fired))
+        # The updated history must count as newer than the one that was read.
         edition = ended.edition and ended.edition._replace(revision=ended.edition.revision + 1)
         return msgspec.structs.replace(ended, fired=fired, cleared=cleared, edition=edition)
 
     ended = [await remaining(each) if each.stream in streams else each for each in found.ended]
-    # These are read last, so that no timer is exported with the `cleared` of a deletion that removed it.
+    # Read the pending timers after the histories. Otherwise the export could list a timer as pending,
+    # together with a history that already includes the deletion of that timer.
     with_pending = streams.intersection(timer.stream for timer in found.timers)
     ids = {timer.event.id for stream in with_pending for timer in await client.timers(stream)}
     return found._replace(
@@ -279,12 +292,22 @@ def _ended_in(record: Record) -> EndedTimers:
 def _replacing(earlier: FiredTimers | None, ended: EndedTimers) -> FiredTimers:
     """Convert a line of ended timers to a request. `earlier` is the result for the stream's previous line.
     An unchanged state gives an equal request, which the cluster recognizes as a retry."""
-    new = FiredTimers(ended.stream, ended.fired, (), 0, ended.history, ended.earlier, cleared=ended.cleared)
+    new = FiredTimers(
+        ended.stream,
+        keys=ended.fired,
+        former_keys=(),
+        number=0,
+        ended=ended.history,
+        earlier=ended.earlier,
+        cleared=ended.cleared,
+    )
     new = new._replace(edition=ended.edition, omitted=ended.omitted, retired=ended.retired)
     if earlier is None:
         return new
     if earlier._replace(former_keys=(), number=0) == new:
         return earlier
+    # `former_keys` are the names that only earlier lines list as fired, up to as many as a stream
+    # remembers. `number` counts the changes, so that a return to an earlier state is not taken for a retry.
     fired = set(ended.fired)
     former = tuple(key for key in (*earlier.former_keys, *earlier.keys) if key not in fired)
     return new._replace(former_keys=former[-FIRED_MAX:], number=earlier.number + 1)
@@ -326,6 +349,7 @@ class InputTimers:
         """How many of the cluster's pending timers have ended during the import, without a new one."""
         self._in_export = header is not None
         self._source = key_of(header.cluster_id, founding_digest(header.export)) if header else b""
+        """Identifies the exporting cluster; empty if the input is not an export."""
         self._partial = partial
         self._newest: dict[str, dict[str, tuple[PendingTimer, Place]]] = {}
         """The timers of the latest run, by stream and name."""
@@ -347,6 +371,7 @@ class InputTimers:
         self._partitions = header.partitions if header else 0
         self._header = header
         self._barriers: dict[int, Barrier] = {}
+        """By source partition, its newest deletion record that may have erased timers."""
         self._ended_lines = 0
         self._is_too_old = False
         """Whether the cluster cannot take the ended timers."""
@@ -356,17 +381,19 @@ class InputTimers:
         `InvalidRequest`."""
         if "ended_timers" in fields_of(record):
             ended = _ended_in(record)
-            earlier = self._ended[ended.stream][0] if ended.stream in self._ended else None
+            earlier, _ = self._ended.get(ended.stream, (None, None))
             self._ended[ended.stream] = _replacing(earlier, ended), record.place
             self._reaches[ended.stream] = ended.reaches
             self._ended_lines += 1
             return
         timer = timer_in(record)
+        # A copy keeps its original's event id, if that has the form which a cluster gives to timers.
         keeps_id = self._in_export and may_be_timer_id(timer.event.id)
         if keeps_id and (other := self._streams.setdefault(timer.event.id, timer.stream)) != timer.stream:
             raise InvalidRequest(
                 f"a timer of stream {other!r} has the same event id; give this one a new id"
             )
+        # A new list of timers begins with a section's first timer line, or after further events.
         if not self._lines or events != self._events:
             self._supersede()
         self._events, self._lines = events, self._lines + 1
@@ -389,7 +416,7 @@ class InputTimers:
         self._barriers = end.timer_barriers
         if not lines:
             self._supersede()
-        if lines == end.timers and not end.continues:
+        if lines == end.timers and not end.continues:  # the run has ended, and its list is complete
             for stream, listed in self._listed.items():
                 if gone := listed - self._originals(stream):
                     self._gone.setdefault(stream, set()).update(gone)
@@ -447,6 +474,7 @@ class InputTimers:
             await self._set_pending(destination, stream)
             progress.passed(1, progress.events / len(streams))
 
+        # On exit, this records that the source has erased timers, so their copies count as deleted data.
         async with erasing_ended(
             destination, self._header, self._barriers, keep_times=keep_times, partial=self._partial
         ):
@@ -468,7 +496,8 @@ class InputTimers:
         left = dict(self._newest.get(stream, {}))
         every = await _not_fired(destination, stream, [timer for timer, _ in left.values()])
         # One append per timer, unless the stream could not remember that many appends.
-        for some in [every] if len(every) > REQUESTS_MAX // 2 else [[timer] for timer in every]:
+        appends = [every] if len(every) > REQUESTS_MAX // 2 else [[timer] for timer in every]
+        for some in appends:
             try:
                 for timer in await self._set(destination.client, stream, some):
                     self.set_count += 1
@@ -479,7 +508,8 @@ class InputTimers:
             except Unavailable:
                 raise
             except Rejected as error:
-                raise at_line(left[some[0].name][1], error) from None
+                _, place = left[some[0].name]
+                raise at_line(place, error) from None
         here = await destination.timers(stream) if left else {}
         known = sum(name in here and here[name].due_us == timer.due_us for name, (timer, _) in left.items())
         self.known += known
@@ -516,6 +546,7 @@ class InputTimers:
         events = ImportedEvents(destination, has_same_partitions=is_same)
         await events.find(each for own in every.values() for each in own)
         missing = [stream for stream, own in every.items() if not events.has(own)]
+        # A reach that applies to all partitions relies on the order of the events' times across them.
         by_time = [
             stream
             for stream, own in every.items()
@@ -555,9 +586,12 @@ class InputTimers:
         that the cluster reports the fired ones. Those and the outdated ones are dropped, and the rest is
         sent again."""
         names = [timer.name for timer in timers]
-        origin = FiredTimers(stream, (), (), 0, (), b"", source=self._source)
+        # An empty history, which only tells the cluster where the timers come from.
+        origin = FiredTimers(
+            stream, keys=(), former_keys=(), number=0, ended=(), earlier=b"", source=self._source
+        )
         if stream in self._ended:
-            ended = self._ended[stream][0]
+            ended, _ = self._ended[stream]
             origin = origin._replace(cleared=ended.cleared, edition=ended.edition)
         while timers:
             new = [Timer(timer.name, timer.due, timer.event, timer.labels) for timer in timers]
@@ -570,7 +604,9 @@ class InputTimers:
                 names = [name for name in names if name not in fired]
                 continue
             except InvalidRequest as error:
-                if error.details.get("reason") != OLDER_EXPORT:
+                if (
+                    error.details.get("reason") != OLDER_EXPORT
+                ):  # timers have ended or moved since the export
                     raise
                 older = set(error.details["names"])
                 timers = [each for each in timers if each.name not in older]
@@ -598,14 +634,14 @@ async def _not_fired(
     destination: Destination, stream: str, timers: list[PendingTimer]
 ) -> list[PendingTimer]:
     """The timers whose events the stream does not have yet. A later export can have brought such an event
-    without the timer's history: one of release 0.4, or one imported without timers."""
+    without the timer's history, if release 0.4 wrote that export, or if it was imported without timers."""
     now_us = time.time_ns() // 1000
     due = {timer.event.id for timer in timers if timer.due_us <= now_us}
     ids, fired = list(due), set()
     while (at := await destination.first_known(stream, ids)) is not None:
         fired.add(ids[at])
         del ids[: at + 1]
-    if due - fired:  # an import need not have indexed the id
+    if due - fired:  # `first_known` finds only the first id of each append, so scan the stream too
         with suppress(NotFound, StreamDeleted, AccessDenied):
             fired |= {event.id async for event in destination.client.stream(stream) if event.id in due}
     return [timer for timer in timers if timer.event.id not in fired]

@@ -129,7 +129,9 @@ class AppendRequest(NamedTuple):
     - `timestamp_us`: replaces the leader's time, for an import.
     - `after_us`: the highest timestamp that the writer has seen, or 0.
     - `labels`: the labels of each part; empty if no part has any.
-    - `condition_history`: `Condition.history`, which the condition's tuple does not hold.
+    - `condition_history`: the id of the log's *history* when the condition's events were read. A restore or
+      a forced recovery starts a new history.
+    - `firing`: marks the store's own request that appends the events of due timers.
     - `fired_timers`: an import's past timers of one stream (rule 139).
     - `repeated_timers`: the streams and names of the `timers` that a batch handler may already have set for
       some of its events (`subscriptions.outputs`).
@@ -139,7 +141,8 @@ class AppendRequest(NamedTuple):
     - `marks_history`: the marks move only if the log is in this history.
     - `keeps_ids`: the ids outlast the deduplication window (`kept_ids`).
     - `compares_data`: a retry may have other metadata and labels than the stored events.
-    - `own_key`: the `request_key` of an append without events, before a context changed its timers.
+    - `own_key`: the digest that identifies the retry of an append without events. It is computed before a
+      context adds metadata and labels to the timers.
     """
 
     parts: tuple[AppendPart, ...]
@@ -219,6 +222,7 @@ def append_part(
     """
     check_stream_id(stream)
     expected = ANY if expected_version == "any" else parse_expected(expected_version)
+    # Creating a stream with a reserved name is deprecated, and an error once `compat` stops tolerating it.
     if may_create_reserved(stream, expected) and not compat.tolerates("reserved_stream"):
         check_own_stream(stream, expected)
     packed = rows_of(events)
@@ -294,6 +298,7 @@ def policies_set_by(request: AppendRequest) -> Policies:
     part = request.parts[0]
     is_alone = len(request.parts) == 1 and not request.marks and request.timestamp_us is None
     is_valid = is_alone and part.stream == POLICY_STREAM and part.expected != EXISTS
+    # For an invalid request, `policies_in` gets no chunks, and raises the error.
     return policies_in(part.chunks if is_valid else ())
 
 
@@ -334,7 +339,7 @@ def _partition_with_checks(request: AppendRequest, partition_count: int) -> int:
             limit=STREAMS_MAX,
             actual=len(request.checks),
         )
-    deletion_in(request)
+    deletion_in(request)  # raises for a deletion, which cannot have checks
     for stream, _ in request.checks:
         check_stream_id(stream)
     unchecked = request._replace(checks=())
@@ -456,6 +461,7 @@ def _check_outside(request: AppendRequest, limits: AppendLimits, *, is_system: b
     parts: tuple[tuple[str, object, tuple[Chunk, ...]], ...] = request.parts
     for stream, expected, chunks in parts:
         size += size_of(chunks)
+        # `EXISTS` (-2) is the lowest of the numbers that encode "exists", "any" and "no_stream".
         if type(expected) is not int or not EXISTS <= expected <= NUMBER_MAX:
             raise InvalidRequest(
                 'an expected version must be "any", "no_stream", "exists" or a version, not'

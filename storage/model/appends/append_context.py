@@ -3,6 +3,8 @@
 A retry can run in another context, and so get other metadata and labels. The append therefore sets
 `compares_data`, and the leader ignores those differences. If a node is too old for that option, the retry
 copies the metadata and labels of the stored events instead (`as_stored`).
+
+A `PackedEvent` is the tuple `(id, type, data, metadata, encoding)`.
 """
 
 from __future__ import annotations
@@ -68,6 +70,7 @@ def context_of(metadata: Mapping[str, Any], labels: Iterable[str] = ()) -> Appen
 def correlation_of(event: Event) -> str:
     """The `correlation_id` that the event's effects get: its own if that fits into a label, or its id."""
     with suppress(ValueError, InvalidRequest):
+        # A missing id (b"0" is not a JSON string) and an empty one both raise, and so get the fallback.
         own = msgspec.json.decode((members_of(event.metadata) or {}).get(CORRELATION_ID, b"0"), type=str)
         check_label(own and CORRELATION_LABEL + own)
         return own
@@ -104,7 +107,7 @@ def with_context(request: AppendRequest, context: AppendContext, *, compress: bo
         chunks: tuple[Chunk, ...], labels: tuple[str, ...]
     ) -> tuple[tuple[Chunk, ...], tuple[str, ...]]:
         events = unpack_chunks(chunks)
-        if any(event[2:] == (b"", b"", JSON) for event in events):
+        if any(event[2:] == (b"", b"", JSON) for event in events):  # an erased event
             return chunks, labels
         if context.metadata:
             chunks = _repacked(events, lambda event: _merged(event[3], context.metadata), compress)
@@ -156,6 +159,7 @@ def _merged(metadata: bytes, added: Mapping[str, bytes]) -> bytes:
     new = [b"%b:%b" % (msgspec.json.encode(key), raw) for key, raw in added.items() if key not in own]
     if not new:
         return metadata
+    # Replace the object's closing brace with a comma, or begin a new object if there are no members.
     return (metadata.rstrip()[:-1] + b"," if own else b"{") + b",".join(new) + b"}"
 
 

@@ -56,7 +56,7 @@ class Field(NamedTuple):
     """The cost of a value, which need not be valid. None for a value of fixed size."""
     grant: Grant | None
     names: Callable[[AppendRequest], Iterable[str]] = lambda request: ("",)
-    """The names for which it needs the grant."""
+    """The names for which it needs the grant. "" stands in if the grant concerns no name."""
     is_plain: bool = False
     """Whether a fast path for one part serves it."""
     is_conditional: bool = False
@@ -99,6 +99,8 @@ def _of_cancellations(cancellations: Sequence[CancelTimer]) -> Cost:
 
 
 def _of_fired(fired: FiredTimers) -> Cost:
+    """The cost of an import's past timers, counted in digests of `KEY_BYTES`. An entry of `ended` has
+    three, and each digest is charged two more bytes for its encoding."""
     count = len(fired.keys) + len(fired.former_keys) + len(fired.cancelled)
     joined = fired.earlier, fired.source, fired.reaches, fired.omitted, fired.retired
     count += 3 * len(fired.ended) + sum(map(len, joined)) // KEY_BYTES + len(fired.edition or ())
@@ -107,7 +109,7 @@ def _of_fired(fired: FiredTimers) -> Cost:
 
 def _of_cause(cause: Cause) -> Cost:
     count = len(cause.before) + len(cause.after)
-    return Cost(9 * count, NAME_BYTES * count)
+    return Cost(9 * count, NAME_BYTES * count)  # an encoded position takes up to 9 bytes
 
 
 def _of_remembered(remembered: Remembered) -> Cost:
@@ -117,6 +119,7 @@ def _of_remembered(remembered: Remembered) -> Cost:
 
 
 def _names_in(field: str) -> Callable[[AppendRequest], Iterable[str]]:
+    """`Field.names` for a field whose items each begin with the name of a stream or a mark."""
     return lambda request: dict.fromkeys([item[0] for item in getattr(request, field)])
 
 
@@ -171,7 +174,8 @@ FIELDS = {
     # These only describe the changes of timers.
     "repeated_timers": Field(_of_names, None, protocol_3="recognize a repeated batch"),
     "cause": Field(_of_cause, None, protocol_3="recognize a repeated batch"),
-    # Its parts need a deletion that skips versions, and its time a `timestamp_us`. Those need the grants.
+    # It needs no grant of its own: it takes effect only with a deletion that skips versions, or with a
+    # `timestamp_us`, and both need grants.
     "remembered": Field(_of_remembered, None, protocol_3="import the ids of deleted events"),
     "receipt": Field(None, None, is_conditional=True, protocol_3="recognize a rejected request"),
     "marks_history": Field(None, None, is_conditional=True, protocol_3="check the history of marks"),

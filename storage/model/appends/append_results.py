@@ -1,5 +1,9 @@
 """What the writer of an append is told: the result of a stored append or of its retry, and whether a
-rejection is final."""
+rejection is final.
+
+A *part* is the events that an append adds to one stream, and *chunks* hold them in packed form. An unpacked
+event is the tuple `(id, type, data, metadata, encoding)`. An erased one is `(id, type, b"", b"", JSON)`.
+"""
 
 from __future__ import annotations
 
@@ -56,6 +60,7 @@ def result_of(stored: StoredAppend, *, duplicate: bool) -> AppendResult:
         streams: tuple[AppendedStream, ...] = (
             new_tuple(AppendedStream, (part.stream, part.first_version, part.first_version + count - 1)),
         )
+        # The tag number of the last event. It stays 0 for a stream without a {tag}.
         number += count - 1 if number else 0
     else:
         count = sum([part.count for part in parts])
@@ -78,7 +83,7 @@ def _streams_of(parts: Sequence[Part]) -> tuple[AppendedStream, ...]:
 
 
 def _last_tag_number(parts: Sequence[Part], count: int) -> int:
-    """`AppendResult.tag_number` of an append of `count` events."""
+    """The number of the last of these `count` events under their streams' {tag}; 0 if they share none."""
     if not parts or not parts[0].first_tag_number or len({tag_of(part.stream) for part in parts}) > 1:
         return 0
     return min([part.first_tag_number for part in parts]) + count - 1
@@ -90,19 +95,21 @@ def result_of_retry(
     content: Sequence[Sequence[Chunk]],
     unmade: EventIdConflict | None = None,
 ) -> AppendResult | EventIdConflict:
-    """The outcome of an append with `DuplicateIds`. `content` holds the chunks of each stored part, which
-    may lack its first events or all of them.
+    """The outcome of an append that uses event ids of the `stored` append. `content` holds the chunks of
+    each stored part. After a deletion, they may lack the part's first events, or all of them.
 
     A retry gets the original result. It must have exactly the same events and labels; the order of its
-    streams, labels and marks does not matter. With `compares_data`, neither do its metadata and labels.
+    streams, labels and marks does not matter. With `compares_data`, metadata and labels are not compared.
     Deleted and erased events are compared by what is left of them: no digest of their data is kept, because
     the data could be guessed from it. Raises `Corrupt` if the stored data is corrupt.
 
-    `unmade` is the error to return if the stored append lacks some of the request's timer changes. A batch
-    handler of release 0.4, which sends no cause, cannot resolve that error. So if a longer batch has stored
-    all the request's events, and with them newer timer changes, that handler gets the ordinary conflict.
+    `unmade` is the error to return if the stored append lacks some of the request's timer changes. There is
+    one exception, for a consumer's batch handler of release 0.4. It sets no `request.cause`, and cannot
+    handle that error. It gets the ordinary conflict if a longer batch has stored all the request's events,
+    because that batch has also made newer timer changes.
     """
     if not request.parts:
+        # The request has no events, so its result lists no parts.
         marks = StoredAppend(stored.partition, stored.index, stored.first_position, (), stored.timestamp_us)
         return result_of(marks, duplicate=True)
     parts = request.parts
@@ -136,7 +143,7 @@ def result_of_retry(
         repeated := _repeated(parts, labels, stored, content, compares_data)
     ):
         conflict.details.update(stored=repeated, index=stored.index, timestamp_us=stored.timestamp_us)
-        if len(parts) == 1:  # an import asks in this way which of its events a deleted part held
+        if len(parts) == 1:  # tells an import up to which version the stored append had its events
             ends = [part.last_version for part in stored.parts if part.stream == parts[0].stream]
             conflict.details["last_version"] = max(ends)
     elif (part := _part_begun_by_erased(parts, stored)) is not None:
@@ -146,6 +153,7 @@ def result_of_retry(
             timestamp_us=stored.timestamp_us,
         )
     conflict.details.update(_answer_to_probe(parts, stored))
+    # The request is a shorter form of the stored append if every one of its parts was found there.
     is_shorter = len(conflict.details.get("stored", ())) == len(parts)
     return conflict if unmade is None or (is_shorter and request.cause is None) else unmade
 
@@ -158,9 +166,10 @@ def _answer_to_probe(parts: Sequence[AppendPart], stored: StoredAppend) -> dict[
     numbers: dict[bytes, int] = {}
     for number, part in enumerate(parts):
         chunk = part.chunks[0]
+        # A probe's part expects an impossible version, and has one uncompressed event.
         if (part.expected, chunk.count, chunk.codec) != (NEVER_MET, 1, PLAIN):
             return {}
-        numbers[unpack_chunks([chunk])[0][0]] = number
+        numbers[unpack_chunks([chunk])[0][0]] = number  # by the id of the part's only event
     begun: list[list[int]] = []
     for head in stored.parts:
         if (at := numbers.get(head.first_id)) is not None:
@@ -209,10 +218,13 @@ def _is_stored_as(stream: str, event: PackedEvent, stored: PackedEvent, compares
     """Whether `stored` is this event, possibly erased, or the record of this deletion."""
     if stream.startswith(DELETIONS):
         command = command_in(pack_chunks([event], compress=False))
+        # The ids must be equal, and so must the commands. `record_of` returns `(command, state)`.
         return event[0] == stored[0] and command.as_recorded() == record_of(stored[2], stored[3])[0]
+    # Compare everything except the metadata.
     if compares_data and event[:3] == stored[:3] and event[4] == stored[4]:
         return True
-    if stream.startswith(GROUPS) and stored[2] != event[2]:  # its error may have been removed
+    # The data of a consumer group's event can hold an error text, which may have been erased since.
+    if stream.startswith(GROUPS) and stored[2] != event[2]:
         event = event[0], event[1], without_error(event[1], event[2]), event[3], event[4]
     return stored in (event, (event[0], event[1], b"", b"", JSON))
 
@@ -226,7 +238,7 @@ def _repeated(
 ) -> list[list[int]]:
     """`[part number, version, position, tag number]` for each single-event part that the stored append also
     contains. A client uses these to resend only the other parts."""
-    wanted: dict[bytes, tuple[int, PackedEvent]] = {}
+    wanted: dict[bytes, tuple[int, PackedEvent]] = {}  # by event id: the part number and the event
     for number, part in enumerate(parts):
         if len(part.chunks) == 1 and part.chunks[0].count == 1:
             event = unpack_chunks(part.chunks)[0]
@@ -237,8 +249,10 @@ def _repeated(
     position = stored.first_position
     for head, chunks in zip(stored.parts, content, strict=True):
         kept = unpack_chunks(chunks)
+        # Each remaining event with its offset in the part. The deleted events were the first ones.
         remains = list(enumerate(kept, head.count - len(kept)))
         if len(kept) < head.count and head.first_id in wanted:
+            # Rebuild the deleted first event. If the part lists no types, use the requested event's type.
             first_type = head.types[0] if head.types else wanted[head.first_id][1][1]
             remains.insert(0, (0, (head.first_id, first_type, b"", b"", JSON)))
             remains[1:1] = _deleted_after_first(head, head.count - len(kept), parts, wanted)
@@ -249,6 +263,7 @@ def _repeated(
             is_same = parts[number].stream == head.stream and _is_stored_as(
                 head.stream, event, remnant, compares_data
             )
+            # `may_have_had`: the stored part has these labels, or may have lost them along with its data.
             if is_same and (compares_data or may_have_had(head, kept, labels[number])):
                 tag_number = head.first_tag_number + at if head.first_tag_number else 0
                 repeated.append([number, head.first_version + at, position + at, tag_number])
@@ -261,7 +276,7 @@ def _deleted_after_first(
 ) -> list[tuple[int, PackedEvent]]:
     """Reconstruct a part's deleted events after the first, as `(offset, event without data)`. The log has
     lost their ids, so the request's next events for the stream stand in, if their number and types fit."""
-    first = wanted[stored.first_id][0]
+    first = wanted[stored.first_id][0]  # the number of the request's part with that id
     following = [
         event
         for number, event in (wanted.values() if deleted > 1 else ())
@@ -299,7 +314,8 @@ def is_permanent(error: AllsourceError, request: object) -> bool:
     belong to other content.
     """
     if isinstance(error, ConditionFailed):
-        # Otherwise the tag can still reach the condition's `after`.
+        # "number" names a matching event, and "history" shows a restore or a recovery since the writer's
+        # read. Without either, the tag has not reached the condition's `after` yet, but still can.
         return "number" in error.details or "history" in error.details
     if isinstance(error, WrongExpectedVersion | WrongExpectedTag):
         expected, actual = error.details.get("expected"), error.details.get("actual")

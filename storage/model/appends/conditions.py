@@ -29,7 +29,7 @@ class Matched(NamedTuple):
 
 class Unfinished(NamedTuple):
     """No event up to the tag number `checked_to` matches, and later ones were not examined. The caller may
-    rely on that once nothing that is in the log now can be lost."""
+    rely on that once all entries that the log has now are committed and durable."""
 
     checked_to: int
 
@@ -37,7 +37,7 @@ class Unfinished(NamedTuple):
 def check_condition(condition: Condition, streams: Sequence[str]) -> None:
     """Raise `InvalidRequest` unless an untrusted condition is valid for an append to these streams."""
     tags = set(map(tag_of, streams))
-    if len(tags) != 1 or "" in tags:
+    if len(tags) != 1 or "" in tags:  # "" is the tag of a stream without one
         raise InvalidRequest(
             "fail_if concerns the events of one {tag}, so the append must write events, and all its streams"
             " must have the same {tag}"

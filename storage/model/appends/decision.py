@@ -202,6 +202,7 @@ def decide(
             data.append(packed)
     if request.labels:
         decided = [with_content(p, p.chunks, own) for p, own in zip(decided, request.labels, strict=True)]
+    # `keeping` advances a mark that flags the append, so that its ids outlast the deduplication window.
     marks = keeping(log.mark(KEPT_IDS_MARK)) if request.keeps_ids else request.marks
     return NewAppend(Append(tuple(decided), marks), tuple(data))
 
@@ -223,13 +224,15 @@ def _earliest_known(
 
 
 def _decide_receipt(request: AppendRequest, key: ReceiptKey, log: DecisionLog) -> ExpectationFailed | None:
-    """The rejection of an earlier copy of the request, if that has left a receipt."""
+    """The rejection of an earlier copy of the request, if that has left a *receipt*: four marks that
+    store the idempotency key, a digest of the body, the outcome, and a detail of the outcome."""
     if log.mark(key.ring_mark) is None:
         return None
     for slot in range(SLOTS):
         names = key.marks(slot)
         if (first := log.mark(names[0])) is None or first.position != key.key:
             continue
+        # The digest, the outcome and the detail.
         values = [mark.position for mark in map(log.mark, names[1:]) if mark is not None]
         if len(values) < len(names) - 1:  # a restore into scavenged history has lost some
             continue
@@ -251,7 +254,7 @@ def _expectation_of(request: AppendRequest) -> tuple[str, int]:
         return request.parts[0].stream, request.parts[0].expected
     if request.checks:
         return request.checks[0].stream, request.checks[0].expected
-    return "".join(request.timer_streams()[:1]), ANY
+    return "".join(request.timer_streams()[:1]), ANY  # the first stream with timer changes, or ""
 
 
 def _decide_guards(
@@ -302,6 +305,7 @@ def _decide_condition(
     after = condition.after
     last, index = log.tag(tag)
     named = request.condition_history
+    # A restore starts a new history and reuses tag numbers, so `after` is valid only in the named one.
     if after and named is not None and named != (history := log.history()):
         return ExpectationFailed(ConditionFailed(tag, after, last_number=last, history=history), index)
     if after > last:  # the writer has read events that this log does not have
@@ -330,11 +334,13 @@ def _decide_deletion(
         return ExpectationFailed(InvalidRequest("only an import into a cluster can skip versions"), index)
     if command.skip_to > abs(version) and log.deletion(stream).forever:
         return ExpectationFailed(StreamDeleted(stream), index)
+    # The stream never existed. Skipping versions creates it, unless its name is reserved, "." or "..".
     if version == 0 and (not command.skip_to or stream[:1] == SYSTEM_PREFIX or stream in DOT_SEGMENTS):
         return ExpectationFailed(nothing_to_remove(stream), index)
     state = applied(command, log.deletion(stream), abs(version))
     if isinstance(state, InvalidRequest):
         return ExpectationFailed(state, index)
+    # An import backdates this record, so it says separately when the deduplication window begins.
     if request.remembered is not None and request.timestamp_us is not None:
         from_us = max(state.remembered_from_us, request.remembered.from_us)
         state = msgspec.structs.replace(state, remembered_from_us=from_us)
@@ -344,7 +350,9 @@ def _decide_deletion(
 def _decide_barrier(
     chunks: Sequence[Chunk], command: Deletion, log: DecisionLog
 ) -> NewAppend | ExpectationFailed:
-    """A partition needs a timer barrier only if a timer has changed since its last one (rule 126)."""
+    """A partition needs a timer barrier only if a timer has changed since its last one (rule 126). A
+    *barrier* is a deletion record that makes the timers that ended before it count as deleted data."""
+    # Where the log has the last change of timers, and the last barrier (zeros if there is none).
     change, last = log.mark(COUNT_MARK), log.mark(mark_name(command.stream)) or MarkAt(0, 0, 0, 0)
     if change is None or (change.index, change.ordinal) <= (last.index, last.ordinal):
         return ExpectationFailed(nothing_to_remove(command.stream), last.index)
@@ -360,6 +368,7 @@ def deletion_record(
     data = command.as_recorded().encode()
     stored = pack_chunks([(event_id, event_type, data, state.encode(), JSON)], compress=False)
     number = log.head(records)[0] + 1
+    # One event at version `number`, without a tag number.
     part = Part(records, number, 1, event_id, 0, (event_type,), chunk_heads(stored))
     marks = record_marks(command.stream, number, state, log.mark)
     return NewAppend(Append((part,), marks), (stored[0].data,))
@@ -369,8 +378,8 @@ def skipped_versions(request: AppendRequest, log: DecisionLog) -> list[NewAppend
     """The appends that must precede an accepted deletion, in its entry, if it skips versions (rule 106).
 
     They are what scavenging leaves of deleted events: a hollow part at the stream's first version, one at
-    its last, and those that the request has `remembered`. Other versions take no positions. Even release
-    0.3 can replicate these appends.
+    its last, and those that the request has `remembered`. Other versions take no positions. A *hollow* part
+    has versions, types and a first id, but no data. It needs no new format, so older nodes replicate it.
     """
     command = deletion_in(request)
     if command is None:
@@ -409,6 +418,7 @@ def _decide_marks(request: AppendRequest, log: DecisionLog) -> DuplicateIds | Ex
     if request.marks_history is not None and request.marks_history != log.history():
         return ExpectationFailed(HistoryChanged("the marks are of another history; nothing was written"), 0)
     stored = [log.mark(mark.name) for mark in request.marks]
+    # A retry of marks alone: each already has the requested `(position, generation)`.
     if not request.parts and all(
         before is not None and before[:2] == mark[1:]
         for before, mark in zip(stored, request.marks, strict=True)

@@ -1,8 +1,9 @@
 """Ids that outlast the deduplication window, so that no later import stores a row twice (rule 137).
 
-An append with `keeps_ids` moves the mark `KEPT_IDS_MARK`. Scavenging removes the data of its deleted events
-as usual, but keeps that move and the hollow parts. After the window, the ids still count as used for
-another append with `keeps_ids`, but as unused for all other appends.
+An append with `keeps_ids` is flagged in the log by advancing the mark (a named counter) `KEPT_IDS_MARK`.
+Scavenging removes the data of its deleted events as usual, but keeps that flag, and the versions, types and
+first id of each part. After the window, the ids still count as used for another append with `keeps_ids`,
+but as unused for all other appends.
 """
 
 from __future__ import annotations
@@ -22,4 +23,5 @@ def keeps_ids(marks: Sequence[Mark]) -> bool:
 def keeping(stored: MarkAt | None, earlier: int = 0) -> tuple[Mark, ...]:
     """The marks for an append with `keeps_ids`: one move of `KEPT_IDS_MARK` to its next position. `stored`
     is that mark in the log, and `earlier` counts the preceding appends that are not in the log yet."""
+    # The arguments are the name, the position and the generation, which never changes here.
     return (Mark(KEPT_IDS_MARK, (0 if stored is None else stored.position) + earlier + 1, 0),)

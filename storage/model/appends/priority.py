@@ -36,6 +36,7 @@ def priority_of(request: AppendRequest) -> Priority:
     """The priority of an append: the lowest of its streams."""
     if request.timers:
         return Priority.EVENTS
+    # A receipt is the outcome of a request, stored in marks so that a retry gets the same response.
     if not request.parts and request.marks and request.marks[0].name.startswith(RECEIPT_MARKS):
         return Priority.MEMBERSHIP
     return min((_of_stream(part.stream) for part in request.parts), default=Priority.BOOKKEEPING)

@@ -3,9 +3,9 @@
 A retry is normally recognized by its event ids. A rejected request stores none, so a delayed copy of it
 could succeed after the client was told that it failed. The leader finds the receipt, and rejects the copy.
 
-A receipt consists of marks, because they take no position, no read or export returns them, and scavenging
-removes their old values. A partition has `RINGS` rings of `SLOTS` receipts, and the request's key selects
-the ring. `node.http.receipts` writes them.
+A receipt consists of marks: named pairs of numbers, called position and generation. Unlike events, marks
+appear in no read or export, and scavenging removes their old values. A partition has `RINGS` ring buffers
+of `SLOTS` receipts, and the request's key selects the ring. `node.http.receipts` writes the receipts.
 
 The marks' names are not reserved, because a leader of release 0.4 accepts no reserved mark. Only an
 administrator may move them.

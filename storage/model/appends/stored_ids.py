@@ -71,10 +71,13 @@ class FoundAppend(NamedTuple):
 
     @classmethod
     def of(cls, result: AppendResult, parts: Iterable[tuple[int, int, int]]) -> FoundAppend:
-        streams = tuple([each for each in result.streams if each.stream])  # a filler has no name
+        # Scavenging replaces a long-deleted part with a placeholder whose stream name is empty.
+        streams = tuple([each for each in result.streams if each.stream])
+        # The slice is `index`, `first_position` and `last_position`.
         return cls(*result[1:4], streams, result.tag_number, result.timestamp_us, tuple(parts))
 
     def result(self, partition: int) -> AppendResult:
+        # The slice is the fields from `index` to `streams`, and True is `duplicate`.
         return AppendResult(partition, *self[:4], True, self.tag_number, self.timestamp_us)
 
 
@@ -97,7 +100,9 @@ class IdsPageBuilder:
     def __init__(self, request: LookupIds, partition: int) -> None:
         self._request, self._partition = request, partition
         self._answered = self._streams = 0
+        # By an append's first position: its result, and its `FoundAppend.parts`.
         self._appends: dict[int, tuple[AppendResult, list[tuple[int, int, int]]]] = {}
+        # By that position and a part's first id: the part's first and last version.
         self._versions: dict[tuple[int, bytes], tuple[int, int]] = {}
 
     @property
@@ -146,6 +151,7 @@ async def look_up(
     found: dict[int, StoredPart] = {}
     start = 0
     while start < len(raw):
+        # `str.__str__` gives the plain string in a subclass of `str`, such as an enum member.
         page = await fetch(LookupIds(str.__str__(stream), tuple(raw[start : start + IDS_MAX])))
         found.update((start + at, part) for at, part in parts_in(page) if part.first_version)
         start += page.answered
