@@ -39,7 +39,7 @@ from allsource.storage.model.printable import pluralize
 
 _MANIFEST = re.compile(rf"\w+/({ID})\.json")
 _SEGMENT = re.compile(rf"{SEGMENTS}/\.?({ID})-[0-9]+-[0-9]+\.log(\.\w+)?")
-"""Also matches the temporary file that a killed command leaves."""
+"""Group 1 is the id of the backup that wrote it. Also matches the temporary file of a killed command."""
 _T = TypeVar("_T")
 
 
@@ -166,7 +166,7 @@ class Archive:
         findings: dict[str, Findings] = {}
         needed_by: dict[Segment, list[str]] = {}
         for backup_id in ids:
-            findings[backup_id] = Findings([], [])
+            findings[backup_id] = Findings(faults=[], archived=[])
             try:
                 for segment in self.manifest(backup_id).segments():
                     needed_by.setdefault(segment, []).append(backup_id)
@@ -194,10 +194,8 @@ class Archive:
         for backup_id in ids[-keep:]:
             advice = "nothing was removed. Take a backup with --full, and keep only that"
             self.check_present(self.manifest(backup_id).segments(), advice)
-        backups, unfinished = (
-            ids[:-keep],
-            [backup_id for backup_id in self.ids(UNFINISHED) if backup_id <= ids[-1]],
-        )
+        backups = ids[:-keep]
+        unfinished = [backup_id for backup_id in self.ids(UNFINISHED) if backup_id <= ids[-1]]
         return Pruning(backups, unfinished, self._unused(backups, unfinished))
 
     def prune(self, plan: Pruning) -> Pruning:
@@ -206,7 +204,7 @@ class Archive:
             for backup_id in ids:
                 self.discard(backup_id, folder)
         self._check_gone(BACKUPS, [f"{BACKUPS}/{backup_id}.json" for backup_id in plan.backups])
-        files = self._unused((), ())
+        files = self._unused(backups=(), unfinished=())
         self._remove_all([(name, "") for name in files], "file")
         self._check_gone(SEGMENTS, files)
         return plan._replace(files=files)
@@ -228,13 +226,14 @@ class Archive:
 
     def purge_versions(self) -> int:
         """Remove the noncurrent versions of removed segments, and return their number."""
+        # Some stores list a version without its id. Such a version cannot be removed.
         versions = [(version.name, version.id) for version in self.retained().versions if version.id]
         self._remove_all(versions, "noncurrent version")
         return len(versions)
 
     def _remove_all(self, files: Collection[tuple[str, str]], noun: str) -> None:
-        """Remove these `(name, version id)` pairs. A locked file is reported after the others are
-        removed."""
+        """Remove these `(name, version id)` pairs; an empty id means the current file. A locked file is
+        reported after the others are removed."""
         refusals = []
         for name, version in files:
             try:
@@ -252,7 +251,7 @@ class Archive:
         reads only manifests."""
         sizes, removed = self.store.sizes(SEGMENTS), {*plan.backups, *plan.unfinished}
         kept: list[Manifest] = []
-        taken_us = 0
+        taken_us = 0  # the time of the newest complete backup
         for backup_id, folder in self.history():
             if backup_id not in removed:
                 with suppress(FileNotFoundError):  # another command has just completed or removed it
@@ -260,14 +259,17 @@ class Archive:
                     if folder == BACKUPS:
                         taken_us = kept[-1].taken_us
         if taken_us > time.time_ns() // 1000:  # a clock was ahead, so the backup may precede any deletion
-            return Remains(True, 0)
+            return Remains(may_hold_deleted=True, clean_before_us=0)
         segments = {segment.name: segment for manifest in kept for segment in manifest.segments()}
         # Nothing is known about the segments that an unfinished backup has not listed yet.
         unlisted = any(map(_SEGMENT.fullmatch, sizes.keys() - segments.keys() - plan.files.keys()))
+        # `segment.deletion` is all zeros if the segment has no deletion record.
         if unlisted and any(any(segment.deletion) for segment in segments.values()):
-            return Remains(True, 0)
-        since_us = deleted_since(kept)
-        return Remains(False, taken_us) if since_us is None else Remains(True, min(since_us, taken_us))
+            return Remains(may_hold_deleted=True, clean_before_us=0)
+        since_us = deleted_since(kept)  # the earliest deletion whose data they may still hold
+        if since_us is None:
+            return Remains(may_hold_deleted=False, clean_before_us=taken_us)
+        return Remains(may_hold_deleted=True, clean_before_us=min(since_us, taken_us))
 
     def _unused(self, backups: Collection[str], unfinished: Collection[str]) -> dict[str, int]:
         """The segments, with their sizes, that are unused once these manifests are removed.

@@ -25,7 +25,9 @@ _MAY_BE_ARCHIVED = ("GLACIER", "DEEP_ARCHIVE", _TIERED)
 """Every other storage class can be read at once, including GLACIER_IR and Google's ARCHIVE."""
 _EXPIRY = re.compile(r'expiry-date="([^"]+)"')
 _DIRECTORY_BUCKET = "--x-s3"
+"""The suffix of the names of AWS's directory buckets, which accept no MD5 checksum."""
 _GOOGLE_HEADER = "x-guploader-uploadid"
+"""A response header that identifies Google Cloud Storage."""
 _SOFT_DELETE = (
     "Google Cloud Storage keeps removed objects for the bucket's soft delete period, by default 7 days, and"
     " its S3 API does not show them"
@@ -114,7 +116,9 @@ class Bucket:
             uploads = self._uploads(folder)
         except OSError as error:
             unknown.append(str(error))
-        return Retained(versions, uploads, [*unknown, *[_SOFT_DELETE] * self._is_google])
+        if self._is_google:
+            unknown.append(_SOFT_DELETE)
+        return Retained(versions, uploads, unknown)
 
     def _uploads(self, folder: str) -> int:
         """The number of unfinished multipart uploads. Another program can leave them, when it copies
@@ -140,15 +144,16 @@ class Bucket:
         gone = [version for version in versions if version.name not in present]
         going = [version for version in versions if version.name in present and version.name in removing]
         # An object written without versioning has the id "null". It survives removal only if versioning is
-        # enabled now.
+        # enabled now. The same is assumed for a version that the store lists without an id.
         numbered = [version for version in going if version.id not in ("", "null")]
-        return gone + (going if numbered == going or self._versioning() == "Enabled" else numbered)
+        all_survive = numbered == going or self._versioning() == "Enabled"
+        return gone + (going if all_survive else numbered)
 
     def _has_no_versions(self, listing_error: OSError) -> bool:
         """Whether a bucket whose versions cannot be listed is known to have none."""
         try:
             return not self._versioning()
-        except OSError:  # R2 has no versions, and a token for objects may not ask about the bucket
+        except OSError:  # Cloudflare R2 has no versions, and denies this request to object-only tokens
             return isinstance(listing_error, Refused) and listing_error.code == "NotImplemented"
 
     def _versioning(self) -> str:

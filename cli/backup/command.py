@@ -95,12 +95,13 @@ def create(target: Target, destination: str, full: bool, allow_archived: bool, a
             " were copied now"
         )
     _warn_of_archived("this backup", archived)
+    # An incremental backup is expected to hold deleted data. A resumed one may have begun with --full.
     if may_hold_deleted and (full or taken.resumed):
         note(f"warning: this backup may hold deleted data. {_TO_REMOVE_IT}")
     return 0
 
 
-backup.shorthand = create
+backup.shorthand = create  # runs if no subcommand is named
 
 
 @backup.command()
@@ -128,9 +129,10 @@ def status(target: Target, as_json: bool) -> int:
         ]
         title = f"the newest {len(rows)}" if len(rows) < waiting.total else ""
         echo_table(title, ("stream", "operation", "deleted at", "kept until"), rows)
-    for node, reason in waiting.failures.items() if age_s is not None else ():
-        if node not in failures:
-            note(f"{node} does not list the deletions that wait for a backup: {reason}")
+    if age_s is not None:  # without backups, no deletion waits
+        for node, reason in waiting.failures.items():
+            if node not in failures:
+                note(f"{node} does not list the deletions that wait for a backup: {reason}")
     return 0
 
 
@@ -174,6 +176,7 @@ def list_backups(destination: str, as_json: bool) -> int:
         if manifest := manifests.get(summary["id"]):
             own = [archived[segment.name] for segment in manifest.segments() if segment.name in archived]
             summary["archived_files"] = len(own)
+            # `readable_until` is set while the bucket has a temporary copy of an archived file.
             if summary["state"] == "complete" and not all(file.readable_until for file in own):
                 summary["state"] = "archived"
     _warn_of_archived("a backup", archived)
@@ -206,12 +209,13 @@ def verify(destination: str, wanted: str | None, as_json: bool) -> int:
     ids = archive.complete(wanted)
     with showing("verified", "positions") as line:
         findings = archive.verify([wanted] if wanted else ids, line.passed)
-    intact = [backup_id for backup_id, result in findings.items() if not any(result)]
-    # An archived file may have been readable only through a temporary copy.
+    intact = [backup_id for backup_id, result in findings.items() if not (result.faults or result.archived)]
+    # Warn if the newest intact backup was readable only through temporary copies of archived files.
     for backup_id in intact[-1:]:
         _warn_of_archived(f"backup {backup_id}", archive.archived(archive.manifest(backup_id).segments()))
-    for backup_id in archive.lost() if wanted is None else ():
-        findings[backup_id] = Findings([f"{BACKUPS}/{backup_id}.json is missing"], [])
+    if wanted is None:
+        for backup_id in archive.lost():
+            findings[backup_id] = Findings(faults=[f"{BACKUPS}/{backup_id}.json is missing"], archived=[])
     is_intact = len(intact) == len(findings)
     if as_json:
         backups = [{"id": backup_id, **result._asdict()} for backup_id, result in findings.items()]
@@ -223,7 +227,7 @@ def verify(destination: str, wanted: str | None, as_json: bool) -> int:
 
 
 def _verdict(findings: Findings) -> str:
-    if not any(findings):
+    if not (findings.faults or findings.archived):
         return "intact"
     problems = list(findings.faults)
     if findings.archived:
@@ -240,7 +244,7 @@ def _warn_of_archived(subject: str, archived: Mapping[str, Archival]) -> None:
 
 
 def microseconds_of(ctx: click.Context, param: click.Parameter, text: str | None) -> int | None:
-    """Like `time_of`, in microseconds since 1970."""
+    """A click callback that parses a time into microseconds since 1970."""
     moment = time_of(ctx, param, text)
     return None if moment is None else as_microseconds(moment)
 
@@ -292,7 +296,8 @@ def prune(
     archived = archive.archived(segment for manifest in kept for segment in manifest.segments())
     _warn_of_archived("a kept backup", archived)
     outcome = _preview(archive, plan, purge_versions=purge_versions)
-    if (any(plan) or outcome.purged) and not dry_run:
+    removes_something = any(plan) or outcome.purged
+    if removes_something and not dry_run:
         if not yes:
             note(f"this removes {_removal(plan, outcome.purged)}")
             confirm("Remove them?")
@@ -324,8 +329,9 @@ class _Pruned(NamedTuple):
 
     @property
     def remains(self) -> Remains:
-        """The deleted data anywhere in the destination."""
-        return Remains(True, 0) if any(self.retained) else self.in_backups
+        """The deleted data anywhere in the destination. If the bucket may keep removed files, no time is
+        known before which it is clean, so `clean_before_us` is 0."""
+        return Remains(may_hold_deleted=True, clean_before_us=0) if any(self.retained) else self.in_backups
 
     def as_json(self) -> dict[str, Any]:
         plan, retained, remains = self.plan, self.retained, self.remains
@@ -362,6 +368,7 @@ class _Pruned(NamedTuple):
 def _preview(archive: Archive, plan: Pruning, *, purge_versions: bool) -> _Pruned:
     """The outcome that a plan would have."""
     retained = archive.retained(plan.files)
+    # Some stores list a version without its id. Such a version cannot be purged.
     staying = [version for version in retained.versions if not (purge_versions and version.id)]
     purged = len(retained.versions) - len(staying)
     return _Pruned(plan, purged, retained._replace(versions=staying), archive.remains(plan))
@@ -419,7 +426,7 @@ def _summary(manifest: Manifest) -> dict[str, Any]:
         "cluster_id": manifest.cluster_id,
         "chain": manifest.chain,
         "positions": manifest.events,
-        "events": manifest.events,  # the released name of `positions`
+        "events": manifest.events,  # the older key for `positions`, which scripts may still read
         "size_bytes": sum(segment.size for segment in manifest.segments()),
     }
 

@@ -110,7 +110,15 @@ async def _connect(target: Target, stack: AsyncExitStack) -> tuple[_Nodes, Manif
     nodes = _Nodes(admin, target, status)
     await nodes.check_access()
     logs: list[list[Segment]] = [[] for _ in status.partitions]
-    return nodes, Manifest("", status.cluster, described["cluster_id"], status.founding_id, "", "", logs)
+    return nodes, Manifest(
+        id="",
+        cluster=status.cluster,
+        cluster_id=described["cluster_id"],
+        founding_id=status.founding_id,
+        chain="",
+        taken="",
+        logs=logs,
+    )
 
 
 def _begin(archive: Archive, empty: Manifest, *, full: bool, allow_archived: bool) -> tuple[Manifest, str]:
@@ -120,13 +128,14 @@ def _begin(archive: Archive, empty: Manifest, *, full: bool, allow_archived: boo
     _check_same_cluster(archive, empty, warns=True)
     while True:
         history = archive.history()
-        backup_id = id_after(history[-1][0] if history else None)
+        newest_id, newest_folder = history[-1] if history else ("", "")
+        backup_id = id_after(newest_id)
         manifest = msgspec.structs.replace(empty, id=backup_id, chain=backup_id)
         if full or not history:
             archive.save(manifest, UNFINISHED)
             return manifest, ""
         try:
-            base = archive.manifest(*history[-1])
+            base = archive.manifest(newest_id, newest_folder)
         except FileNotFoundError:  # another command has just completed or removed it
             continue
         except Corrupt as error:
@@ -150,7 +159,7 @@ def _begin(archive: Archive, empty: Manifest, *, full: bool, allow_archived: boo
         # If the base still exists, a `prune` that removes it will see the new manifest, and keep the
         # segments.
         if base.id in dict(archive.history()):
-            return manifest, base.id if history[-1][1] == UNFINISHED else ""
+            return manifest, base.id if newest_folder == UNFINISHED else ""
         archive.discard(backup_id, UNFINISHED)
 
 
@@ -158,6 +167,7 @@ def _finish(archive: Archive, manifest: Manifest, resumed: str) -> Manifest:
     """Store the final manifest, and return it. If a later backup has finished first, `prune` may have
     removed this backup's segments. This backup is then withdrawn, and the later manifest is returned."""
     _check_same_cluster(archive, manifest)
+    # Ids sort by age. Each check lists them again, because another backup can finish at any moment.
     if _newest(archive) < manifest.id:
         try:
             archive.check_present(manifest.segments(), _TAKE_FULL)
@@ -172,7 +182,7 @@ def _finish(archive: Archive, manifest: Manifest, resumed: str) -> Manifest:
         later = manifest
     for backup_id in filter(None, (manifest.id, resumed)):
         archive.discard(backup_id, UNFINISHED)
-    if later.chain < manifest.chain:
+    if later.chain < manifest.chain:  # it continues an older chain, so it is no substitute for this backup
         raise Unavailable(f"the incremental backup {later.id} ran at the same time; {_TAKE_FULL} again")
     return later
 
@@ -238,7 +248,7 @@ class _Nodes:
         failures = []
         for node in self._addresses:
             try:
-                await self._ask(node, "/cut", {"hold": False})
+                await self._ask(node, "/cut", {"hold": False})  # pauses no appends
                 return
             except _NodeFailed as error:
                 failures.append(str(error))
@@ -316,7 +326,8 @@ class _Copy:
                     return cut_at
                 failure = "scavenging keeps changing the newest records"
             except _NodeFailed as error:
-                failure, stalled = str(error), stalled + 1 if self.copied_bytes == copied else 0
+                failure = str(error)
+                stalled = stalled + 1 if self.copied_bytes == copied else 0
                 if stalled >= STALLED_ROUNDS_MAX:
                     break
                 note(f"allsource: {failure}; retrying")
@@ -339,16 +350,16 @@ class _Copy:
         self._failures.clear()
         missing = sum(index - self._manifest.end(p).index for p, (index, _) in enumerate(cut))
         self._indexes_wanted = self._indexes_read + missing
-        tasks = [asyncio.create_task(self._extend(p, *end)) for p, end in enumerate(cut)]
+        tasks = [asyncio.create_task(self._extend(p, last, leader)) for p, (last, leader) in enumerate(cut)]
         try:
-            are_exact = await asyncio.gather(*tasks)
+            are_complete = await asyncio.gather(*tasks)
         finally:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
         if self._failures:
             raise _NodeFailed("; ".join(self._failures.values()))
-        return all(are_exact)
+        return all(are_complete)
 
     async def _extend(self, partition: int, last: int, node: str) -> bool:
         """Run `_copy_log` once a slot is free. A failure skips the node for the rest of the round."""
@@ -366,10 +377,11 @@ class _Copy:
         Only the scavenging by `node` itself matters. It was the leader at the cut, so any entry that it
         received from a peer was scavenged before the cut.
         """
+        # `rewritten_as_of` is the highest index of a record that may have caused such scavenging.
         end, rewritten_as_of, size = self._manifest.end(partition), last, 0
         entries: list[Entry] = []
         cleared: list[tuple[int, int]] = []
-        while True:  # also with nothing to copy, to compare the histories
+        while True:  # read a page even if there is nothing to copy, to detect a changed history
             page, new = await self._nodes.page(node, partition, end.index + 1, last)
             if end.index > last or not _continues(end, page, new):
                 raise InvalidRequest(
@@ -381,6 +393,7 @@ class _Copy:
             if new:
                 self._indexes_read += new[-1].index - end.index
                 self._progress(sum(entry.count for entry in new), self._indexes_read / self._indexes_wanted)
+                # The page's lineage says to which history each index belongs.
                 end = LogEnd.at(new[-1], history_at(lineage_of(page.lineage), new[-1].index))
                 entries += new
                 cleared.append(_cleared_before(page, new))
@@ -431,7 +444,8 @@ def _cleared_before(page: LogPage, entries: list[Entry]) -> tuple[int, int]:
 
 
 def _continues(end: LogEnd, page: LogPage, entries: list[Entry]) -> bool:
-    """Whether the page continues a log with this end. A gap that begins before the end is shortened."""
+    """Whether the page continues a log with this end. If `entries` begins with a gap (merged, scavenged
+    entries) that overlaps the log, the gap is shortened in place."""
     history = history_at(lineage_of(page.lineage), end.index)
     if end.index and (page.previous_term, history) != (end.term, end.history):
         return False

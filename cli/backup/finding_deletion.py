@@ -36,7 +36,8 @@ def find_deletion(archive: Archive, manifests: Sequence[Manifest], stream: str) 
             # `deletion` is the timestamp and index of the file's last deletion record, or zeros.
             if any(segment.deletion):
                 oldest_backup_with.setdefault(segment, manifest)
-    holders: dict[UserDeletion, list[Manifest]] = {}
+    backups_with: dict[UserDeletion, list[Manifest]] = {}
+    # Read the files with the newest deletions first.
     for segment in sorted(
         oldest_backup_with, key=lambda each: (each.deletion, oldest_backup_with[each].id), reverse=True
     ):
@@ -44,16 +45,17 @@ def find_deletion(archive: Archive, manifests: Sequence[Manifest], stream: str) 
             found = [each for entry in archive.entries(segment) for each in user_deletions(entry, stream)]
         except (Corrupt, Archived):
             # An unreadable file matters only if it may have a newer deletion than those found.
-            if not holders or segment.deletion > max(holders)[:2]:
+            # A `UserDeletion`'s first two fields are its timestamp and index too.
+            if not backups_with or segment.deletion > max(backups_with)[:2]:
                 raise
             continue
         for deletion in found:
-            holders.setdefault(deletion, []).append(oldest_backup_with[segment])
-    if not holders:
+            backups_with.setdefault(deletion, []).append(oldest_backup_with[segment])
+    if not backups_with:
         raise InvalidRequest(
             f"up to backup {manifests[-1].id} of {manifests[-1].taken}, no user has deleted or truncated"
             f" {stream!r}. If that happened later, take a backup first. For events that were erased, or"
             " deleted by retention, pass --until and --undelete"
         )
-    deletion = newest_of(holders)
-    return FoundDeletion(stream, deletion, min(holders[deletion], key=lambda each: each.id))
+    deletion = newest_of(backups_with)
+    return FoundDeletion(stream, deletion, min(backups_with[deletion], key=lambda each: each.id))

@@ -35,15 +35,17 @@ class LogEnd(msgspec.Struct, frozen=True):
     index: int = 0
     term: int = 0
     history: int = 0
+    """The random id of the entry's history. A restore or forced recovery begins a new history."""
     next_position: int = 1
     timestamp_us: int = 0
 
     def is_followed_by(self, entry: Entry) -> bool:
         """Whether the entry can be the next one."""
-        return (entry.first_index, entry.first_position) == (
-            self.index + 1,
-            self.next_position,
-        ) and entry.term >= self.term
+        return (
+            entry.first_index == self.index + 1
+            and entry.first_position == self.next_position
+            and entry.term >= self.term
+        )
 
     @classmethod
     def at(cls, entry: Entry, history: int = 0) -> LogEnd:
@@ -58,17 +60,19 @@ class Segment(msgspec.Struct, frozen=True, omit_defaults=True):
     size: int
     sha256: str
     first: int
+    """The log index at which it begins."""
     end: LogEnd
     highest_copy: int = 0
-    """The highest replica number in its configurations (replication rule 41)."""
+    """The highest replica number in its Raft configurations. That number tells a node's successive replicas
+    of a partition apart (replication rule 41)."""
     deletion: tuple[int, int] = (0, 0)
-    """The timestamp and index of its last deletion record."""
+    """The timestamp and index of its last deletion record; zeros if it has none."""
     rewritten: int = 0
     """The first index that scavenging may have changed, or 0."""
     rewritten_as_of: int = 0
     """The highest index of a record that may have caused such a change (rule 119)."""
     cleared_before: tuple[int, int] = (0, 0)
-    """A timestamp and an index. The file holds no data that was deleted before them."""
+    """A timestamp and an index. The file holds no data that was deleted before them. Zeros if unknown."""
     cut: tuple[int, int] | None = None
     """The time and this partition's index of the cut for which the file was copied. That time is by the
     clock of the machine that ran the backup. Release 0.4 does not record it."""
@@ -84,6 +88,7 @@ class Manifest(msgspec.Struct):
     cluster: str
     cluster_id: str
     founding_id: str
+    """The unique id that the cluster got when it was founded."""
     chain: str
     """The id of the full backup that this one continues, or its own."""
     taken: str
@@ -127,29 +132,31 @@ def deleted_since(manifests: Iterable[Manifest]) -> int | None:
     Returns 0 if that time is unknown. Returns None if every segment was scavenged after all deletions that
     the backups record.
     """
+    # By partition: each segment, and the time before which it holds no deleted data.
     logs: dict[int, list[tuple[Segment, int]]] = {}
     for manifest in manifests:
         for partition, log in enumerate(manifest.logs):
             cut = manifest.taken_us, manifest.end(partition).index
             ahead = periods_in(log)
             for segment in log:
-                # Only the chain's first files are checked for a clock that was ahead. They were copied
-                # earliest, so they already bound the result for later deletions.
+                # Only the files of the chain's first cut are checked for a clock that was ahead. Those were
+                # copied earliest, so the minimum below is already no later than that cut.
                 periods = ahead if segment.cut == log[0].cut else set()
                 clean_us = _clean_before(segment, manifest.id, cut, periods)
                 logs.setdefault(partition, []).append((segment, clean_us))
     segments = [segment for listed in logs.values() for segment, _ in listed]
     has_deletions = any(any(each.deletion) for each in segments)
     if has_deletions and any(each.cleared_before == (0, 0) for each in segments):
-        return 0  # a stored error there can quote a deleted event of any partition (rule 107)
+        return 0  # a group's error in such a segment can quote a deleted event of any partition (rule 107)
     times = []
     for listed in logs.values():
         if deletions := [segment.deletion for segment, _ in listed if any(segment.deletion)]:
-            # A forced recovery uses indexes again, so a later time counts too.
-            newest_us, highest = map(max, zip(*deletions, strict=True))
+            # Find the segments that were not cleared up to the newest deletion. Times are compared as well
+            # as indexes, because a forced recovery reuses indexes.
+            newest_us, highest_index = map(max, zip(*deletions, strict=True))
             for segment, clean_us in listed:
                 time_us, index = segment.cleared_before
-                if highest >= index or newest_us > time_us:
+                if highest_index >= index or newest_us > time_us:
                     times.append(clean_us)
     return min(times, default=None)
 
@@ -164,6 +171,7 @@ def _clean_before(
     `ahead` has the periods in which the log's time was ahead.
     """
     time_us, index = segment.cleared_before
+    # The time of the copy is known if the segment records it, or if this backup wrote the segment.
     if segment.cut or backup_id in segment.name:
         cut_us, cut_index = segment.cut or cut
         is_ahead = time_us > cut_us or any(low < time_us < high for low, high in ahead)
@@ -171,7 +179,9 @@ def _clean_before(
         if index <= cut_index and is_ahead:
             return 0
         time_us = min(time_us, cut_us)
-    return 0 if 0 < cut[0] < time_us else time_us
+    taken_us, _ = cut  # 0 if the backup has no cut yet
+    is_dated_after_backup = 0 < taken_us < time_us
+    return 0 if is_dated_after_backup else time_us
 
 
 class _File(msgspec.Struct):
@@ -219,18 +229,22 @@ def encode_segment(
     configurations = [Configuration.decode(entry.payload()) for entry in entries if entry.kind == CONFIG]
     rewritten = next((entry.first_index for entry in entries if may_be_rewritten(entry)), 0)
     segment = Segment(
-        f"{SEGMENTS}/{backup_id}-{entries[0].partition}-{first}.log",
-        len(content),
-        sha256(content).hexdigest(),
-        first,
-        end,
-        max((generation_of(name) for config in configurations for name in config.members()), default=0),
-        max(((entry.timestamp_us, entry.index) for entry in entries if _deletes(entry)), default=(0, 0)),
-        rewritten,
-        rewritten_as_of if rewritten else 0,
-        cleared_before,
-        cut,
-        tuple(periods_ahead(entries)),
+        name=f"{SEGMENTS}/{backup_id}-{entries[0].partition}-{first}.log",
+        size=len(content),
+        sha256=sha256(content).hexdigest(),
+        first=first,
+        end=end,
+        highest_copy=max(
+            (generation_of(name) for config in configurations for name in config.members()), default=0
+        ),
+        deletion=max(
+            ((entry.timestamp_us, entry.index) for entry in entries if _deletes(entry)), default=(0, 0)
+        ),
+        rewritten=rewritten,
+        rewritten_as_of=rewritten_as_of if rewritten else 0,
+        cleared_before=cleared_before,
+        cut=cut,
+        ahead=tuple(periods_ahead(entries)),
     )
     return segment, content
 
@@ -252,7 +266,11 @@ def _entries_in(content: bytes) -> Iterator[Entry]:
 
 
 def may_be_rewritten(entry: Entry) -> bool:
-    """Whether scavenging may have changed the entry. It has not if it holds only whole deletion records."""
+    """Whether scavenging may have changed the entry.
+
+    `needs_deletions` is set on gaps, rewritten entries and entries with deletion records. Of those, an
+    entry is known to be unchanged only if each of its appends still has the mark of a deletion record.
+    """
     return entry.needs_deletions and (
         entry.kind == GAP
         or not all(part.marks and part.marks[0].name.startswith(DELETION_MARKS) for part in entry.appends)
@@ -260,6 +278,7 @@ def may_be_rewritten(entry: Entry) -> bool:
 
 
 def _deletes(entry: Entry) -> bool:
+    """Whether the entry has a deletion record."""
     return entry.needs_deletions and any(
         mark.name.startswith(DELETION_MARKS) for append in entry.appends for mark in append.marks
     )

@@ -79,7 +79,7 @@ class BackupRestore(Restore):
         self.found = None if before_deletion is None else self._find_deletion(candidates, before_deletion)
         """The deletion that the restore undoes."""
         self._partial: dict[int, Entry] = {}
-        """By partition, the part of the entry after `_ends` that is restored too."""
+        """By partition, the entry with that deletion, reduced to the appends before the deletion."""
         if self.found:
             until_us = self.found.deletion.timestamp_us - 1
         self.manifest = manifest = self.found.manifest if self.found else self._choose(candidates, until_us)
@@ -87,10 +87,17 @@ class BackupRestore(Restore):
         if self._passed_over:
             self.warnings.append(_PASSED_OVER.format(self._passed_over))
         partitions = range(len(manifest.logs))
-        self.source = Format(manifest.cluster_id, "", "", len(partitions), manifest.taken)
+        self.source = Format(
+            manifest.cluster_id,
+            node_id="",
+            replica_id="",
+            partitions=len(partitions),
+            created=manifest.taken,
+        )
         self.origin = f"backup {manifest.id} of cluster {manifest.cluster_id!r}"
         self._check_readable(until_us)
         self._ends = [self._end(partition, until_us) for partition in partitions]
+        """By partition, the last entry that is restored whole."""
         if self.found:
             self._end_before(self.found)
         self.point = self._point(until_us, rewind_groups)
@@ -144,7 +151,8 @@ class BackupRestore(Restore):
             complete_us = (
                 until_us if rewind_groups is False else self._complete_until(until_us, rewind_groups)
             )
-            point = RestorePoint(ends, no_cut, max(0, complete_us - MARGIN_US))
+            point = RestorePoint(ends, no_cut, horizon_us=max(0, complete_us - MARGIN_US))
+        # The point is too early if a partition has no entry yet, or if no partition has an event.
         if 0 in ends or not (self.found or any(end.next_position > 1 for end in self._ends)):
             raise InvalidRequest(f"the backup begins after {rfc3339(until_us)}; pass a later time")
         if until_us > manifest.taken_us and not self.found:
@@ -155,7 +163,8 @@ class BackupRestore(Restore):
         """Report the groups that need missing events, if retention waits for groups in those streams.
         Without `undelete`, this raises `InvalidRequest` (rule 129)."""
         history, end = self._policy_history, self._ends[partition_of(POLICY_STREAM, len(self._ends))]
-        since_point = history[max(0, sum(at_us <= end.timestamp_us for at_us, _ in history) - 1) :]
+        changes_before = sum(at_us <= end.timestamp_us for at_us, _ in history)
+        since_point = history[max(0, changes_before - 1) :]  # the policies in force then, and all later
 
         def waits(stream: str) -> bool:
             policies = (policy_for(some, stream) for _, some in since_point)
@@ -166,9 +175,11 @@ class BackupRestore(Restore):
         for partition, later in self._later.items() if existing else ():
             missing = {}
             for stream, deleted, erased in later.missing():
+                # With `undelete`, `erased` has the versions that were scavenged before the backup.
                 spans = [span for span in (deleted, *(erased if undelete else ())) if span]
                 if spans and waits(stream):
-                    missing[stream] = spans[0][0], spans[-1][1]
+                    (first, _), (_, last) = spans[0], spans[-1]
+                    missing[stream] = first, last
             if missing:
                 groups |= groups_that_need(
                     existing, missing, self._restored(partition), self.point.horizon_us
@@ -191,7 +202,8 @@ class BackupRestore(Restore):
                 with suppress(Corrupt):
                     manifest = self._archive.manifest(backup_id)
                     if chosen and _may_be_dated_ahead(chosen, manifest):
-                        self._passed_over, chosen = self._passed_over or chosen.id, None
+                        self._passed_over = self._passed_over or chosen.id
+                        chosen = None
                     if not chosen and min(_newest_us(manifest), manifest.taken_us) > until_us:
                         chosen = manifest
             if chosen:
@@ -204,6 +216,7 @@ class BackupRestore(Restore):
     def _check_readable(self, until_us: int | None) -> None:
         """Raise `Archived` if needed files are in cold storage. Thawing takes hours, so all are reported at
         once."""
+        # A segment is needed unless the previous one already ends after `until_us`.
         needed = [
             segment
             for log in self.manifest.logs
@@ -245,7 +258,8 @@ class BackupRestore(Restore):
             for clock_us, dated_us in self._periods_ahead(partition, until_us):
                 complete_us = min(complete_us, end.timestamp_us, clock_us)
                 finding = f"at {rfc3339(clock_us)}, partition {partition} had reached {rfc3339(dated_us)}"
-                findings.setdefault(clock_us // _SKEW_US_MAX, finding)  # one step can affect all partitions
+                # Keep one finding per minute, because one jump of a clock can affect all partitions.
+                findings.setdefault(clock_us // _SKEW_US_MAX, finding)
         if not findings:
             return until_us
         problem = (
@@ -268,18 +282,22 @@ class BackupRestore(Restore):
         if not later:
             return []
         first, taken_us = later[0], self.manifest.taken_us
+        # `ahead` has the pairs that leaders recorded. `cut[0]` is the time at which a file was copied.
         periods = [(low, high) for segment in later for low, high in segment.ahead if until_us < high]
         copied_us = min(taken_us, first.cut[0]) if first.cut else taken_us
         if not periods and first.end.timestamp_us <= copied_us + _SKEW_US_MAX:
             return []
         next_us = next(each.timestamp_us for each in self._entries(first) if each.timestamp_us > until_us)
-        if next_us > copied_us + _SKEW_US_MAX:  # release 0.4 stores no marks
+        # Release 0.4 records no such pairs, but an entry that is dated after its copy is evidence too.
+        if next_us > copied_us + _SKEW_US_MAX:
             periods.append((copied_us, next_us))
         return [(low, high) for low, high in periods if low < next_us]
 
     def _is_scavenged(self, partition: int) -> bool:
         """Whether records after the restore point may have removed something from the entries before it."""
         end = self._ends[partition].index
+        # `rewritten` is the first index that scavenging may have changed, or 0. `rewritten_as_of` is the
+        # last index of a record that may have caused that.
         return any(
             0 < segment.rewritten <= end < segment.rewritten_as_of
             for segment in self.manifest.logs[partition]
@@ -317,12 +335,14 @@ class BackupRestore(Restore):
                 if segment.first <= end.index or (timers.lacks_records and not revive_timers):
                     raise
                 break  # the restore does not need this file
+        # `gaps` has the streams whose first timer record after the point lacks its predecessor.
         for entry in self._restored(partition) if timers.gaps else ():
             timers.read(entry)
         return timers
 
     def _check_erased_timers(self, known: list[Manifest]) -> None:
-        """Raise `InvalidRequest` if a later timer barrier covers a timer that would be pending again."""
+        """Raise `InvalidRequest` if a later timer barrier covers a timer that would be pending again. A
+        barrier records that an erasure may apply to the timers that ended before it (rule 126)."""
         streams: list[str] = []
         for partition, later in self._later.items():
             if (barrier := later.barrier) is None:
@@ -337,7 +357,8 @@ class BackupRestore(Restore):
                 if entry.index > end
             )
             timers = ErasedTimers(self._restored(partition), self._timer_records(partition))
-            streams += timers.streams(following, barrier[1])
+            _, barrier_index = barrier
+            streams += timers.streams(following, barrier_index)
         if streams:
             raise InvalidRequest(
                 f"timers of {_named(streams)} ended after that point, and a later erasure or deletion may"
@@ -385,19 +406,21 @@ class BackupRestore(Restore):
                 for partition in deleting
                 if partition in scavenged
             }
-        by_backup = {partition: self._read_later(partition, known, undelete) for partition in deleting}
-        history = self._policy_history if any(later.by_users for later in by_backup.values()) else []
+        by_partition = {partition: self._read_later(partition, known, undelete) for partition in deleting}
+        history = self._policy_history if any(later.by_users for later in by_partition.values()) else []
         policies = tuple({policy.prefix: policy for _, some in history for policy in some}.values())
+        # Only truncations can be repeated, and a user's only in a stream that has had a policy.
+        # `later.by_users` has the streams from which a user has deleted.
         if by_users := [
             partition
-            for partition, later in by_backup.items()
+            for partition, later in by_partition.items()
             if not (later.only_truncates and all(policy_for(policies, each) for each in later.by_users))
         ]:
             raise InvalidRequest(
                 f"{_deleted_in(by_users)}, and the restore would make them readable again. Pass --undelete"
                 " to accept that"
             )
-        return by_backup
+        return by_partition
 
     def _read_later(self, partition: int, manifests: list[Manifest], undelete: bool) -> LaterDeletions:
         """Read a partition's entries after the point: in the restored backup up to its last deletion, and
@@ -465,6 +488,7 @@ class BackupRestore(Restore):
         timers = [
             f"{partition}: {len(records)} timer records" for partition, records in self._timers.items()
         ]
+        # The streams that may have had more versions than their restored parts show.
         extended = [stream for later in self._later.values() for stream in later.extended()]
         partial = [f"{partition}: {len(each.appends)} appends" for partition, each in self._partial.items()]
         return [self.manifest.id, *map(repr, self.missing), *timers, *extended, *partial]
@@ -520,6 +544,7 @@ def _newest_us(manifest: Manifest) -> int:
 
 
 def _deletes_after(segment: Segment, end: LogEnd) -> bool:
+    """Whether the segment's last deletion record follows `end`."""
     return segment.deletion > (end.timestamp_us, end.index)
 
 

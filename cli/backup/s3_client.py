@@ -1,7 +1,8 @@
 """Sends requests to S3 or a compatible store, repeats those that may succeed later, and explains failures.
 
-boto3 finds the credentials and the endpoint. Its own retries are off, because they miss a body that breaks,
-a damaged upload, and the status 429 with which R2 and Google Cloud Storage limit the writes to one name.
+boto3 finds the credentials and the endpoint. Its own retries are off, because they do not cover an
+interrupted download, a damaged upload, or the status 429 with which Cloudflare R2 and Google Cloud Storage
+limit the writes to one name.
 """
 
 from __future__ import annotations
@@ -132,7 +133,7 @@ class S3Client:
             if not page["IsTruncated"]:
                 return
             following = {name: page[field] for field, name in markers.items() if page.get(field)}
-            if following in ({}, arguments):
+            if following in ({}, arguments):  # no marker, or the same one again
                 raise OSError(f"cannot list {S3}{self._bucket}/{prefix}: the store offers no next page")
             arguments = following
 
@@ -142,7 +143,9 @@ class S3Client:
 
         def rest(send: Callable[..., Any]) -> bytes:
             nonlocal etag
-            del content[-1:]  # a range must not be empty, even if only the end of the response was lost
+            # Fetch the last byte again. If all bytes have arrived, the range would otherwise be empty,
+            # which is an error.
+            del content[-1:]
             response = send(Range=f"bytes={len(content)}-") if content else send()
             with closing(response["Body"]) as body:
                 if "ContentRange" not in response:  # a store may ignore the range
@@ -164,7 +167,8 @@ class S3Client:
         attempt: Callable[[Callable[..., Any]], _T],
         progress: Callable[[], int] = lambda: 0,
     ) -> _T:
-        """Call `attempt` with a function that sends the request, until it returns or fails for good."""
+        """Call `attempt` with a function that sends the request, until it returns or fails for good.
+        `progress` returns the bytes received so far; a new maximum resets the count of failures."""
         send = partial(getattr(self._client, operation), Bucket=self._bucket, **arguments)
         url = f"{S3}{self._bucket}/{arguments.get('Key') or arguments.get('Prefix', '')}"
         what = f"{operation.title().replace('_', '')} of {url}"
@@ -178,7 +182,7 @@ class S3Client:
                 code = fields.get("Code") or str(status)
                 reason = f"{code} ({fields['Message'].rstrip('.')})" if fields.get("Message") else code
                 if status not in _TRANSIENT_STATUSES and code not in _TRANSIENT_CODES:
-                    permission = _PERMISSIONS[operation] + "Version" * ("VersionId" in arguments)
+                    permission = _PERMISSIONS[operation] + ("Version" if "VersionId" in arguments else "")
                     raise self._refusal(what, permission, status, code, reason) from None
                 advice = "The store is overloaded or failing; try again later"
             except _BROKEN as error:

@@ -44,7 +44,7 @@ class Version(NamedTuple):
 
     name: str
     id: str
-    """Empty if the store does not tell it."""
+    """Empty if the store lists the version without an id. The version then cannot be removed."""
     size: int
 
 
@@ -55,7 +55,7 @@ class Retained(NamedTuple):
     uploads: int
     """The number of unfinished multipart uploads."""
     unknown: list[str]
-    """The reasons why there may be more."""
+    """Why the store may keep more than is listed here, such as a refused listing."""
 
 
 class Store(Protocol):
@@ -115,8 +115,8 @@ class Directory:
             for directory in (self._path, path.parent):
                 directory.mkdir(DIRECTORY_MODE, parents=True, exist_ok=True)
                 fsync_directory(directory.parent)
-            inherit_owner(path.parent)
-        put(NewFile(path, content, FILE_MODE))
+            inherit_owner(path.parent)  # give the folder to the destination's owner
+        put(NewFile(path, content, FILE_MODE))  # atomic and durable
 
     def remove(self, name: str, version: str = "") -> None:
         assert not version, "a directory retains no versions"
@@ -126,4 +126,4 @@ class Directory:
         return {}
 
     def retained(self, folder: str, removing: Collection[str]) -> Retained:
-        return Retained([], 0, [])
+        return Retained(versions=[], uploads=0, unknown=[])

@@ -1,7 +1,8 @@
 """Finds the consumer groups that still need events which a restore would leave out.
 
 A restore repeats the later truncations of retention (rule 127), but returns the groups to earlier
-positions, at which they may not have handled the truncated events yet (rule 129).
+positions, at which they may not have handled the truncated events yet (rule 129). A group also needs the
+events that it has *parked*: set aside after a failure, for a later retry.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ _MARKS = mark_of_group("")
 
 def groups_in(restored: Iterable[Entry]) -> set[str]:
     """The consumer groups that exist at the end of these restored logs."""
+    # By group, the type of the last record in the group's own stream. A scavenged part has no chunks.
     newest = {
         group: entry.events_of(located)[-1].type
         for entry in restored
@@ -77,12 +79,13 @@ class _PartitionScan:
             self._marks.update((mark.name, mark) for mark in append.marks if mark.name.startswith(_MARKS))
         for located in entry.located_parts():
             part = located.part
-            _, last = self._missing.get(part.stream, (0, 0))
+            _, last = self._missing.get(part.stream, (0, 0))  # no part has version 0
             if is_filler(part):
                 self._last_unattributed = located.first_position + part.count - 1
             elif part.first_version <= last <= part.last_version:
                 self._last_missing[part.stream] = located.first_position + last - part.first_version
             elif (group := group_owning(part.stream)) and "/parked/" in part.stream:
+                # Each record of this stream, a *link*, updates the set of the group's parked events.
                 for link in entry.events_of(located):
                     apply_link(
                         self._parked.setdefault(group, {}), link, self._is_link_to_missing_event(link)
@@ -99,6 +102,7 @@ class _PartitionScan:
         """Whether a group that continues after `position` needs a missing event."""
         if any(self._parked.get(group, {}).values()):
             return True
+        # The group's marks show which streams its filter may select.
         reader = position_in(self._marks.get, group)
         return any(
             reader.may_need(stream) and self._last_missing.get(stream, self._last_unattributed) > position

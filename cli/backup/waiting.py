@@ -38,7 +38,7 @@ class Waiting(NamedTuple):
 
 async def newest_backup_age(target: Target, cluster: ClusterStatus) -> tuple[float | None, dict[str, str]]:
     """The age of the newest backup in seconds, if any, and the errors by node. The lowest reported age
-    counts, because a node of 0.8 can miss a backup."""
+    counts, because a node of release 0.8 never learns of a backup that was taken while it was down."""
     ages: list[float] = []
     failures: dict[str, str] = {}
 
@@ -54,6 +54,7 @@ async def newest_backup_age(target: Target, cluster: ClusterStatus) -> tuple[flo
 
 
 async def _takes_no_backups(target: Target, cluster: ClusterStatus) -> bool:
+    """Whether some node responds, and none knows of a backup."""
     age_s, failures = await newest_backup_age(target, cluster)
     return age_s is None and len(failures) < len(cluster.nodes)
 
@@ -78,7 +79,9 @@ async def waiting_deletions(target: Target, cluster: ClusterStatus) -> Waiting:
         counts |= Counter(dict(enumerate(report["counts"])))
         for each in report["deletions"]:
             key = each["deleted_at"], each["partition"], each["number"]
+            # `until` is when a replica stops keeping the events. The latest time counts.
             listed[key] = max(each, listed.get(key, each), key=lambda one: one["until"])
+    # A missing report does not matter in a cluster without backups, where no deletion waits.
     is_complete = all(report["is_complete"] for report in reports) and (
         not failures or await _takes_no_backups(target, cluster)
     )

@@ -85,7 +85,7 @@ def _shorthand(name: str | None, remove: bool, **options: Any) -> int:
     return _run(_Request(name, remove), **options)
 
 
-checkpoint.shorthand = _shorthand
+checkpoint.shorthand = _shorthand  # runs if no subcommand is named
 
 
 def _run(request: _Request, *, target: Target, wanted: tuple[str, ...], as_json: bool) -> int:
@@ -127,6 +127,7 @@ class _Response(NamedTuple):
             [
                 self.node,
                 info["name"],
+                # A checkpoint loses its creation time once a program opens it as a repository.
                 info["taken"] or "opened as a repository",
                 str(info["size_bytes"] >> 20),
                 info["path"],
@@ -141,6 +142,7 @@ class _Request(NamedTuple):
     name: str | None
     remove: bool
     cut: list[int] | None = None
+    """The consistent cut that a new checkpoint stores: one log index per partition."""
 
     @property
     def creates(self) -> bool:
@@ -191,10 +193,10 @@ async def _ask_one(admin: AdminClient, node: str, address: str, request: _Reques
         if not probe.ok:
             return probe
     try:
-        return _Response(node, True, await request.send(admin, address))
+        return _Response(node, ok=True, body=await request.send(admin, address))
     except AdminError as error:
-        if error.status:
-            return _Response(node, False, dict(error.details))
+        if error.status:  # the node has responded, with an HTTP error
+            return _Response(node, ok=False, body=dict(error.details))
         outcome = (
             "nothing was changed on this node"
             if error.code == UNREACHABLE or request.name is None
@@ -202,4 +204,4 @@ async def _ask_one(admin: AdminClient, node: str, address: str, request: _Reques
         )
         what = "cannot be reached at" if error.code == UNREACHABLE else "no response from"
         message = f"{what} {admin.web.url(address, _PATH)}: {error.reason}; {outcome}"
-        return _Response(node, False, {"error": error.code, "message": message})
+        return _Response(node, ok=False, body={"error": error.code, "message": message})

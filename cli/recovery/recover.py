@@ -106,6 +106,8 @@ def unsafe_recover(
         # This must come first: in a store that was just migrated, it also records which replicas the node
         # has.
         newest = _newest_map(storage, settings, node_id)
+        # By partition, the replica's number, which tells a node's successive replicas apart. The extra
+        # partition is the *control* partition, which stores the cluster map.
         copies = LocalReplicas(storage, settings.partitions + 1).kept
         replicas = [
             _load_replica(storage, partition, replica_name(node_id, copy))
@@ -138,7 +140,7 @@ def unsafe_recover(
         for each in chosen:
             _recover(storage, node_id, each, term)
         if with_map:
-            _append_map(storage, recovered(newest, lost_nodes, int.from_bytes(os.urandom(8))))
+            _append_map(storage, recovered(newest, lost_nodes, entropy=int.from_bytes(os.urandom(8))))
         lost_nodes = sorted({*lost_nodes, *_declared_lost(storage, newest)}, key=by_id)
     finally:
         storage.close()
@@ -229,9 +231,12 @@ def _empty_replacements(
     newest: ClusterMap, node_id: str, kept: Collection[int], gone: Collection[str]
 ) -> list[_LocalReplica]:
     """A new, empty replica for each partition that has none left, if the nodes `gone` are lost."""
+    # No map assigns `spare_number`, so the name differs from those of all assigned replicas.
     replica = replica_name(node_id, newest.spare_number)
     lost = without_replica(newest, [*gone, node_id]) if gone else []
-    return [_LocalReplica(PartitionState(p), replica, "", is_new=True) for p in lost if p not in kept]
+    return [
+        _LocalReplica(PartitionState(p), replica, damage="", is_new=True) for p in lost if p not in kept
+    ]
 
 
 def _numbers(some: Iterable[_LocalReplica]) -> list[int]:
@@ -284,6 +289,7 @@ def _choose_partitions(
         )
     by_number = {replica.state.partition: replica for replica in (*kept, *empty)}
     words = given.replace(",", " ").split()
+    # A word that is not a number becomes -1, which is then rejected as an unknown partition.
     numbers = (
         _numbers(kept) if words == ["all"] else [int(word) if word.isdecimal() else -1 for word in words]
     )
@@ -331,6 +337,8 @@ def _parse_lost(settings: Settings, newest: ClusterMap, node_id: str, given: str
 def _declared_lost(storage: Storage, newest: ClusterMap) -> list[str]:
     """The members that a recovery on this node has declared lost, and that have not returned since."""
     declared = ((member, storage.get_meta(_LOST + member.id)) for member in newest.members)
+    # `replica_id` identifies a data directory. Until the member returns with a new one, the map has the id
+    # of the lost directory, or "" while it waits for the node to join.
     return [
         member.id
         for member, lost in declared
@@ -341,7 +349,7 @@ def _declared_lost(storage: Storage, newest: ClusterMap) -> list[str]:
 def _recover(storage: Storage, node_id: str, replica: _LocalReplica, highest_term: int) -> None:
     """Durably make this replica the only member of its group. An empty replica knows no term of its
     partition, so it uses the `highest_term` of the other partitions: an earlier recovery may have raised
-    them all."""
+    the terms of all partitions."""
     state = replica.state
     if state.last_index:
         term = state.hard.term
@@ -352,12 +360,14 @@ def _recover(storage: Storage, node_id: str, replica: _LocalReplica, highest_ter
     else:
         term, what = highest_term, "restarted the partition empty"
     why = f"unsafe-recover at {now_rfc3339()}: {node_id} {what}"
-    if replica.is_new:
+    if replica.is_new:  # record that the node now has this replica, with the number in its name
         LocalReplicas(storage, state.partition + 1).begin({state.partition: generation_of(replica.replica)})
     history = history_id(os.urandom(8))
+    # Skip every term that the lost nodes may have reached, so that none of their entries has the new term.
     term += MISSED_TERMS_MAX
+    # `CONTINUED` says that new events may reuse the positions of lost ones.
     storage.write([forced(state, [replica.replica], why, term=term, history=history, cause=CONTINUED)])
-    storage.put_meta({f"{FORCED}{state.partition}": why.encode()})
+    storage.put_meta({f"{FORCED}{state.partition}": why.encode()})  # the node logs it at its next start
 
 
 def _still_unavailable(
@@ -373,7 +383,7 @@ def _still_unavailable(
     if stuck := _numbers(each for each in left if not each.has_quorum_without(gone)):
         yield f"partition {_listed(stuck)} still has no quorum: recover each once, on one node"
     if empty := _numbers(_empty_replacements(newest, node_id, kept, gone)):
-        # Every remaining node names the same one, so that no partition is restarted twice.
+        # The advice names the same node wherever it is printed, so that no partition is restarted twice.
         first = next((each.id for each in newest.members if each.id not in gone), node_id)
         selection = ("--partitions", _listed(empty, ","), "--lost", _listed(gone, ","))
         yield (
@@ -432,4 +442,5 @@ def _map_in(storage: Storage, control: int) -> ClusterMap | None:
         return None
     (entry,) = storage.entries_at(control, [head.index])
     placed = [located for located in entry.located_parts() if located.part.stream == CONTROL_STREAM][-1]
-    return ClusterMap.decode(unpack_chunks(entry.chunks(placed))[-1][2])
+    data = unpack_chunks(entry.chunks(placed))[-1][2]  # of the last event: (id, type, data, ...)
+    return ClusterMap.decode(data)

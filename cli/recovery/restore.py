@@ -143,6 +143,7 @@ def restore(
     options = options._replace(undelete=options.undelete or options.before_deletion is not None)
     settings = load_settings(file)
     nodes = _chosen_nodes(settings, file, wanted)
+    # A new data directory must not lie beside a mounted volume, where a container would lose it.
     reject_leaving_a_volume(settings, nodes)
     with ExitStack() as undo:
         if archive is None:
@@ -224,12 +225,12 @@ def _open_backup(archive: Archive, options: _PointOptions, undo: ExitStack) -> O
     )
     return OpenSource(
         restoring,
-        restoring.highest_copy,
-        {},
-        restoring.manifest.id,
-        restoring.warnings,
-        restoring.missing,
-        restoring.found,
+        highest_generation=restoring.highest_copy,
+        ignored={},
+        backup_id=restoring.manifest.id,
+        warnings=restoring.warnings,
+        missing=restoring.missing,
+        found=restoring.found,
     )
 
 
@@ -238,8 +239,9 @@ def _write(source: OpenSource, settings: Settings, nodes: Sequence[NodeSettings]
     from allsource.storage.rocksdb.restoring import Place
 
     places = [Place(node.id, node.data_dir) for node in nodes]
-    # The new replicas are numbered above all in the restored logs, so that none is mistaken for an old
-    # voter.
+    # A replica's name includes a number, its *generation*. The new replicas get `offset`, which is above
+    # every number in the restored logs, so that none is mistaken for an old voter. `founding` is the new
+    # cluster's first map of members and replicas.
     founding, offset = founding_map(settings), offset_above(source.highest_generation)
     voters, meta = restored(founding, offset).replicas, {GENERATION_OFFSET: b"%d" % offset}
     try:
@@ -251,6 +253,7 @@ def _write(source: OpenSource, settings: Settings, nodes: Sequence[NodeSettings]
                 "restoring",
                 settings.partitions,
                 console=Console(stderr=True),
+                # The restore of a backup has its own progress line.
                 disable=source.backup_id is not None or not sys.stderr.isatty(),
                 transient=True,
             )
@@ -264,6 +267,7 @@ def _write(source: OpenSource, settings: Settings, nodes: Sequence[NodeSettings]
 def _archive_in(sources: Sequence[Path | str]) -> Archive | None:
     """The destination of backups that the arguments name; None if they name checkpoints."""
     for source in sources:
+        # Only an S3 URL is a string. A file named FORMAT marks a checkpoint or a data directory.
         if isinstance(source, str) or (
             not (source / "FORMAT").exists()
             and any((source / name).is_dir() for name in (BACKUPS, UNFINISHED))

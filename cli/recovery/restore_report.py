@@ -23,7 +23,7 @@ class OpenSource(NamedTuple):
 
     restoring: Restore
     highest_generation: int
-    """The highest replica number in the restored logs."""
+    """The highest replica number in the restored logs. The new replicas get higher numbers."""
     ignored: Mapping[Path, list[int]]
     """By checkpoint, the partitions that are not used, because `unsafe-recover` had continued them on
     another node."""
@@ -31,6 +31,7 @@ class OpenSource(NamedTuple):
     """None for checkpoints."""
     warnings: Sequence[str] = ()
     missing: Sequence[Missing] = ()
+    """For each stream, the versions from before the restore point that are not restored."""
     found: FoundDeletion | None = None
     """The deletion that `--before-deletion` has found."""
 
@@ -136,14 +137,16 @@ def _deletion_json(found: FoundDeletion) -> dict[str, str]:
 def _versions(missing: Missing, *, undelete: bool) -> str:
     """The missing versions as text, such as `versions 1-4, 7 (erased)`."""
     spans = [(missing.deleted, "")] if missing.deleted else []
+    # A restore with --undelete stores scavenged versions as erased placeholders (rule 128).
     spans += [(span, " (scavenged)" if undelete else " (erased)") for span in missing.erased]
     listed = [f"{low}{how}" if low == high else f"{low}-{high}{how}" for (low, high), how in spans]
-    is_one = len(spans) == 1 and spans[0][0][0] == spans[0][0][1]
+    is_one = len(spans) == 1 and all(low == high for (low, high), _ in spans)
     return f"version{'' if is_one else 's'} {', '.join(listed)}"
 
 
 def _guarantee(point: RestorePoint, omitted: int, rewound: Sequence[str]) -> Iterator[str]:
-    """What the user can rely on, line by line."""
+    """What the user can rely on, line by line. `point.no_cut` says why the point is not a consistent cut,
+    and is empty if it is one. `point.horizon_us` is the time to which consumer groups are rewound."""
     if not point.no_cut:
         yield "consistent cut: all partitions and consumer groups are restored to the same instant"
         if omitted:

@@ -57,7 +57,9 @@ def verify(file: Path | None, node_id: str | None, data_dir: Path | None, as_jso
     """
     if file is None and data_dir is None and node_id is not None:
         file = require_config()
-    if (file is None) == (data_dir is None) or (file is None) != (node_id is None):
+    names_node = file is not None and node_id is not None and data_dir is None
+    names_directory = data_dir is not None and file is None and node_id is None
+    if not (names_node or names_directory):
         raise click.UsageError("specify either FILE and --id NODE, or --data-dir PATH")
     if data_dir is not None:
         subject = _directory(data_dir)
@@ -92,7 +94,7 @@ class Subject(NamedTuple):
     facts: dict[str, Any]
     """The first keys of the JSON report."""
     partitions: int
-    """The number of data partitions. The control partition is checked too."""
+    """The number of data partitions. One more, which stores the cluster map, is checked too."""
     open: Callable[[], Storage]
     if_broken: str
     """The advice to print if it is corrupt."""
@@ -107,7 +109,7 @@ class Finding(NamedTuple):
     """The events that are not deleted, without system records. Corrupt indexes make it an upper bound."""
     faults: list[str]
     positions: int
-    """0, like `entries`, if the end of the log cannot be determined."""
+    """The number of positions in the log. This and `entries` are 0 if the log's end cannot be read."""
 
 
 def _node(file: Path, node_id: str) -> Subject:
@@ -193,7 +195,7 @@ def _walk(storage: Storage, partitions: int) -> Iterator[Finding]:
     ends = {partition: _end(storage, partition) for partition in range(partitions + 1)}
     progress = Progress(console=Console(stderr=True), disable=not sys.stderr.isatty(), transient=True)
     with progress:
-        # One more for each partition, so that a store without events has a length too.
+        # Each partition counts as one extra step, so that the bar also advances in an empty store.
         task = progress.add_task("entries", total=sum(entries + 1 for entries, _ in ends.values()))
         for partition, (entries, positions) in ends.items():
             progress.update(task, description=f"partition {partition}")
@@ -223,8 +225,9 @@ def _count_events(storage: Storage, partition: int, positions: int) -> int:
         while positions and (streams := storage.streams(partition, after=after)):
             for stream, head in streams:
                 if not is_system_stream(stream):
-                    events += head.version - state_at(storage, partition, stream)[0].first_version + 1
-            after = streams[-1][0]
+                    deletion_state, _ = state_at(storage, partition, stream)
+                    events += head.version - deletion_state.first_version + 1
+            after, _ = streams[-1]
     except StorageFault:
         return positions
     return events

@@ -99,7 +99,8 @@ class StoredPart(NamedTuple):
     last: int
     timestamp_us: int
     is_exact: bool = True
-    """False if `last` may extend into later parts of the same append, as release 0.4 reports it."""
+    """False if `last` may extend into later parts of the same append. A node of release 0.4 reports only
+    where the whole append ends."""
 
 
 class Destination:
@@ -109,7 +110,7 @@ class Destination:
         self.client = client
         self.partitions = partitions
         self.keeps_ids = self.finds_kept_ids = False
-        """Whether appends store, and lookups find, ids that outlast the window (rule 137)."""
+        """Whether appends store, and lookups find, ids that outlast the deduplication window (rule 137)."""
         self.with_kept_ids: set[str] = set()
         """The streams whose first append kept its ids, as far as lookups have shown."""
         self._has_reported_outage = self._has_warned = False
@@ -133,10 +134,10 @@ class Destination:
         except StreamDeleted:
             return None
         except NotFound as error:
-            version = error.details.get("deleted_at", 0)
-            return Head(version, version + 1, version)
+            version = error.details.get("deleted_at", 0)  # 0 if the stream has never existed
+            return Head(version, first_version=version + 1, deleted_at=version)
         first_version, is_truncated, erased = removals_of(info)
-        return Head(info.current_version, first_version, 0, is_truncated, erased)
+        return Head(info.current_version, first_version, is_truncated=is_truncated, erased=erased)
 
     async def read(self, stream: str, first: int, limit: int) -> tuple[list[Event], int]:
         """Events of a stream from a version on, and its newest version, which is 0 if it is deleted."""
@@ -200,7 +201,7 @@ class Destination:
             found.update((asked[at], part) for at, part in stored_ids.parts_in(page))
             if page.began_kept:
                 self.with_kept_ids.add(stream)
-            ids = ids[page.answered :]
+            ids = ids[page.answered :]  # a page may cover only the first ids
         return found
 
     async def parts_from(self, items: Sequence[Stored]) -> dict[bytes, StoredPart]:
@@ -215,7 +216,7 @@ class Destination:
         return {
             event_id: StoredPart(first, last, result.timestamp_us)
             for event_id, (first, last, result) in found.items()
-            if first
+            if first  # 0 for a part of another stream
         }
 
     async def _parts_before_0_5(self, items: Sequence[Stored]) -> dict[bytes, StoredPart]:
@@ -224,6 +225,7 @@ class Destination:
         while at < len(items):
             item = items[at]
             calls = self.client._calls(partition_of(item.stream, self.partitions), CALL_S)
+            # The first version, last version and time of the append that begins with this event.
             if begun := await self.retrying(begun_before_0_5, item.stream, item.event, item.labels, calls):
                 has_version = bool(item.version)  # without one, each row may begin a part
                 found[item.event.id] = part = StoredPart(*begun, is_exact=has_version)
@@ -255,7 +257,8 @@ class Destination:
                 # An event that is hidden from this user has an id of zeros, and may be the one.
                 if any(event.id == event_id or not any(event.id) for event in page.events):
                     return False
-                if not position < page.next_from <= page.last_position:
+                has_next_page = position < page.next_from <= page.last_position
+                if not has_next_page:
                     break
                 position = page.next_from
                 times.update(event.timestamp_us for event in page.events)
@@ -285,7 +288,7 @@ class Destination:
         times. If the leader refuses that, the marks move at the current time. With `keep_times`, the
         refusal is raised instead."""
         append, request = self.client._append_reserved, AppendRequest((), marks=marks, partition=partition)
-        with suppress(MarkRefused):  # a lost attempt has moved them
+        with suppress(MarkRefused):  # an attempt whose response was lost has already moved them
             try:
                 await self.retrying(append, request._replace(timestamp_us=UNDATED_US), CALL_S)
             except (AccessDenied, InvalidRequest):
@@ -299,7 +302,7 @@ class Destination:
         while asked := ids[start : start + size]:
             try:
                 found = await self._look_up(stream, asked)
-            except EventIdConflict:  # it does not say which one
+            except EventIdConflict:  # one of the ids is known, but the error does not say which: bisect
                 if (size := len(asked) // 2) == 0:
                     return start
                 continue
@@ -315,14 +318,15 @@ class Destination:
     ) -> None:
         """Send a deletion that expects the stream to be at `head`, or raise `WrongExpectedVersion`.
 
-        A command that names existing versions is also sent if the stream has grown, or it could never
-        succeed on a busy stream. `remembered` has the ids of the deleted events that the command skips
-        (rule 134).
+        A command that names existing versions is also sent if the stream has grown. Otherwise it could
+        never succeed on a busy stream. `remembered` has the ids of the deleted events that the command
+        skips (rule 134).
         """
         try:
             await self._remove(command, 0 if head.deleted_at else head.version, timestamp_us, remembered)
         except WrongExpectedVersion as conflict:
             names_versions = command.operation == "truncate" or command.versions
+            # `skip_to` advances the stream to a version (rule 106), so it needs the exact head.
             if command.skip_to or not names_versions or conflict.details["actual"] <= head.version:
                 raise
             await self._remove(command, EXISTS, timestamp_us, remembered)

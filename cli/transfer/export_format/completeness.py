@@ -22,6 +22,7 @@ class Completeness:
 
     def __init__(self) -> None:
         self.in_export = False
+        """Whether an export's header was read. Input without a header can end at any line."""
         self.events = 0
         """The number of events in the current export."""
         self._deletions = 0
@@ -32,7 +33,8 @@ class Completeness:
         """Another export begins."""
         if not self.is_whole:
             raise _cut_off("another export begins here, but the previous one")
-        self.in_export, self.events, self._deletions, self.is_whole = True, 0, 0, False
+        self.in_export, self.is_whole = True, False
+        self.events = self._deletions = 0
 
     def event(self, count: int = 1) -> None:
         self.events += count

@@ -21,6 +21,7 @@ from allsource.storage.model.events import NewEvent
 LAYOUT_KEYS = ("data_layout", "metadata_layout")
 
 _SCALAR = re.compile(rb'("(?:[^"\\]++|\\.)*+"|[^\s"\[\]{},:]++)')
+"""A JSON string, number or literal."""
 _WHITE_SPACE = b" \t\r\n"
 
 
@@ -31,7 +32,8 @@ def compact_and_layout(text: bytes) -> tuple[bytes, str]:
 
 
 def laid_out_event(fields: Fields, id_: bytes, *, was_stored: bool) -> NewEvent:
-    """Like `event_of`, with the white space that the layouts describe. Raises `InvalidRequest`."""
+    """Build an event from the raw JSON values of a line, with the white space that its layouts describe.
+    Raises `InvalidRequest`."""
     if "data_layout" in fields:
         fields = {**fields, "data": _laid_out(fields, "data", "data_layout")}
     if "metadata_layout" in fields and fields.get("metadata", b"null") != b"null":
@@ -43,7 +45,7 @@ def _laid_out(fields: Fields, key: str, layout_key: str) -> bytes:
     """The value in its layout. If a user has changed its structure or its encoding, it stays as written."""
     layout = string_in(fields, layout_key, "").encode(errors="replace")
     structure = layout.translate(None, _WHITE_SPACE)
-    if structure.translate(None, b"[]{},:_"):
+    if structure.translate(None, b"[]{},:_"):  # any other character remains
         raise InvalidRequest(
             f"{layout_key} can hold only white space and the characters []{{}},:_ but is"
             f" {shown_json(fields[layout_key])}: remove it to store {key} as written"
@@ -55,9 +57,11 @@ def _laid_out(fields: Fields, key: str, layout_key: str) -> bytes:
 
 
 def _split(text: bytes) -> tuple[bytes, list[bytes]]:
-    parts = _SCALAR.split(text)
+    """The layout of a JSON text, and its scalars."""
+    parts = _SCALAR.split(text)  # the scalars are at the odd indexes
     return b"_".join(parts[::2]), parts[1::2]
 
 
 def _filled(layout: bytes, scalars: list[bytes]) -> bytes:
+    """The layout with the next scalar in place of each `_`."""
     return layout.replace(b"_", b"%b") % tuple(scalars)

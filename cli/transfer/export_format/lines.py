@@ -87,9 +87,8 @@ class Header(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
     def selects(self, type_: str) -> bool:
         """Whether the export's filter passes events of this type."""
-        return type_ in (self.events.get("type") or [type_]) and type_ not in self.events.get(
-            "not_type", ()
-        )
+        wanted = self.events.get("type")
+        return (not wanted or type_ in wanted) and type_ not in self.events.get("not_type", ())
 
 
 def new_export_id(founding_id: str) -> str:
@@ -98,6 +97,7 @@ def new_export_id(founding_id: str) -> str:
     drawn = str(uuid4())
     if not founding_id:
         return drawn
+    # In the text of a UUID, the version is at index 14, and the last group begins at index 24.
     return f"{drawn[:14]}8{drawn[15:24]}{blake2b(founding_id.encode(), digest_size=6).hexdigest()}"
 
 
@@ -196,17 +196,24 @@ class ExportedReach(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 
 class EndedTimers(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """A stream's past timers, as digests. `timer_imports` defines the terms in the fields' names."""
+    """A stream's past timers, as digests. An import uses them so that it revives no timer (rule 139)."""
 
     stream: str
     fired: NameKeys
+    """The names of the timers that have fired."""
     history: SettingKeys
+    """The name, event id and due time of each name's last timer."""
     earlier: FormerKeys = b""
+    """The timers before those in `history`."""
     cleared: Natural = 0
+    """The revision of the stream's timer record at which a deletion last removed all timers, or 0."""
     reaches: Annotated[tuple[ExportedReach, ...], msgspec.Meta(max_length=HISTORY_MAX)] = ()
     edition: Edition | None = None
+    """The version of the stream's timer record, by which an import recognizes an older export."""
     omitted: OmittedKeys = b""
+    """The pending timers that the export's filter leaves out."""
     retired: FormerKeys = b""
+    """The ended timers, by digests that are the same in every cluster."""
 
 
 class EndedTimersLine(msgspec.Struct, forbid_unknown_fields=True):
@@ -243,6 +250,7 @@ class SectionEnd(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, omit_
     timers: int = 0
     """The number of timer lines in this section."""
     timers_digest: str = ""
+    """A digest of those lines, by which the next run sees whether the timers have changed."""
     ended_timers_count: int = 0
     """The number of lines with ended timers in this section."""
     ended_timers_cursor: dict[int, int] = {}
@@ -265,7 +273,7 @@ class SectionEnd(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, omit_
 
     @property
     def continues(self) -> bool:
-        """Whether the export had more events to write. Release 0.2 never says so."""
+        """Whether the export had more events to write. Always False in a file of release 0.2."""
         return self.cursor.endswith(_CONTINUES)
 
     @property
@@ -290,6 +298,7 @@ class Stored(NamedTuple):
 
     def erased(self) -> Stored:
         """The event without data, metadata and labels."""
+        # `new_tuple` bypasses the constructor, which rejects empty JSON data.
         blank = new_tuple(NewEvent, (self.event.id, self.event.type, b"", b"", JSON))
         return self._replace(event=blank, labels=())
 
@@ -349,6 +358,7 @@ _EVENT_START = re.compile(
 def lines_of(batch: StoredBatch) -> bytes:
     """Encode each event as a line, including the newline."""
     times = {time_us: rfc3339(time_us) for time_us in set(batch.timestamps_us)}
+    # One column for each field of `_Line` up to `metadata`, in order.
     columns: tuple[Iterable[Any], ...] = (
         uuid_texts(batch.ids),
         batch.streams,
@@ -363,12 +373,13 @@ def lines_of(batch: StoredBatch) -> bytes:
         batch.types,
         map(times.get, batch.timestamps_us),
         [labels or UNSET for labels in batch.labels],
-        repeat(UNSET),
+        repeat(UNSET),  # erased
         map(Raw, batch.data),
-        repeat(UNSET),
+        repeat(UNSET),  # encoding
         [Raw(raw) if raw else UNSET for raw in batch.metadata],
     )
     lines = list(map(_Line, *columns))
+    # Correct the lines whose values cannot be embedded. The empty data of an erased event is such a value.
     if BINARY in batch.encodings or not _can_embed(batch.data):
         for line, raw, encoding, erased in zip(
             lines, batch.data, batch.encodings, batch.erased, strict=True
@@ -446,11 +457,11 @@ def event_lines_in(text: bytes) -> EventLines | None:
     """Parse valid event lines that are exactly as `lines_of` writes them, without base64 or a layout.
     Returns None for any other text, which the caller reads record by record."""
     try:
-        text.decode()
+        text.decode()  # raises for invalid UTF-8
         lines = _decode_lines(text)
         if len(lines) != text.count(b"\n") or _encode_lines(lines) != text:
             return None
-        if set(map(_special_fields, lines)) - {(UNSET,) * 5}:
+        if set(map(_special_fields, lines)) - {(UNSET,) * 5}:  # some line sets one of these fields
             return None
         metadata = [b"" if line.metadata is UNSET else bytes(line.metadata) for line in lines]
         events = EventBatch(
@@ -485,6 +496,8 @@ def deletion_in_line(line: bytes) -> DeletedVersions:
         raise InvalidRequest(f"the deletion cannot be read: {error}") from None
     check_stream_id(deleted.stream)
     last_deleted, erased = deleted.first_version - 1, deleted.erased
+    # `deleted_at` is the version at which the whole stream was last deleted, or 0. Only a stream whose
+    # deleted versions end there can be deleted `forever`.
     is_deleted = 0 < deleted.deleted_at == last_deleted
     if not 0 <= deleted.deleted_at <= last_deleted <= SKIP_MAX or (deleted.forever and not is_deleted):
         raise InvalidRequest("the deletion's first_version, deleted_at and forever do not agree")

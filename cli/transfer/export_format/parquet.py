@@ -45,9 +45,11 @@ from allsource.storage.model.times import rfc3339
 SECTION_BYTES = 128 << 20
 """The approximate memory of the events that are collected before they are written."""
 _EVENT_BYTES = 400
+"""The approximate memory of an event, apart from its data and metadata."""
 _ROW_GROUP_EVENTS = 50_000
 _DAY_US = 86_400_000_000
 _KEY = b"allsource"
+"""The key of the `Section` in a file's metadata."""
 _NAME = re.compile(r"part-(\d+)\.parquet")
 _UNFINISHED = ".unfinished"
 _ESCAPE = re.compile(rb"\\(?:ud[89ab]..\\ud[c-f]..|(ud[89a-f]..)|.)", re.IGNORECASE)
@@ -121,6 +123,7 @@ class Dataset:
         self._events: list[Event] = []
         self._size = 0
         self._ahead: tuple[int, ...] = ()
+        """The numbers of the incomplete sections, as in `Section.ahead`."""
         self._present: set[tuple[str, int, str]] = set()
         """The stream, version and id of each event that the incomplete sections already hold."""
         self._last_run = ""
@@ -128,7 +131,7 @@ class Dataset:
         sections = _files_by_section(directory)
         self._number = max(sections, default=0)
         self._lacks_labels = False
-        """Whether an earlier release wrote the first files. Polars rejects files with different columns,
+        """Whether the first files lack the column `labels`. Polars rejects files with different columns,
         so a new file then gets the column `labels` only if it needs it."""
         self._lacks_schema_version = False
         """Whether the first files lack the column `schema_version`. New files then omit it too; `metadata`
@@ -145,10 +148,12 @@ class Dataset:
         paths = sections[self._number]
         newest = _section_in(paths[-1])
         self.header = newest.header
-        if len(paths) < newest.files and paths[-1].parent.name != newest.last_folder:
+        is_incomplete = len(paths) < newest.files and paths[-1].parent.name != newest.last_folder
+        if is_incomplete:
             self.cursor, self._ahead = newest.start, (*newest.ahead, self._number)
-            if not self.cursor and len(sections) > 1:  # written by release 0.3
-                self.cursor = _section_in(sections[sorted(sections)[-2]][-1]).cursor
+            if not self.cursor and len(sections) > 1:  # release 0.3 did not record `start`
+                previous_number = sorted(sections)[-2]
+                self.cursor = _section_in(sections[previous_number][-1]).cursor
         elif newest.ends_run:
             self.cursor, self._last_run = newest.cursor, newest.last_folder
         else:
@@ -185,7 +190,8 @@ class Dataset:
 
     def end_section(self, cursor: str, *, day_of_run: int | None = None) -> int:
         """Durably write the collected events, and return their number. Within a file, they are sorted by
-        stream and version."""
+        stream and version. A run's last section passes `day_of_run`, which gets a file even without
+        events."""
         assert self.header is not None, "the run has begun"
         days: dict[int, list[Event]] = {} if day_of_run is None else {day_of_run: []}
         for event in sorted(self._events, key=attrgetter("stream", "version")):

@@ -34,7 +34,7 @@ _COMPRESSION_SUFFIXES = frozenset(
 """Suffixes that suggest compression, in lower case."""
 _BLOCK = 1 << 20
 _PACKED_BLOCK = 1 << 14
-"""The compressed bytes per decompression step. As few as 4 can expand to 128 KiB."""
+"""The compressed bytes per decompression step. It is small, because 4 bytes can expand to 128 KiB."""
 _LAST_LINE_MAX = 1 << 18
 """An upper bound for the length of a cursor line."""
 
@@ -175,6 +175,7 @@ def _section_end_offsets(file: BinaryIO, size: int) -> Iterator[int]:
         at = len(block)
         while (at := block.rfind(begin, 0, at)) >= 0:
             yield start + at + 1
+        # The overlap finds a match that spans two blocks.
         end, overlap = start, block[: len(begin) - 1]
 
 
@@ -195,6 +196,8 @@ def _inspect_zstd(file: BinaryIO) -> ExistingExport | None:
 def _frames(file: BinaryIO) -> Iterator[tuple[bytes, bytes, int]]:
     """Yield the first line, last line and end offset of each complete frame."""
     unpacker = zstandard.ZstdDecompressor()
+    # `first` and `last` are the two ends of the text of this frame. `rest` has the compressed bytes that
+    # were read beyond the end of the previous frame.
     frame, first, last, rest = unpacker.decompressobj(), b"", b"", b""
     end = 0
     while block := rest or file.read(_PACKED_BLOCK):

@@ -41,10 +41,11 @@ class DeletedIds:
         self._has_warned = False
 
     async def advise(self, sources: Iterable[EventSource]) -> None:
-        """Recommend `import --keep-ids` if the cluster has kept ids (rule 137). An export does not record
-        which ids are kept."""
+        """Recommend `import --keep-ids` if the cluster keeps some ids beyond the deduplication window
+        (rule 137). An export does not record which ids those are."""
         with suppress(AccessDenied):
             for source in sources:
+                # The mark's position counts the partition's appends with such ids.
                 if (await self._cluster.mark(source.partition, KEPT_IDS_MARK)).position:
                     note(_KEPT)
                     return
@@ -62,6 +63,7 @@ class DeletedIds:
                 for stream, part in page.parts
                 if stream.startswith(selection.prefix)
                 and (stream, part.first_version) not in exported
+                # At least one of its types passes the filter. Empty `selection.types` allow all.
                 and set(selection.types or part.types).intersection(part.types) - set(selection.not_types)
             ]
 
@@ -73,12 +75,12 @@ class DeletedIds:
         """Read the deleted parts of a partition or tag between two numbers, inclusive."""
         if source.kind == "partition":
             prefix, prefixes = prefix_fields(self._selection.prefix)
-            request = ReadDeleted(source.partition, first, last, "", prefix, prefixes)
+            request = ReadDeleted(source.partition, first, last, tag="", prefix=prefix, prefixes=prefixes)
         else:
-            request = ReadDeleted(source.partition, first, last, source.name)
+            request = ReadDeleted(source.partition, first, last, tag=source.name)
         cluster, pages = self._cluster, list[DeletedPage]()
         try:
-            while request.first:
+            while request.first:  # `next_from` is 0 on the last page
                 pages.append(await cluster.retrying(cluster.client._fetch, request, DeletedPage, CALL_S))
                 request = request._replace(first=pages[-1].next_from)
         except UpgradeRequired:

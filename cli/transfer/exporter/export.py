@@ -264,11 +264,12 @@ class Export:
         """The number of deletion lines in the file, including earlier runs."""
         self._deletion_cursor: DeletionCursor = {}
         self.mentions_kept_ids = True
-        """Whether to tell the user how to carry over kept ids (rule 137)."""
+        """Whether to tell the user how to carry over the ids that outlast the deduplication window
+        (rule 137)."""
 
     async def run(self, target: Target, path: Path) -> None:
         """Create or continue an export of JSON lines."""
-        async with for_export(target.connect()) as client:
+        async with for_export(target.connect()) as client:  # reads a database as of one moment
             if str(path) == "-":
                 await self.write_to(client, sys.stdout.buffer)
                 return
@@ -280,6 +281,7 @@ class Export:
                     await self._start_new(client, now, header, sink_for(path, file))
                     return
                 self._check_same(path, existing.header, header)
+                # `existing.mark` is the file's last section end, and its `after` is the cursor there.
                 await now.check_history(client, self._selection, existing.mark.after)
                 async with subscribed(client, self._selection, after=existing.mark.after) as events:
                     self._count, self._deletions = existing.mark.count, existing.mark.deletions
@@ -375,6 +377,7 @@ class Export:
 
     def _check_same(self, path: Path, existing_header: Header, header: Header) -> None:
         """Raise `InvalidRequest` unless this run continues the export in the file."""
+        # An export's id includes a digest of its cluster's unique founding id, or "" if that is unknown.
         foundings = {founding_digest(existing_header.export), founding_digest(header.export)} - {""}
         if existing_header.cluster_id != header.cluster_id or len(foundings) > 1:
             raise InvalidRequest(f"{path} has events of another store; name another file")
@@ -400,7 +403,9 @@ class Export:
     ) -> AsyncIterator[tuple[list[Event], list[DeletedEventsLine], str]]:
         """Read the events up to `now`. For each batch, yield its events outside system streams, the lines
         with the `ids` of its deleted events (rule 134), and its cursor."""
-        if not (total := now.missing(cursor := events.cursor)):
+        cursor = events.cursor
+        total = now.missing(cursor)  # the distance from the cursor to `now`
+        if not total:
             return
         async for batch in events.batches():
             deleted = []
@@ -426,6 +431,8 @@ class Export:
         for _, partition, _ in selection.sources(partitions):
             version, timestamp_us = self._deletion_cursor.get(partition, (0, 0))
             records, newest, removals = await read_records(client, partition, partitions, version)
+            # The last exported record is lost if the deletion stream is shorter now, or has another record
+            # at that version.
             if newest < version or any(
                 record.version == version and record.timestamp_us != timestamp_us for record in records
             ):
@@ -460,6 +467,8 @@ class Export:
         known = [self._barriers[partition]._replace(is_settled=True)] if partition in self._barriers else []
         for each in removals:
             is_settled = each.position <= found.positions.get(partition, 0)
+            # A record counts if it is a barrier itself, if it may have ended timers since they were read,
+            # or if its stream's past timers have changed since the previous run.
             if each.state.is_barrier or not is_settled or each.stream in found.changed.get(partition, ()):
                 known.append(Barrier(each.timestamp_us, each.version, is_settled))
         if known:
@@ -581,7 +590,7 @@ def _is_system_event(event: Event) -> bool:
     stream = event.stream
     if stream[:1] != SYSTEM_PREFIX:
         return False
-    is_placeholder = stream == HIDDEN_STREAM and not any(event.id)
+    is_placeholder = stream == HIDDEN_STREAM and not any(event.id)  # its id is all zeros
     return is_placeholder or is_unlisted(stream) or is_group_event(stream, event.type)
 
 

@@ -25,6 +25,7 @@ async def before_newest(client: Client, selection: Selection, now: EndPositions,
     Printing `newest_events` could show an effect without its cause, because the ends in `now` were read at
     different moments. An ordered subscription also delivers the cause.
     """
+    # By partition, the position of its oldest event among those, or its end if it has none.
     firsts = dict(now.ends)
     for event in reversed(await newest_events(client, selection, now, count)):
         firsts[EventSource("partition", event.partition)] = event.position
@@ -38,7 +39,8 @@ def _age_order(event: Event) -> tuple[int, int, int]:
 async def _newest_of_source(
     client: Client, selection: Selection, source: EventSource, end: int, count: int
 ) -> list[Event]:
-    """The last wanted events of a source before the number `end`, the newest first."""
+    """The last wanted events of a stream, tag or partition, the newest first. They precede `end`, which is
+    a version, tag number or position."""
     newest: list[Event] = []
     at = end - 1
     while at > 0 and len(newest) < count:

@@ -28,7 +28,7 @@ def subscribed(
     events = client.subscribe(
         stream=selection.stream or None,
         tag=selection.tag or None,
-        partition=None if selection.partition < 0 else selection.partition,
+        partition=None if selection.partition < 0 else selection.partition,  # negative: none is selected
         prefix=selection.prefix or None,
         types=selection.types,
         not_types=selection.not_types,
@@ -76,13 +76,15 @@ class EndPositions:
         """
         start = read_cursor(saved, self._sources)
 
-        # A source is confirmed if the cursor has moved in it, is at its start, or has today's lineage.
+        # A source is confirmed if the cursor has moved in it, or is still at number 1, before which nothing
+        # can be lost. Any other source must have the current *lineage*: the list of the restores and forced
+        # recoveries of its log.
         def is_confirmed(cursor: str) -> bool:
             at, lineages = read_cursor_and_lineages(cursor, self._sources)
             return all(
                 pairs_of(lineages.get(source, ())) == pairs_of(self._lineages.get(source, ()))
                 for source in self._sources
-                if at[source] == start[source] > 1
+                if at[source] == start[source] and start[source] > 1
             )
 
         if not is_confirmed(saved):

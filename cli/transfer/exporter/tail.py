@@ -87,7 +87,7 @@ def tail(  # noqa: PLR0913, PLR0917
     With -f, --from or --after, the command prints a cursor to standard error when it exits. Pass that
     cursor to --after to resume.
     """
-    if [last, from_, after].count(None) < 2:
+    if sum(option is not None for option in (last, from_, after)) > 1:
         raise click.UsageError("pass only one of -n, --from and --after")
     if last is None and from_ is None and after is None:
         last = LAST
@@ -97,6 +97,7 @@ def tail(  # noqa: PLR0913, PLR0917
     try:
         run_loop(command.run(target, begin))
     except KeyboardInterrupt:
+        # Ctrl-C is the normal end of --follow, once it has started.
         if not (follow and command.cursor):
             raise
     if follow or begin.last is None:
@@ -120,7 +121,7 @@ def shown_as(selection: Selection, *, as_json: bool) -> Callable[[Event], str]:
         return event_line
     if selection.tag:
         return tag_line
-    return stream_line if selection.partition < 0 else partition_line
+    return stream_line if selection.partition < 0 else partition_line  # negative: none is selected
 
 
 class Tail:
@@ -135,10 +136,11 @@ class Tail:
     async def run(self, target: Target, begin: Begin) -> None:
         client = target.connect()
         if self._follow:
+            # On PostgreSQL, fail if the store moves to a cluster, instead of waiting for events forever.
             client._database_use = "follow"
         async with client, _until_output_closes():
             if self._selection.stream and not self._follow:
-                await client.stream_info(self._selection.stream)  # `NotFound` rather than nothing
+                await client.stream_info(self._selection.stream)  # raises if the stream is missing
             now = await EndPositions.of(client, self._selection)
             if begin.last is not None and self._selection.ordered:
                 begin = begin._replace(after=await before_newest(client, self._selection, now, begin.last))
@@ -152,8 +154,9 @@ class Tail:
     async def _continue(self, client: Client, begin: Begin, now: EndPositions) -> None:
         """Print events from `begin` up to `now`, or indefinitely when following."""
         events = subscribed(client, self._selection, after=begin.after, start=begin.start)
-        events.counts_all_deleted = False
-        # A cursor of `before_newest` is new and has no lineage, so it is not checked for a restore.
+        events.counts_all_deleted = False  # only an export needs that
+        # A subscription checks that no restore has invalidated its cursor. One from `before_newest` lacks
+        # the data for that check, and does not need it, because it was just computed.
         events.trusts_cursor = begin.last is not None and self._selection.ordered
         async with events:
             self.cursor = events.cursor

@@ -26,7 +26,8 @@ from allsource.storage.model.partition import is_reserved, partition_of
 BATCH_BYTES = 4 << 20
 
 Step = list[Stored | Removal]
-"""Items that can be stored together: they have one original time, or go to one partition."""
+"""Items that can be stored together: they have one original time, or go to one partition. A `Stored`
+is an event of the input, and a `Removal` is a deletion."""
 
 
 class CausalOrder:
@@ -39,6 +40,7 @@ class CausalOrder:
         self.events = 0
         """How many events wait."""
         self.reused = ReusedIds(partitions)
+        """Collects the event ids, to find those that the input uses more than once."""
         self._sources = max(sources, 1)
         self._partitions = partitions
         self._reached: dict[int, int] = {}
@@ -71,6 +73,7 @@ class CausalOrder:
             runs: list[tuple[int, Step]] = []
             size = 0
             for time_us, packed in self._database.execute("SELECT * FROM runs ORDER BY time, rowid"):
+                # A full batch ends between two times, unless it has grown to twice its size.
                 if size >= BATCH_BYTES and (time_us != runs[-1][0] or size >= 2 * BATCH_BYTES):
                     yield steps_of(runs, self._sources, self._partitions)
                     runs, size = [], 0
@@ -114,11 +117,11 @@ def steps_of(runs: Iterable[tuple[int, Step]], sources: int, partitions: int) ->
     """Group `(time, items)` pairs, sorted by time, into steps.
 
     Consecutive times share a step if they all go to one partition and fit into one append. An original
-    append is thus not split, which matters because `deleted_copies` recognizes its events by their common
-    timestamp.
+    append is thus not split, which matters because a later import recognizes the events of one append by
+    their common timestamp (`stream_state.deleted_copies`).
     """
     steps: list[Step] = []
-    room = 0
+    room = 0  # the bytes that still fit into the last step
     previous: set[int | str] = set()
     for items in _simultaneous(runs, sources, partitions):
         # A stream with a reserved name may be renamed, so its partition is not known yet.
@@ -127,8 +130,8 @@ def steps_of(runs: Iterable[tuple[int, Step]], sources: int, partitions: int) ->
             for stream in {item.stream for item in items}
         }
         size = sum(weight_of(item) for item in items if isinstance(item, Stored))
-        is_same = len(targets) == 1 and targets == previous
-        if is_same and size <= room and len(steps[-1]) + len(items) <= APPEND_EVENTS_MAX:
+        is_same_partition = len(targets) == 1 and targets == previous
+        if is_same_partition and size <= room and len(steps[-1]) + len(items) <= APPEND_EVENTS_MAX:
             steps[-1] += items
             room -= size
         else:
@@ -143,8 +146,8 @@ def _simultaneous(runs: Iterable[tuple[int, Step]], sources: int, partitions: in
 
     The items of one source partition may go to several partitions here. The partition that gets the last
     event is then yielded separately, after the others. An export may say that a group has handled
-    everything up to that event (`reaches`). Across partitions that is decided by time, so the event must
-    get the latest one.
+    everything up to that event (`ExportedReach`). Events of different partitions are compared by their
+    timestamps, so that event must get the latest timestamp.
     """
     for _, same_time in groupby(runs, lambda run: run[0]):
         items = [item for _, run in same_time for item in run]
@@ -158,7 +161,7 @@ def _simultaneous(runs: Iterable[tuple[int, Step]], sources: int, partitions: in
         last: Step = []
         for own in by_source.values():
             targets = [partition_of(item.stream, partitions) for item in own if isinstance(item, Stored)]
-            late = targets[-1] if len(set(targets)) > 1 else None
+            last_partition = targets[-1] if len(set(targets)) > 1 else None
             for item in own:
-                (last if partition_of(item.stream, partitions) == late else first).append(item)
+                (last if partition_of(item.stream, partitions) == last_partition else first).append(item)
         yield from filter(None, (first, last))
