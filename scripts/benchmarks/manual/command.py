@@ -123,7 +123,7 @@ async def run(
     long: bool = False,
     quick: bool = False,
     into: str = "",
-    minutes: float = 6.0,
+    minutes: float = 9.0,
 ) -> int:
     if quick and long:
         raise SystemExit("--quick and --long exclude each other")

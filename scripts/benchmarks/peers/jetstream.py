@@ -34,6 +34,7 @@ _INSTALL = "run `scripts/deploy-tools --all`, and put .tools/bin first on the PA
 
 class JetStream(System):
     name = "NATS"
+    batch_periods = 20
 
     def __init__(self) -> None:
         self._program = find_program("nats-server", _INSTALL, Path("/usr/sbin"))

@@ -42,6 +42,8 @@ class System(ABC):
     """The version, the guarantees and the client, in Markdown."""
     unsupported: tuple[str, ...] = ()
     """The workloads that it cannot run."""
+    batch_periods = 1
+    """How many times the usual duration its batches are measured, so that several of them finish."""
     syncs_on_majority = True
     """Whether an acknowledgement waits for an fsync on a majority of the servers."""
 

@@ -43,9 +43,10 @@ class Round:
         self._versions: dict[str, int] = {}
         self._acknowledged = 0
 
-    async def _rate(self, workers: int, operation: Operation) -> float:
+    async def _rate(self, workers: int, operation: Operation, periods: int = 1) -> float:
+        seconds = periods * self._seconds
         result = await closed_loop(
-            "", "", operation, workers=workers, seconds=self._seconds, warm_up_s=self._warm_up_s, nodes=()
+            "", "", operation, workers=workers, seconds=seconds, warm_up_s=self._warm_up_s, nodes=()
         )
         return result.per_second
 
@@ -97,7 +98,7 @@ class Round:
             self._acknowledged += BATCH
             return BATCH
 
-        return await self._rate(8, append)
+        return await self._rate(8, append, self._system.batch_periods)
 
     async def reads(self) -> float:
         return await self._reads("read", self._system.read)
