@@ -54,7 +54,7 @@ _MISREADING_FORMATS = (
 _TICKS = (("a Windows FILETIME", 11_644_473_600), (".NET ticks", 62_135_596_800))
 """Clocks that count 100 nanoseconds, and their seconds before 1970."""
 ROUNDED = re.compile(r"\d(\.\d{1,7})?E\+\d\d")
-"""How a spreadsheet abbreviates a long number. Programs write exact numbers like this, but with `e`."""
+"""How a spreadsheet abbreviates a long number. Programs write exact numbers with a lower-case `e`."""
 _ODD_CLOCK = re.compile(r"\d{4}-?\d\d-?\d\d\D\d\d(-\d+$|(:?\d\d)?[.,]\d*[1-9])")
 """The minutes of `14-15` would be read as an offset, and those of `14.15Z` as a fraction of a second."""
 _ADJACENT = re.compile(r"(?:%[YymdjHIMS]){2,}")

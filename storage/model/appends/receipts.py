@@ -61,7 +61,7 @@ class Outcome(IntEnum):
     RESTRICTED = 4
     """An erasure by label is complete in the streams that its user may read."""
     TIMER_FIRED = 5
-    JOINED = 6
+    JOINED = 6  # an HTTP worker has joined a consumer group
 
 
 class Receipt(NamedTuple):

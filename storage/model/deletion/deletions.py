@@ -364,7 +364,7 @@ def timer_erasure(stream: str, labels: tuple[str, ...]) -> Deletion:
 
 def timer_barrier(partition: int, partition_count: int) -> Deletion:
     """The command after which the data of a partition's ended timers counts as deleted (rule 126). It needs
-    the role `delete` on any stream, and is no notice."""
+    the role `delete` on at least one stream, and is no notice."""
     return Deletion("truncate", deletions_stream(partition, partition_count))
 
 
@@ -535,7 +535,8 @@ def record_in(chunk: Chunk) -> tuple[Deletion, DeletionState]:
 
 
 def replaces(later: tuple[Deletion, DeletionState], earlier: tuple[Deletion, DeletionState]) -> bool:
-    """Whether a stream's later record lets scavenging remove an earlier one (rule 114)."""
+    """Whether a stream's later record lets scavenging remove an earlier one (rule 114). Scavenging
+    removes a superseded truncation without asking this."""
     (command, state), (old_command, old_state) = later, earlier
     if old_command.operation != "erase":
         return not command.only_truncates
