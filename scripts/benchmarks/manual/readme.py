@@ -67,7 +67,8 @@ def _redis(page: str) -> str:
     batches, many, one = (
         shown(max(number(cell) for cell in rows[workload].values())) for workload in _WORKLOADS
     )
-    return f"- Redis, which waits for no replica's fsync, reaches {batches}, {many} and {one}."
+    rates = f"{batches}, {many} and {one}"
+    return f"- Redis, which waits for no replica's fsync, reaches at best {rates} in those rows."
 
 
 def _lists(page: str) -> str:

@@ -70,7 +70,7 @@ async def measure(system: System, keys: Sequence[str], events: Events, seconds: 
         for key in keys:
             if key not in system.unsupported:
                 gc.collect()
-                async with asyncio.timeout(seconds + _GRACE_S):
+                async with asyncio.timeout(seconds * system.batch_periods + _GRACE_S):
                     figures[key] = await WORKLOADS[key].run(one)
     return figures
 

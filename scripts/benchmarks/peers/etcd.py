@@ -39,8 +39,8 @@ class Etcd(System):
         self.description = (
             f"etcd {major}.{minor}, three members with the default timeouts. A majority fsyncs each append,"
             " and reads are linearizable. A transaction checks the version and puts a key for each event."
-            " The client is grpcio with the stubs of aetcd, connected to the leader."
-            " It does not deduplicate."
+            " The client is grpcio with the stubs of aetcd, connected to the leader,"
+            " and its CPU time limits the rates too. etcd does not deduplicate."
         )
 
     async def start(self, directory: Path, stack: AsyncExitStack) -> None:

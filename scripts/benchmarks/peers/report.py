@@ -16,6 +16,7 @@ BLOCK = "peers"
 CHART = "peers.svg"
 MAJORITY = "These systems acknowledge an append after an fsync on a majority:"
 WEAKER = "These systems have a weaker guarantee, because they do not wait for a replica's fsync:"
+_UNFINISHED = "A rate of 0 is no measurement: no request finished in time. Raise `--seconds`."
 
 _PANEL_WIDTH, _LABEL_WIDTH, _BAR_WIDTH, _ROW_HEIGHT, _MARGIN = 400, 125, 195, 20, 16
 # The chart has its own background, because the theme of a page can differ from the reader's preference.
@@ -83,6 +84,7 @@ def section(results: Sequence[Results], command: str) -> str:
             f"`{command}`: the median, and the range of the rounds.",
             tables(results),
             *(f"{one.name} failed in {failure}" for one in results for failure in one.failures),
+            *([_UNFINISHED] if any(0 in some for one in results for some in one.figures.values()) else []),
             systems,
         ]
     )
