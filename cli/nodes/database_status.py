@@ -16,11 +16,10 @@ from allsource.storage.postgres.scavenging import preview
 
 _SERVER = """
     SELECT split_part(current_setting('server_version'), ' ', 1), pg_total_relation_size('events'),
-           sum(pg_total_relation_size(oid))::bigint
-    FROM pg_class
-    WHERE relkind = 'r'
-      AND relnamespace = (SELECT relnamespace FROM pg_class WHERE oid = 'events'::regclass)
+           sum(pg_total_relation_size(to_regclass(name)))::bigint
+    FROM unnest('{events, event_streams, event_labels, deleted_parts, marks, timers}'::text[]) AS name
 """
+"""A size waits for its table's lock, so this leaves out the application's tables in the same schema."""
 
 
 async def database_view(url: str, counting_s: float) -> dict[str, Any]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import resource
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -40,6 +41,10 @@ from allsource.node.observe.prometheus import render
 from allsource.node.service_manager import notify_ready
 from allsource.storage.concurrency.event_loop import keep_running, new_event_loop
 from allsource.storage.process_log import node_log
+
+_GC_THRESHOLDS = 15_000, 2, 2
+"""Each subscription leaves the reference cycles of its tasks. A node's rare full collections would let
+those add up, and a server has no heartbeat that a collection could delay."""
 
 
 class Server:
@@ -161,6 +166,7 @@ def run_server(
             )
             log.info("serving", url=address, database=server.service.description, read_only=read_only)
             tune_memory()
+            gc.set_threshold(*_GC_THRESHOLDS)
             notify_ready()
             await signals.stop.wait()
             log.info("stopping")

@@ -19,9 +19,11 @@ from allsource.cli.options import (
 from allsource.cli.output import display_path, echo, echo_json, echo_table, note, say, to_type
 from allsource.cli.users.edit import UsersDocument, grant_in_file, grants_of, in_words
 from allsource.cli.users.files import UsersFiles, users_files_of
+from allsource.cluster.protocol.certificate_names import CertificateSubject
 from allsource.cluster.protocol.user_proof import SECRET_BYTES, TOKENS_MAX, AccessToken
 from allsource.config.document import ConfigFault, Fault
 from allsource.config.file_permissions import exposure
+from allsource.config.server import is_server_file
 from allsource.node.admission.file import users_in
 from allsource.node.admission.grants import ROLES, Role
 from allsource.node.admission.users import User
@@ -82,7 +84,10 @@ def add(
 
     place.change(added)
     note(f"Grants of {name}: {in_words(grants)}")
-    if token is None:
+    if token is None and is_server_file(file):
+        uri = CertificateSubject(place.name, "user", name).uri
+        note(f"Let a CA in `tls.ca` issue a client certificate with the subject alternative name URI:{uri}")
+    elif token is None:
         note(f"To create the certificate: {to_type('certs', 'client', file, name)}")
     _print_token(token, place)
     return 0

@@ -45,7 +45,7 @@ class DatabaseView(msgspec.Struct, frozen=True, kw_only=True):
     read_only: Annotated[bool, Meta(description="Whether `allsource serve` runs with `--read-only`.")]
     refuses_writes: Annotated[str, Meta(description="Why the database accepts no writes, or empty.")]
     warnings: list[ClusterWarning]
-    stored_bytes: Annotated[int | None, Meta(description="The size of all tables and indexes.")]
+    stored_bytes: Annotated[int | None, Meta(description="The size of its tables and indexes.")]
     timers_late_ms: Annotated[int | None, Meta(description="How long the oldest pending timer is overdue.")]
     retention_holds: Annotated[
         list[RetentionHold] | None, Meta(description="Also null until counted. They can be minutes old.")

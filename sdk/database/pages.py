@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import cache
-from time import monotonic
 from typing import Any, NamedTuple
 
 from allsource.cluster.protocol.requests import FindEvents, FoundPage
@@ -25,7 +24,6 @@ from allsource.storage.model.errors import NotFound
 from allsource.storage.model.events import Event
 from allsource.storage.model.packing import pack
 from allsource.storage.model.partition import DELETIONS, GROUPS, POLICY_STREAM
-from allsource.storage.model.reads.finding import Found, Scope
 from allsource.storage.model.reads.pages import (
     ChunkSlice,
     Page,
@@ -49,8 +47,6 @@ from allsource.storage.postgres.tables import EVENT_COLUMNS, labelled_events_of,
 SCANNED_MAX = 10_000
 _LATEST_US = 1 << 57
 """Later than any event."""
-_RESTRICTED_SEARCH_S = 0.5
-"""How long a search passes over the streams that its user may not read, before it returns an empty page."""
 
 _NO_STREAM = "NULL::timestamptz, NULL::timestamptz, NULL::bytea"
 _SOURCES = {
@@ -292,27 +288,9 @@ async def end_of_partition(store: Store, read: PageRead, end: int) -> PartitionP
 
 async def found_page(store: Store, read: FindEvents) -> FoundPage:
     """A page of the events that have the labels."""
-    found = await (store.search(read) if read.scope is None else _search_within(read.scope, store, read))
+    found = await store.search(read)
     ends = found.last_number, found.next_from, found.next_us
     return FoundPage(read.partition, *ends, read.forward, *packed(found.events), read.scope is not None)
-
-
-async def _search_within(scope: Scope, store: Store, read: FindEvents) -> Found:
-    """Search the streams that a user may read. The end of a page must not tell where the events of other
-    streams are, so the search passes over empty pages, and the next page begins after the last event."""
-    limit, until = read.limit, monotonic() + _RESTRICTED_SEARCH_S
-    while True:
-        found = await store.search(read)
-        events = [event for event in found.events if scope.covers(event.stream)]
-        if events or not found.next_from or monotonic() > until:
-            break
-        read = read._replace(from_number=found.next_from, limit=min(4 * read.limit, SCANNED_MAX))
-    if not events or (not found.next_from and len(events) <= limit):
-        return found._replace(events=events)
-    del events[limit:]
-    last = events[-1]
-    following = (last.tag_number if read.tag else last.position) + (1 if read.forward else -1)
-    return found._replace(events=events, next_from=following, next_us=last.timestamp_us)
 
 
 def packed(events: Sequence[Event]) -> tuple[Slices, SliceLabels]:

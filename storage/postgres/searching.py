@@ -14,6 +14,7 @@ from functools import cache
 from typing import Any, NamedTuple
 
 from allsource.storage.model.entry import NUMBERS_END
+from allsource.storage.model.events import Event
 from allsource.storage.model.labels import Match
 from allsource.storage.model.partition import PARTITION_COUNT, SYSTEM_PREFIX, partition_of_tag
 from allsource.storage.model.reads.finding import FindEvents, Found, Search, matching_events
@@ -24,6 +25,9 @@ from allsource.storage.postgres.tables import EVENT_COLUMNS, labelled_events_of,
 
 LOOKUPS_MAX = 8192
 """The most lookups in the index of labels for one page."""
+SCOPED_LOOKUPS_MAX = 1024
+"""The same for a user who may read only some streams. Such a search can use all its lookups in every
+partition without finding an event, and must still return a cursor in time."""
 PAGE_BYTES = 4 << 20
 """A page ends with the event whose data and metadata bring it to this size."""
 
@@ -83,12 +87,17 @@ _NEXT_LABELLED_EVENT = """
         FROM unnest(item_labels) AS name))
     FROM items"""
 _NO_EVENT = "SELECT NULL::bigint"
+_IN_SCOPE = """(stream_id = ANY ($10::text[]) OR stream_id ^@ ANY ($11::text[])
+    OR tag <> '' AND (tag = ANY ($12::text[]) OR tag ^@ ANY ($13::text[])))"""
 
 
 async def search(connection: Any, read: Search, *, has_label_tables: bool) -> Found:
     """One page of a search. `connection` may also be a pool."""
     query = read.query or (Match(),)
-    steps = LOOKUPS_MAX // max(1, sum(len(item.labels) for item in query))
+    scope = read.scope if isinstance(read, FindEvents) else None
+    steps = (SCOPED_LOOKUPS_MAX if scope else LOOKUPS_MAX) // max(
+        1, sum(len(item.labels) for item in query)
+    )
     since_us, until_us = (read.since_us, read.until_us) if isinstance(read, FindEvents) else (0, 0)
     if all(item.labels for item in query):
         next_number = _NEXT_LABELLED_EVENT if has_label_tables else _NO_EVENT
@@ -96,7 +105,7 @@ async def search(connection: Any, read: Search, *, has_label_tables: bool) -> Fo
         next_number = _NEXT_EVENT
     sequence, direction = _TAG if read.tag else _PARTITION, _FORWARD if read.forward else _BACKWARD
     rows = await connection.fetch(
-        _statement(sequence, direction, next_number, labels_column(has_label_tables)),
+        _statement(sequence, direction, next_number, labels_column(has_label_tables), bool(scope)),
         read.partition if isinstance(read, FindEvents) else partition_of_tag(read.tag, PARTITION_COUNT),
         read.tag,
         json.dumps([item._asdict() for item in query]),
@@ -106,19 +115,31 @@ async def search(connection: Any, read: Search, *, has_label_tables: bool) -> Fo
         as_datetime(until_us) if until_us else None,
         steps,
         read.limit,
+        *(scope or ()),
     )
     last, step = rows[-1][:2]
     if step is None:
         return Found([], last, 0)
     events = labelled_events_of([row[3:] for row in rows])
-    following = (events[-1].tag_number if read.tag else events[-1].position) + (1 if read.forward else -1)
+    following = _following(read, events[-1])
     is_full = sum([len(event.data) + len(event.metadata) for event in events]) >= PAGE_BYTES
     has_more = (step == steps or len(events) == read.limit or is_full) and following <= last
-    return Found(matching_events(read, events), last, following if has_more else 0, events[-1].timestamp_us)
+    matching = matching_events(read, events)
+    if scope:
+        matching = [event for event in matching if scope.covers(event.stream)]  # the last step's may not be
+        if has_more and matching:  # the end of the page must not tell where the events of other streams are
+            return Found(matching, last, _following(read, matching[-1]), matching[-1].timestamp_us)
+    return Found(matching, last, following if has_more else 0, events[-1].timestamp_us)
+
+
+def _following(read: Search, event: Event) -> int:
+    return (event.tag_number if read.tag else event.position) + (1 if read.forward else -1)
 
 
 @cache
-def _statement(sequence: _Sequence, direction: _Direction, next_number: str, labels: str) -> str:
+def _statement(
+    sequence: _Sequence, direction: _Direction, next_number: str, labels: str, is_scoped: bool
+) -> str:
     """The statement for the arguments that `search` passes. It returns the matching events, and the event
     of the last step if it has used all its steps."""
     key, number, last = sequence
@@ -146,7 +167,7 @@ def _statement(sequence: _Sequence, direction: _Direction, next_number: str, lab
             WHERE step = $8 OR (
                 step > 0 AND NOT starts_with(stream_id, '{SYSTEM_PREFIX}')
                 AND {size} + encoding > 0
-                AND event_type <> ALL ($4::text[])
+                AND event_type <> ALL ($4::text[]) AND {_IN_SCOPE if is_scoped else "true"}
                 AND EXISTS (
                     SELECT FROM items WHERE item_labels <@ coalesce({labels}, '{{}}')
                     AND (item_types = '{{}}' OR event_type = ANY (item_types))))

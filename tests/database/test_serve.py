@@ -11,10 +11,13 @@ from openapi_spec_validator import validate
 from allsource import AllsourceError, Client, NewEvent, RetentionPolicy, Timer
 from allsource.cli.serve import status
 from allsource.client.client import without_maintenance
+from allsource.cluster.protocol.requests import FindEvents, FoundPage
 from allsource.config.schema import Limits
 from allsource.database import listings
 from allsource.node import group_states
 from allsource.storage.model.partition import partition_of
+from allsource.storage.model.reads.finding import Scope
+from allsource.storage.postgres import searching
 from allsource.storage.postgres.driver import connect
 from allsource.storage.postgres.moving import Move, replace_move
 from allsource.storage.postgres.target import parse_target
@@ -111,6 +114,19 @@ async def test_the_earliest_timers_are_listed_whatever_their_streams_are_called(
             assert listed["complete"] == (limit == 9)
 
 
+async def test_a_restricted_search_advances_in_bounded_pages(own_url, monkeypatch):
+    monkeypatch.setattr(searching, "SCOPED_LOOKUPS_MAX", 4)
+    async with without_maintenance(Client(own_url, timeout_s=DEADLINE_S)) as client:
+        for stream, count in (("{t}hidden", 9), ("{t}own", 1), ("{t}hidden", 9), ("{t}own", 1)):
+            await client.append(stream, [NewEvent.json("T") for _ in range(count)], labels=["x"])
+        read, pages = FindEvents(partition_of("{t}"), ("x",), scope=Scope((), ("{t}o",), (), ())), []
+        while not pages or read.from_number:
+            found = await client._fetch(read, FoundPage)
+            pages.append([event.position for event in found.events()])
+            read = read._replace(from_number=found.next_from)
+    assert pages == [[], [], [10], [], [], [20]]
+
+
 async def test_a_worker_joins_again_at_another_server_and_both_report_its_group(own_url, ask):
     async with serving(own_url) as first, serving(own_url) as second:
         for _ in range(3):
@@ -142,8 +158,10 @@ async def test_a_worker_joins_again_at_another_server_and_both_report_its_group(
 async def test_a_locked_partition_delays_only_its_own_appends(own_url, ask):
     async with serving(own_url) as server:
         holder = await connect(parse_target(own_url))
+        await holder.execute("CREATE TABLE customers ()")  # an application's, in the store's schema
         await holder.execute(
-            f"BEGIN; SELECT FROM partitions WHERE partition_id = {partition_of('stuck')} FOR UPDATE"
+            "BEGIN; LOCK customers;"
+            f" SELECT FROM partitions WHERE partition_id = {partition_of('stuck')} FOR UPDATE"
         )
         stuck = asyncio.gather(*[ask(server, "POST /v1/streams/stuck/events", EVENT) for _ in range(20)])
         for _ in range(5):

@@ -84,6 +84,12 @@ def test_the_file_of_a_cluster_and_that_of_a_server_are_not_confused(monkeypatch
     assert "only a node" in capsys.readouterr().err
 
 
+def test_a_user_with_a_certificate_is_told_its_uri(capsys):
+    Path("serve.yaml").write_text(USERS)
+    assert run(["users", "add", "serve.yaml", "ada", "--role", "read", "--certificate"]) == 0
+    assert "allsource://database/user/ada" in capsys.readouterr().err
+
+
 def test_the_environment_needs_no_file_and_the_limits_of_nodes_bound_nothing():
     settings = load_server_settings(None, {"ALLSOURCE__LIMITS__APPEND_BYTES_MAX": "64MiB"})
     assert settings.limits.append_bytes_max == 64 << 20
