@@ -112,7 +112,7 @@ async def test_a_node_stops_and_rejoins(three: Nodes) -> None:
 @pytest.mark.long
 async def test_a_hung_data_connection_is_redialled_although_heartbeats_arrive(tmp_path: Path) -> None:
     """n1 reaches n2 and n3 through proxies. Its data connections go permanently silent but stay open."""
-    settings = settings_in(tmp_path, 3)
+    settings = settings_in(tmp_path, 3, suspicion_timeout_ms=1000)
     routes = {node.id: await Route(node.port).open() for node in settings.nodes[1:]}
     nodes = Nodes(settings)
     detours = tuple(
