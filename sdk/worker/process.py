@@ -243,7 +243,7 @@ class _Worker:
         recording.start()
         self._bound_stop(reason)
         if self._exit_at is not None:  # a blocking handler still runs, and its member has not left
-            recording.join(min(BLOCKED_S, self._exit_at - time.monotonic()))
+            recording.join(self._exit_at - EXIT_MIN_S - time.monotonic())
         recording.cancel()
 
     def _bound_stop(self, reason: str) -> None:

@@ -303,6 +303,24 @@ def test_a_stop_is_no_crash_whatever_the_handler_does(node, tmp_path, kind):
 
 
 @pytest.mark.process
+def test_a_worker_waits_for_a_slow_record_of_its_stop(tmp_path):
+    source = dedent("""
+        import threading, time, types
+        from allsource.worker import process
+        process.EXIT_S, process.BLOCKED_S, process.LINGER_S = 60, 0, 0
+        process.record_stop = lambda jobs: time.sleep(0.5) or print("recorded", flush=True)
+        def run():
+            print("running", flush=True)
+            threading.Event().wait()
+        job = types.SimpleNamespace(run=run, stop=lambda: None)
+    """)
+    with started(tmp_path, source, "shop:job", "--stop-timeout", "50ms") as process:
+        assert process.stdout.readline() == "running\n"
+        process.terminate()
+        assert process.stdout.readline() == "recorded\n"
+
+
+@pytest.mark.process
 def test_a_member_keeps_its_partition_while_its_blocking_handler_runs(node, tmp_path):
     """A successor would handle the same events beside it."""
     source = dedent(f"""
