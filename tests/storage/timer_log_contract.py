@@ -339,10 +339,12 @@ class TimerLogContract:
     def test_large_records_are_examined_in_steps(self, storage, kind, monkeypatch):
         monkeypatch.setattr(timer_scan, "STEP_BYTES", 1000)
         writer, large = TimerWriter(storage), NewEvent.json("Due", "x" * 5000)
-        each = [writer.setting(stream, "t", 999, events=kind == "retry with events") for stream in STREAMS]
+        # A record is decoded if it contains the name, which a random id can do for a short one.
+        name = "reminder"
+        each = [writer.setting(stream, name, 999, events=kind == "retry with events") for stream in STREAMS]
         parts, timers = sum((one.parts for one in each), ()), sum((one.timers for one in each), ())
         if kind == "cancellation":
-            cancelled = tuple(one for stream in STREAMS for one in cancellations_of(stream, ["t"]))
+            cancelled = tuple(one for stream in STREAMS for one in cancellations_of(stream, [name]))
             request = AppendRequest((), cancelled_timers=cancelled)
         else:
             request = AppendRequest(parts, timers=timers)
@@ -353,7 +355,7 @@ class TimerLogContract:
         scan, steps, decision = timer_scan.TimerScan(), 0, Unfinished(0)
         while isinstance(decision, Unfinished):
             if (steps := steps + 1) == 3 and kind == "cancellation":  # this stream was examined already
-                assert writer.write(writer.setting(sorted(STREAMS)[1], "t", 999))
+                assert writer.write(writer.setting(sorted(STREAMS)[1], name, 999))
             log = LogView(storage, P, lambda: 0, lambda _: ())
             first = decide(request, check_append(request, LIMITS), log)
             decision = with_timers(request, first, log, writer.now_us, scan=scan)
