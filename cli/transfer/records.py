@@ -113,6 +113,24 @@ def _with_archives(records: list[DeletionRecord]) -> list[DeletionRecord]:
     return kept
 
 
+def with_erasures_merged(records: list[DeletionRecord]) -> list[DeletionRecord]:
+    """Merge each stream's superseded erasures. Their states are cumulative, so they mostly repeat each
+    other. Those before the stream's first deletion stay apart from the later ones, because only the later
+    ones can concern an undeleted copy."""
+    newest = {record.stream: record for record in records}
+    groups: dict[tuple[str, bool], list[DeletionRecord]] = {}
+    for record in records:
+        if record is not newest[record.stream]:
+            follows_deletion = record.state.first_version > 1
+            groups.setdefault((record.stream, follows_deletion), []).append(record)
+    result = list(newest.values())
+    for group in groups.values():
+        erased = {versions for record in group for versions in record.state.erased}
+        # Only the earliest state can list them all, because later ones have deleted more.
+        result.append(group[-1]._replace(state=group[0].state.with_erased(erased)))
+    return sorted(result, key=lambda record: record.version)
+
+
 async def read_timer_record(client: Client, stream: str, partitions: int) -> TimersPage:
     """A stream's pending and ended timers. Raises `UpgradeRequired` at a node of release 0.4."""
     return await anext(

@@ -51,7 +51,12 @@ from allsource.cli.transfer.export_format.sections import (
 from allsource.cli.transfer.exporter.deleted_ids import DeletedIds
 from allsource.cli.transfer.exporter.selection import EndPositions, subscribed, type_options
 from allsource.cli.transfer.progress import ProgressLine, reporting_outages
-from allsource.cli.transfer.records import DeletionRecord, DeletionRecords, read_records
+from allsource.cli.transfer.records import (
+    DeletionRecord,
+    DeletionRecords,
+    read_records,
+    with_erasures_merged,
+)
 from allsource.cli.transfer.stream_state.timers import (
     ExportedTimers,
     digest_of,
@@ -539,7 +544,7 @@ class Export:
                 self._update_barrier(partition, removals, timers)
                 if not records:
                     continue
-                lines = _deletion_lines(records)
+                lines = _deletion_lines(with_erasures_merged(records))
                 self._deletions += len(lines)
                 self._deletion_cursor[partition] = records[-1].version, records[-1].timestamp_us
                 self.deleted_from.update(record.stream for record in records)

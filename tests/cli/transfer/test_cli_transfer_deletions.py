@@ -54,6 +54,25 @@ def as_74fe1e89_writes(lines):
 # -- the deletions of the source
 
 
+@pytest.mark.parametrize("rounds", [3, 12])
+def test_alternating_erasures_and_truncations_take_three_lines(source, target, rounds):
+    source.add("s", *range(1, 41))
+    source.export()
+    before_the_erasures = source.lines()
+    target.load()
+    erased = [3 * number for number in range(1, rounds + 1)]
+    for version in erased:
+        source.db.erase("s", [version])
+        source.db.truncate("s", before=2 * version // 3 + 1)
+    source.export()
+    assert sum("deletion" in line for line in source.lines()) == 3
+    target.load()
+    assert target.state("s") == source.state("s")
+    target.write(before_the_erasures)
+    target.load("--undelete", "--undelete-unverified")
+    assert {each.json() for each in target.db.stream("s") if each.data} == set(range(1, 41)) - set(erased)
+
+
 @pytest.mark.parametrize(
     ("seed", "exporting", "importing"),
     [
