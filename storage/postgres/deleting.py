@@ -7,6 +7,10 @@ to (`model.deletion.deletions`). Looking it up needs only tables that every sche
 A repository has no log, so it also keeps what later appends need: the first ids and the types of deleted
 parts in `deleted_parts`, and the highest deleted number of each tag in a mark. The parts of an append are
 forgotten together, once all its events have been deleted for the deduplication window.
+
+`deleted_parts` also lists superseded records, which are removed after the window. The record of an erasure
+may have to stay (rule 114). Listing and removing both check that, because a process of 0.8 may do either
+step, and checks nothing.
 """
 
 from __future__ import annotations
@@ -20,6 +24,7 @@ import msgspec
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.deletion.deletions import (
     INTACT,
+    TYPES,
     Deletion,
     DeletionState,
     mark_name,
@@ -29,6 +34,7 @@ from allsource.storage.model.deletion.deletions import (
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.events import JSON
 from allsource.storage.model.partition import DELETION_MARKS, DELETIONS, tag_of
+from allsource.storage.model.times import as_datetime
 from allsource.storage.postgres import kept_ids
 
 TAG_MARKS = "$tag/"
@@ -160,11 +166,30 @@ _PARTS_OF_APPENDS = f"""ctid = ANY (ARRAY(
 _POSTPONE = f"UPDATE deleted_parts SET deleted_us = $4 WHERE deleted_us < $4 AND {_PARTS_OF_APPENDS}"
 _FORGET = f"""
     DELETE FROM deleted_parts WHERE {_PARTS_OF_APPENDS}
-    RETURNING partition_id, position, starts_with(stream_id, '{DELETIONS}')
+    RETURNING partition_id, position, deleted_us, starts_with(stream_id, '{DELETIONS}') AS is_record
 """
+_ERASURES = f"""
+    SELECT found.partition_id, found.position, found.data,
+           coalesce((convert_from(found.metadata_bytes, 'UTF8')::json ->> 'first_version')::bigint, 1)
+    FROM {{rows}}
+    WHERE found.event_type = '{TYPES["erase"]}' AND starts_with(found.stream_id, '{DELETIONS}')
+"""
+_ERASURES_AT_POSITIONS = _ERASURES.format(
+    rows=f"""unnest($1::integer[], $2::bigint[]) AS w (partition, position),
+             LATERAL {row_at("events", "*", "w.partition", "w.position")} AS found"""
+)
+_ERASURES_AT_TIMES = _ERASURES.format(
+    rows="""unnest($1::timestamptz[]) AS w (time), LATERAL (
+                SELECT * FROM events WHERE timestamp BETWEEN w.time AND w.time
+                ORDER BY timestamp OFFSET 0) AS found"""
+)
 _FORGET_IDS = (
     f"DELETE FROM deleted_parts WHERE {_PARTS_OF_APPENDS} AND array_position($4::uuid[], first_id) > 0"
 )
+
+
+_Place = tuple[int, int]
+"""A partition and a position."""
 
 
 class Record(NamedTuple):
@@ -290,6 +315,36 @@ async def forget_append(
 
 
 async def _forget(connection: Any, ranges: Sequence[tuple[int, int, int]]) -> None:
-    if ranges:
-        rows = await connection.fetch(_FORGET, *zip(*ranges, strict=True))
-        await delete_at(connection, [(partition, at) for partition, at, is_record in rows if is_record])
+    rows = await connection.fetch(_FORGET, *zip(*ranges, strict=True)) if ranges else []
+    superseded_us = {(partition, at): time_us for partition, at, time_us, is_record in rows if is_record}
+    if superseded_us:
+        needed = await _needed_erasures(connection, superseded_us)
+        await delete_at(connection, [place for place in superseded_us if place not in needed])
+
+
+async def _needed_erasures(connection: Any, superseded_us: dict[_Place, int]) -> set[_Place]:
+    """Of these superseded records, the erasures that no later record replaces. The time at which a record
+    was superseded is that of its successor."""
+    erasures = _erasures_in(
+        await connection.fetch(_ERASURES_AT_POSITIONS, *zip(*superseded_us, strict=True))
+    )
+    if not erasures:
+        return set()
+    times = [as_datetime(time_us) for time_us in {superseded_us[place] for place in erasures}]
+    successors = _erasures_in(await connection.fetch(_ERASURES_AT_TIMES, times))
+    needed = set(erasures)
+    next_of_stream: dict[str, tuple[Deletion, DeletionState]] = {}
+    for place, (command, state) in sorted((erasures | successors).items(), reverse=True):
+        later = next_of_stream.get(command.stream)
+        if later is not None and replaces(later, (command, state)):
+            needed.discard(place)
+        next_of_stream[command.stream] = command, state
+    return needed
+
+
+def _erasures_in(rows: Sequence[Any]) -> dict[_Place, tuple[Deletion, DeletionState]]:
+    """Decode the rows of `_ERASURES`. A state can be large, and `replaces` needs only its first version."""
+    return {
+        (partition, position): record_of(command, DeletionState(first_version).encode())
+        for partition, position, command, first_version in rows
+    }

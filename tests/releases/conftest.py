@@ -6,7 +6,12 @@ from itertools import count
 import pytest
 
 from tests.releases.stores import execute, unpack
-from tests.storage.conftest import postgres_server  # noqa: F401
+from tests.storage.conftest import (  # noqa: F401
+    postgres_own_schemas,
+    postgres_schemas,
+    postgres_server,
+    postgres_url,
+)
 
 _databases = count()
 

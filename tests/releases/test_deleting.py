@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 from datetime import timedelta
 
 import pytest
 
 from allsource.cli.app import run
-from allsource.client import NewEvent
+from allsource.client import BlockingClient, NewEvent
 from allsource.storage.model.deletion.retention import RetentionPolicy
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.events import JSON
 from allsource.storage.model.partition import is_system_stream
+from allsource.storage.postgres.repository import PostgresEventStreamRepository
 from allsource.storage.repository import open_repository
-from tests.releases.builds import FORMAT_2, FORMAT_4, RELEASES, build_of, oldest_and_newest
+from tests.releases.builds import FORMAT_2, FORMAT_4, RELEASE_0_8, RELEASES, build_of, oldest_and_newest
 from tests.releases.stores import Recorded, acknowledged, contents, unpack
+from tests.support.postgres import sql
 
 pytestmark = pytest.mark.long
 
@@ -91,3 +94,38 @@ async def test_release_0_4_opens_a_store_until_it_archives_erasures(tmp_path):
     async with open_repository(address) as store:
         await store.erase("order-1", [2001])
     assert previous.run("-c", OPEN, address).split()[0] == "FormatTooNew"
+
+
+ERASE_AND_DELETE = """
+import sys
+from allsource import BlockingClient
+
+with BlockingClient(sys.argv[1], timeout_s=60) as client:
+    client.erase("a")
+    client.delete("a")
+    client.erase("b", [1])
+    client.erase("b", [2])
+    client.truncate("b", before=2)
+    client.truncate("b", before=4)
+    client.erase("c", [1])
+    client.erase("c", [2])
+"""
+
+
+def test_a_database_keeps_the_erasures_that_0_8_has_superseded(postgres_url, tmp_path):
+    async def forget():
+        async with PostgresEventStreamRepository(postgres_url, deduplication_window_s=0) as events:
+            await events.scavenge()
+
+    target = [str(tmp_path / "export"), "--node", postgres_url, "--timeout", "60"]
+    with BlockingClient(postgres_url, timeout_s=60) as client:
+        for stream in "abc":
+            client.append(stream, [NewEvent.json("T", number) for number in (1, 2, 3)])
+        assert run(["export", *target]) == 0
+        build_of(RELEASE_0_8).run("-c", ERASE_AND_DELETE, postgres_url)
+        asyncio.run(forget())
+        assert run(["import", *target, "--undelete"]) == 0
+        readable = [(each.stream, each.json()) for each in client.scan() if each.type == "T" and each.data]
+    assert sorted(readable) == [("b", 3), ("c", 3)]
+    # Each stream keeps its last erasure, and two keep the deletion after it.
+    assert sql(postgres_url, "SELECT count(*) FROM events WHERE stream_id ^@ '$deletions/'") == 5

@@ -298,6 +298,8 @@ async def test_a_repository_with_deletions(
         "end of a tag": lambda: events._newest(EventSource("tag", PARTITION, "t")),
         "forget": lambda: deleting.forget(connection, 1, 1),
         "forget an append": lambda: deleting.forget_append(connection, PARTITION, 200_000 + ROWS // 2, 0),
+        "superseded erasure": fetch(deleting._ERASURES_AT_POSITIONS, [PARTITION], [ROWS // 2]),
+        "successor of an erasure": fetch(deleting._ERASURES_AT_TIMES, [middle]),
         "superseded record": lambda: deleting.delete_at(connection, [(PARTITION, 99_999)]),
         "id that is used again": lambda: deleting.delete_first_ids(connection, [(PARTITION, b"\x80" * 16)]),
         "retention: streams": fetch(scavenging._STREAMS, name(ROWS // 2), "m", "n", 3),
