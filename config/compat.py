@@ -451,6 +451,12 @@ NAMES: dict[str, str] = {
     "storage.answers.Appended": "storage.model.answers.AppendResult",
     "storage.answers.AppendedTo": "storage.model.answers.AppendedStream",
     "storage.events.json_bytes": "storage.model.json_text.json_bytes",
+    "storage.model.deletion.deletions.DeletionLookup": "storage.model.deletion.views.DeletionLookup",
+    "storage.model.deletion.deletions.DeletionRecords": "storage.model.deletion.views.DeletionRecords",
+    "storage.model.deletion.deletions.DeletionView": "storage.model.deletion.views.DeletionView",
+    "storage.model.deletion.deletions.DeletionViews": "storage.model.deletion.views.DeletionViews",
+    "storage.model.deletion.deletions.head_of": "storage.model.deletion.views.head_of",
+    "storage.model.deletion.deletions.state_at": "storage.model.deletion.views.state_at",
     "storage.model.errors.BEGIN_ANEW": "storage.model.errors.STORE_ADVICE",
     "storage.model.errors.PEERS_GO_ON": "storage.model.errors.PARTITION_ADVICE",
 }

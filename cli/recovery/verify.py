@@ -29,7 +29,7 @@ from allsource.node.reconcile.local_replicas import recorded_damage
 from allsource.storage.files.directory import DataDirectory, claim_existing, claim_to_read
 from allsource.storage.files.format import read_format
 from allsource.storage.interface import Storage
-from allsource.storage.model.deletion.deletions import state_at
+from allsource.storage.model.deletion.views import state_at
 from allsource.storage.model.errors import STORE_ADVICE, Corrupt, StorageFault
 from allsource.storage.model.partition import is_system_stream
 from allsource.storage.model.printable import pluralize

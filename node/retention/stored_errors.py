@@ -36,7 +36,7 @@ from allsource.storage.groups.resolved_errors import ResolvedErrors
 from allsource.storage.model.appends.append import deletion_request
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.cleanup.retention_sizes import RetentionLog
-from allsource.storage.model.deletion.deletions import RANGES_MAX, Deletion, DeletionView, mark_name, merged
+from allsource.storage.model.deletion.deletions import RANGES_MAX, Deletion, mark_name, merged
 from allsource.storage.model.deletion.stored_errors import (
     RESOLVED_EVERY_US,
     StoredError,
@@ -44,6 +44,7 @@ from allsource.storage.model.deletion.stored_errors import (
     error_in,
     is_outdated,
 )
+from allsource.storage.model.deletion.views import DeletionView
 from allsource.storage.model.errors import AllsourceError, NotFound, Unavailable
 from allsource.storage.model.events import Event, new_event_id
 from allsource.storage.model.log import StreamHead

@@ -64,10 +64,7 @@ from allsource.storage.model.chunks import (
     PackedEvent,
     compress_chunks,
 )
-from allsource.storage.model.deletion.deletions import (
-    head_of,
-    state_at,
-)
+from allsource.storage.model.deletion.views import head_of, state_at
 from allsource.storage.model.entry import NewAppend
 from allsource.storage.model.errors import (
     Corrupt,

@@ -19,19 +19,17 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 from uuid import UUID
 
-import msgspec
-
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.deletion.deletions import (
     INTACT,
     TYPES,
     Deletion,
     DeletionState,
+    decode_state,
     mark_name,
     record_of,
     replaces,
 )
-from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.events import JSON
 from allsource.storage.model.partition import DELETION_MARKS, DELETIONS, tag_of
 from allsource.storage.model.times import as_datetime
@@ -215,10 +213,7 @@ class Change(NamedTuple):
 
 def state_in(column: bytes | None) -> DeletionState:
     """Decode the column `state`. Raises `Corrupt`."""
-    try:
-        return INTACT if column is None else msgspec.json.decode(column, type=DeletionState)
-    except ValueError as error:
-        raise Corrupt(f"unreadable deletion record: {error}") from error
+    return INTACT if column is None else decode_state(column)
 
 
 async def records(connection: Any, streams: Sequence[tuple[int, str]]) -> list[Record]:

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from allsource.storage.interface import Storage
 from allsource.storage.model.chunks import unpack_chunk
-from allsource.storage.model.deletion.deletions import DeletionView
+from allsource.storage.model.deletion.views import DeletionView
 from allsource.storage.model.entry import Entry, LocatedPart
 from allsource.storage.model.lookups import STEP_WORK
 from allsource.storage.model.partition import DELETIONS, SYSTEM_PREFIX

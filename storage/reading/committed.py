@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from allsource.storage.interface import Storage
 from allsource.storage.model.answers import StreamInfo
 from allsource.storage.model.appends.kept_ids import keeps_ids
-from allsource.storage.model.deletion.deletions import DeletionRecords, DeletionView
+from allsource.storage.model.deletion.views import DeletionRecords, DeletionView
 from allsource.storage.model.entry import Part, Place, is_filler
 from allsource.storage.model.log import StreamHead, StreamSlice, TagSlice
 from allsource.storage.model.lookups import Lookups

@@ -12,7 +12,8 @@ from typing import NamedTuple
 from allsource.storage.interface import Storage
 from allsource.storage.model.appends.kept_ids import keeps_ids
 from allsource.storage.model.deletion.deleted_parts import SKIPPED_TYPE, DeletedPart
-from allsource.storage.model.deletion.deletions import INTACT, DeletionView
+from allsource.storage.model.deletion.deletions import INTACT
+from allsource.storage.model.deletion.views import DeletionView
 from allsource.storage.model.entry import Entry, Part, Place
 from allsource.storage.model.partition import SYSTEM_PREFIX
 from allsource.storage.model.stream_names.prefixes import Prefix

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from allsource.storage.interface import Storage
 from allsource.storage.model.appends.stored_ids import IdsPage, IdsPageBuilder, LookupIds
 from allsource.storage.model.chunks import PLAIN, unpack_chunk
-from allsource.storage.model.deletion.deletions import DeletionRecords
+from allsource.storage.model.deletion.views import DeletionRecords
 from allsource.storage.model.entry import GAP, Entry, LocatedPart, Place, StoredAppend
 from allsource.storage.model.lookups import STEP_WORK
 from allsource.storage.model.timer_state.timer_scan import finished

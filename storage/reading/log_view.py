@@ -14,13 +14,8 @@ from allsource.storage.interface import Storage
 from allsource.storage.model.appends.conditions import Matched, Unfinished
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.chunks import PLAIN, Chunk
-from allsource.storage.model.deletion.deletions import (
-    DeletionRecords,
-    DeletionState,
-    bitmaps_of,
-    head_of,
-    record_in,
-)
+from allsource.storage.model.deletion.deletions import DeletionState, bitmaps_of, record_in
+from allsource.storage.model.deletion.views import DeletionRecords, head_of
 from allsource.storage.model.entry import Entry, NewAppend, Part, Place
 from allsource.storage.model.history import Lineage, current_history
 from allsource.storage.model.labels import Match

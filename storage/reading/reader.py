@@ -12,7 +12,8 @@ from allsource.config.schema import Limits
 from allsource.storage.interface import Storage
 from allsource.storage.model.answers import StreamInfo
 from allsource.storage.model.appends.stored_ids import IdsPage, LookupIds
-from allsource.storage.model.deletion.deletions import INTACT, DeletionView, DeletionViews, listed
+from allsource.storage.model.deletion.deletions import INTACT, listed
+from allsource.storage.model.deletion.views import DeletionView, DeletionViews
 from allsource.storage.model.entry import GAP, Entry
 from allsource.storage.model.errors import NotFound, StreamDeleted
 from allsource.storage.model.packing import new_tuple

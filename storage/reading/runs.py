@@ -20,8 +20,9 @@ from collections.abc import Iterator, Sequence
 from allsource.config.schema import Limits
 from allsource.storage.interface import Storage
 from allsource.storage.model.chunks import ZSTD, Chunk, PackedEvent, pack_chunks, unpack_chunk
-from allsource.storage.model.deletion.deletions import INTACT, DeletionState, DeletionView
+from allsource.storage.model.deletion.deletions import INTACT, DeletionState
 from allsource.storage.model.deletion.stored_errors import served_link
+from allsource.storage.model.deletion.views import DeletionView
 from allsource.storage.model.entry import ChunkHead, Entry, LabelledPart, LocatedPart, Part, is_filler
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.log import StreamSlice, TagSlice

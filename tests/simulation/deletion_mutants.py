@@ -10,7 +10,8 @@ from unittest import mock
 from allsource.cluster.consensus.group import Group
 from allsource.cluster.consensus.log import RaftLog
 from allsource.storage.model.cleanup.scavenge import Scavenge
-from allsource.storage.model.deletion.deletions import INTACT, DeletionState, DeletionViews
+from allsource.storage.model.deletion.deletions import INTACT, DeletionState
+from allsource.storage.model.deletion.views import DeletionViews
 from allsource.storage.model.entry import EVENTS, GAP, Entry, Part, is_filler, make_gap
 from allsource.storage.model.log import PartitionWrite
 from allsource.storage.reading import reader

@@ -22,8 +22,9 @@ from typing import NamedTuple
 
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.cleanup.retention_sizes import PrefixSize, RetentionLog
-from allsource.storage.model.deletion.deletions import Deletion, expiry, state_at
+from allsource.storage.model.deletion.deletions import Deletion, expiry
 from allsource.storage.model.deletion.retention import Policies, StoredPolicies, policy_for
+from allsource.storage.model.deletion.views import state_at
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.log import MarkAt, StreamHead, StreamSlice
 from allsource.storage.model.partition import POLICY_STREAM, partition_of

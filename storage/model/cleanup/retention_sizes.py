@@ -18,8 +18,9 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from allsource.storage.model.chunks import unpack_chunk
-from allsource.storage.model.deletion.deletions import DeletionLookup, DeletionView, record_in
+from allsource.storage.model.deletion.deletions import record_in
 from allsource.storage.model.deletion.retention import Policies, RetentionPolicy, policy_for
+from allsource.storage.model.deletion.views import DeletionLookup, DeletionView
 from allsource.storage.model.entry import Entry, LocatedPart
 from allsource.storage.model.log import StreamHead, StreamSlice
 from allsource.storage.model.packing import pack

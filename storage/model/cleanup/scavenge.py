@@ -43,12 +43,11 @@ from allsource.storage.model.deletion.deletions import (
     INTACT,
     Deletion,
     DeletionState,
-    DeletionView,
     mark_name,
     record_in,
     replaces,
-    state_at,
 )
+from allsource.storage.model.deletion.views import DeletionView, state_at
 from allsource.storage.model.entry import (
     EVENTS,
     GAP,

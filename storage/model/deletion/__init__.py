@@ -2,6 +2,7 @@
 
 Modules
     deletions        truncating, deleting and erasing: the commands, and their effect on readers
+    views            looks up and caches the deletion states in a log
     deleted_parts    what identifies a deleted append when it moves to another cluster
     erasure_archive  the erased versions that no longer fit into a deletion record
     stored_errors    the errors in a group's streams, which go with their events

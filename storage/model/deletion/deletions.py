@@ -6,7 +6,7 @@ A deletion is an append of one event to its partition's *deletion stream* (rule 
 * The event's metadata is the stream's resulting `DeletionState`, which the leader adds (rule 102). It omits
   what earlier records have archived (rule 104).
 * The same append moves the mark `mark_name(stream)`. The index of marks then finds a stream's newest record
-  as of any log index (`state_at`).
+  as of any log index (`views.state_at`).
 
 An import's command can first *skip* versions that this cluster never had (rule 106).
 
@@ -21,13 +21,14 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import lru_cache, partial
+from functools import lru_cache
 from hashlib import sha256
 from operator import itemgetter
-from typing import Annotated, Literal, Protocol
+from typing import Annotated, Literal
 
 import msgspec
 
+from allsource.config import compat
 from allsource.storage.model.answers import Removals, StreamInfo, with_removals
 from allsource.storage.model.arguments import NUMBER_MAX, describe_value, flag, whole_number
 from allsource.storage.model.chunks import PLAIN, ZSTD, Chunk, pack_chunks, unpack_chunk
@@ -40,13 +41,12 @@ from allsource.storage.model.deletion.erasure_archive import (
     masks,
 )
 from allsource.storage.model.deletion.stored_errors import without_error
-from allsource.storage.model.entry import Entry, Mark
+from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import Corrupt, InvalidRequest, NotFound, StreamDeleted, TooLarge
 from allsource.storage.model.events import JSON
 from allsource.storage.model.expected import ANY, EXISTS, Expectation, parse_expected
 from allsource.storage.model.labels import Labels
-from allsource.storage.model.log import MarkAt, StreamHead
-from allsource.storage.model.lookups import STEP_WORK, Lookups
+from allsource.storage.model.log import MarkAt
 from allsource.storage.model.partition import (
     DELETION_MARKS,
     DELETIONS,
@@ -57,7 +57,6 @@ from allsource.storage.model.partition import (
     is_system_stream,
     is_unlisted,
 )
-from allsource.storage.model.recent import Recent
 
 RANGES_MAX = 1000
 """The most ranges of consecutive versions in one command. A state with more archives some."""
@@ -72,17 +71,7 @@ LABEL_ERASURE_MARK = f"{ERASURE_MARKS}by-label"
 """In partition 0, its position is the time of the last erasure by label, for `import --undelete`."""
 SKIP_MAX = 10**18
 """The highest version to which a stream can skip. It leaves room below `entry.NUMBERS_END`."""
-_CACHED_STATES = 2048
 _CACHED_BLOCKS = 64
-_CACHED_RECORD_BYTES = 512 << 10
-_STATE_OVERHEAD = 48
-"""The approximate memory of a cached state, besides its bytes."""
-_ENTRY_OVERHEAD = 256
-"""The same for an entry's list of states."""
-_WORK_PER_RECORD_BYTE = 10
-_MARK_WORK = 2 << 10
-_RECORD_WORK = 8 << 10
-"""What it costs to look for a mark, and to find and decode a record, in the unit of `Lookups.work`."""
 
 _Version = Annotated[int, msgspec.Meta(ge=1, le=NUMBER_MAX)]
 Ranges = tuple[tuple[_Version, _Version], ...]
@@ -329,8 +318,8 @@ def erasure(stream: str, versions: object = None, expected_version: Expectation 
     elif versions is not None:
         if isinstance(versions, str | bytes) or not isinstance(versions, Iterable):
             raise InvalidRequest(f"versions must be a list of versions, not {describe_value(versions)}")
-        # Each version begins as the range `(version, version)`.
-        ranges = merged((whole_number("a version", version),) * 2 for version in versions)
+        numbers = (whole_number("a version", version) for version in versions)
+        ranges = merged((number, number) for number in numbers)
         if not ranges:
             raise InvalidRequest("versions is empty; omit it to erase all events of the stream")
     if len(ranges) > RANGES_MAX:
@@ -346,12 +335,13 @@ def erasures(stream: str, ranges: Ranges) -> Iterator[Deletion]:
     """The commands to erase any number of ranges. If it takes several, each adds no more than its record
     can archive."""
     start = blocks = 0
-    # Up to `RANGES_MAX` ranges fit one command, and are not split.
-    for at, (low, high) in enumerate(ranges if len(ranges) > RANGES_MAX else ()):
-        blocks += block_count(low, high)
-        if at > start and (blocks > BLOCKS_MAX or at - start == RANGES_MAX):
-            yield Deletion("erase", _deletable(stream), versions=ranges[start:at])
-            start, blocks = at, block_count(low, high)
+    if len(ranges) > RANGES_MAX:
+        for at, (low, high) in enumerate(ranges):
+            blocks += block_count(low, high)
+            is_full = blocks > BLOCKS_MAX or at - start == RANGES_MAX
+            if is_full and at > start:
+                yield Deletion("erase", _deletable(stream), versions=ranges[start:at])
+                start, blocks = at, block_count(low, high)
     if ranges:
         yield Deletion("erase", _deletable(stream), versions=ranges[start:])
 
@@ -396,7 +386,7 @@ def command_in(chunks: Sequence[Chunk]) -> Deletion:
             raise ValueError("its event does not match its operation")
         if any(low > high for low, high in command.versions):
             raise ValueError("a range of versions ends before it begins")
-        if command.deleted_at >= (command.before if command.operation == "truncate" else 1):
+        if command.deleted_at and (command.operation != "truncate" or command.deleted_at >= command.before):
             raise ValueError("only a truncation has a deleted_at, and it must be below its before")
         if command.by_retention and not command.only_truncates:
             raise ValueError("retention only truncates")
@@ -422,9 +412,12 @@ def erases_errors(command: Deletion) -> bool:
 
 def applied(command: Deletion, state: DeletionState, version: int) -> DeletionState | InvalidRequest:
     """The state after a command, for a stream whose newest version is `version`, or why it cannot apply."""
-    first, deleted_at, forever, erased = state.first_version, state.deleted_at, state.forever, state.erased
-    archived, version = set(state.archived), max(version, command.skip_to)
-    erased = tuple(each for each in erased if each not in archived)
+    first, deleted_at, forever = state.first_version, state.deleted_at, state.forever
+    version = max(version, command.skip_to)
+    # The ranges that the previous record has archived leave the state, and only their count stays.
+    archived = set(state.archived)
+    erased = tuple(each for each in state.erased if each not in archived)
+    archived_count = state.archived_before + sum(high - low + 1 for low, high in archived)
     if command.operation == "delete":
         first, deleted_at, forever = version + 1, version, forever or command.forever
     elif command.operation == "truncate":
@@ -439,7 +432,6 @@ def applied(command: Deletion, state: DeletionState, version: int) -> DeletionSt
     erased = _from_version(erased, first)
     if len(erased) > _STATE_RANGES_MAX:
         return _too_many_ranges(len(erased))
-    count = state.archived_before + sum(high - low + 1 for low, high in archived)
     errors_only = erases_errors(command)
     archives = errors_only or (command.operation == "erase" and len(erased) > RANGES_MAX)
     has_effect = (first, deleted_at) != (state.first_version, state.deleted_at)
@@ -449,7 +441,7 @@ def applied(command: Deletion, state: DeletionState, version: int) -> DeletionSt
         forever,
         erased,
         archived=erasure_archive.chosen(erased) if archives else (),
-        archived_before=count if first <= version else 0,  # a stream without events needs no archive
+        archived_before=archived_count if first <= version else 0,  # an empty stream needs no archive
         errors_only=errors_only,
         remembered_from_us=state.remembered_from_us,
         # Consecutive truncations by retention keep the version at which the first of them began.
@@ -528,6 +520,14 @@ def record_of(data: bytes, metadata: bytes) -> tuple[Deletion, DeletionState]:
         raise Corrupt(f"unreadable deletion record: {error}") from error
 
 
+def decode_state(metadata: bytes) -> DeletionState:
+    """Decode only the state of a record. Raises `Corrupt`."""
+    try:
+        return _decode_state(metadata)
+    except ValueError as error:
+        raise Corrupt(f"unreadable deletion record: {error}") from error
+
+
 def record_in(chunk: Chunk) -> tuple[Deletion, DeletionState]:
     """Like `record_of`, for the chunk that holds the event."""
     _, _, data, metadata, _ = unpack_chunk(chunk)[0]
@@ -548,171 +548,4 @@ def replaces(later: tuple[Deletion, DeletionState], earlier: tuple[Deletion, Del
     return not command.versions or state.first_version == old_state.first_version <= lowest
 
 
-class DeletionLookup(Protocol):
-    """The part of `Storage` in which deletion records are looked up."""
-
-    @property
-    def partition_count(self) -> int: ...
-
-    @property
-    def has_deletions(self) -> bool: ...
-
-    def head(self, partition: int, stream: str) -> StreamHead | None: ...
-
-    def mark(self, partition: int, name: str, *, index_max: int = NUMBER_MAX) -> MarkAt | None: ...
-
-    def entries_at(self, partition: int, indexes: Sequence[int]) -> list[Entry]: ...
-
-
-def state_at(
-    store: DeletionLookup, partition: int, stream: str, bound: int = NUMBER_MAX
-) -> tuple[DeletionState, int]:
-    """A stream's state as of log index `bound`, and the index of its record (0 if there is none). Raises
-    `Corrupt`."""
-    mark = store.mark(partition, mark_name(stream), index_max=bound) if store.has_deletions else None
-    if mark is None:
-        return INTACT, 0
-    (entry,) = store.entries_at(partition, [mark.index])
-    # The state is the metadata of the append's first event (first part, first chunk).
-    _, _, _, encoded, _ = unpack_chunk(entry.content(mark.ordinal)[0][0])[0]
-    return _state_in(encoded, store, partition, stream, mark.index), mark.index
-
-
-def _state_in(
-    encoded: bytes, store: DeletionLookup, partition: int, stream: str, index: int
-) -> DeletionState:
-    try:
-        state = _decode_state(encoded)
-    except ValueError as error:
-        raise Corrupt(f"unreadable deletion record: {error}") from error
-    if state.archived_before:
-        state = state.with_archive(bitmaps_of(stream, partial(store.mark, partition, index_max=index)))
-    return state
-
-
-class DeletionRecords:
-    """Looks up the states of many streams. One entry can hold the records of a thousand, so the states in
-    the entries that were read last are kept. An instance is valid until the log is truncated."""
-
-    def __init__(self, store: DeletionLookup, partition: int) -> None:
-        self._store, self._partition = store, partition
-        self.lookups = Lookups(store, partition)
-        self._by_index: Recent[int, list[bytes]] = Recent(_CACHED_RECORD_BYTES, _memory_of)
-
-    def state_at(self, stream: str, bound: int = NUMBER_MAX) -> tuple[DeletionState, int]:
-        """Like the function `state_at`."""
-        store, partition = self._store, self._partition
-        if not store.has_deletions:
-            return INTACT, 0
-        name = mark_name(stream)
-        if (mark := store.mark(partition, name, index_max=bound)) is None:
-            return INTACT, 0
-        if (states := self._by_index[mark.index]) is None:
-            states = _states_in(self.lookups.entry(mark.index))
-            self._by_index.put(mark.index, states)
-        if mark.ordinal >= len(states) or not (encoded := states[mark.ordinal]):
-            raise Corrupt(
-                f"log record {partition}/{mark.index} lacks the deletion record of the mark {name}",
-                partition=partition,
-            )
-        self.lookups.charge(_RECORD_WORK + _WORK_PER_RECORD_BYTE * len(encoded))
-        return _state_in(encoded, store, partition, stream, mark.index), mark.index
-
-    def clear(self) -> None:
-        """Forget all records."""
-        self._by_index.clear()
-
-
-def _states_in(entry: Entry) -> list[bytes]:
-    """The encoded state in each append of an entry, which is empty unless it is a deletion record. Equal
-    states share their memory. Raises `Corrupt`."""
-    states: list[bytes] = []
-    distinct: dict[bytes, bytes] = {}
-    parts, first = entry.located_parts(), 0
-    for append in entry.appends:
-        state = b""
-        if append.parts and (part := append.parts[0]).chunks and part.stream.startswith(DELETIONS):
-            _, _, _, state, _ = unpack_chunk(entry.chunk(part.chunks[0], parts[first].at))[0]
-        states.append(distinct.setdefault(state, state))
-        first += len(append.parts)
-    return states
-
-
-def _memory_of(states: list[bytes]) -> int:
-    return _ENTRY_OVERHEAD + 8 * len(states) + sum([len(state) + _STATE_OVERHEAD for state in set(states)])
-
-
-def head_of(
-    store: DeletionLookup, partition: int, stream: str, records: DeletionRecords | None = None
-) -> tuple[int, int]:
-    """A stream's `head_version`, and the log index of its last change, committed or not. Raises
-    `Corrupt`."""
-    head = store.head(partition, stream)
-    if head is None:
-        return 0, 0
-    if not store.has_deletions:
-        return head.version, head.index
-    state, index = state_at(store, partition, stream) if records is None else records.state_at(stream)
-    return state.head_version(head.version), max(head.index, index)
-
-
-class DeletionView:
-    """The cached states of a partition's streams as of the committed log index `bound`."""
-
-    def __init__(
-        self, store: DeletionLookup, partition: int, bound: int, records: DeletionRecords | None = None
-    ) -> None:
-        self.bound = bound
-        self._records = records or DeletionRecords(store, partition)
-        self.lookups = self._records.lookups
-        self.work = 0
-        """The cost of its lookups so far. Callers pause when it has grown by a step's worth."""
-        self._states: Recent[str, DeletionState] = Recent(_CACHED_STATES)
-
-    def end_of_step(self) -> int:
-        """The `work` after which a step that begins now must end."""
-        return self.work + STEP_WORK // 4  # a request that takes several iterations waits for as many steps
-
-    def state_of(self, stream: str) -> DeletionState:
-        """The stream's state, which is `INTACT` itself if it has no record. Raises `Corrupt`."""
-        state = self._states[stream]
-        if state is None:
-            before = self.lookups.work
-            state, _ = self._records.state_at(stream, self.bound)
-            self.work += _MARK_WORK + self.lookups.work - before
-            self._states.put(stream, state)
-        return state
-
-    def is_removed(self, stream: str, version: int) -> bool:
-        """Whether an event is deleted or erased. Raises `Corrupt`."""
-        return self.state_of(stream).blanks(version, version)
-
-    def has_record_after(self, stream: str, position: int) -> bool:
-        """Whether a stream has a record in an entry that ends after a position. Raises `Corrupt`."""
-        before = self.lookups.work
-        _, index = self._records.state_at(stream, self.bound)
-        is_later = index > 0 and self.lookups.entry(index).next_position > position + 1
-        self.work += _MARK_WORK + self.lookups.work - before
-        return is_later
-
-
-class DeletionViews:
-    """Supplies views to readers, and reuses a partition's view until its next deletion."""
-
-    def __init__(self, store: DeletionLookup) -> None:
-        self._store = store
-        self._views: dict[int, DeletionView] = {}
-
-    def at(self, partition: int, bound: int) -> DeletionView | None:
-        """The view as of a committed log index, or None if the partition has no deletion record."""
-        store = self._store
-        if not store.has_deletions or partition >= store.partition_count:
-            return None
-        newest = store.head(partition, deletions_stream(partition, store.partition_count))
-        if newest is None:
-            return None
-        bound = min(bound, newest.index)
-        view = self._views.get(partition)
-        if view is None or view.bound != bound:
-            view = self._views[partition] = DeletionView(store, partition, bound)
-        return view
+compat.install(__name__)  # keeps the names of earlier releases importable

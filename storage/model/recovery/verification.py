@@ -19,7 +19,7 @@ from typing import Protocol, TypeAlias
 
 from allsource.storage.model.appends.decision import moves
 from allsource.storage.model.chunks import check_chunks
-from allsource.storage.model.deletion.deletions import DeletionLookup, state_at
+from allsource.storage.model.deletion.views import DeletionLookup, state_at
 from allsource.storage.model.entry import (
     GAP,
     Entry,

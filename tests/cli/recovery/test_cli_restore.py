@@ -21,7 +21,8 @@ from allsource.node.reconcile.local_replicas import LocalReplicas
 from allsource.storage.files.checkpoint import Cut, write_cut
 from allsource.storage.files.directory import RESTORING, claim_directory, claim_existing
 from allsource.storage.files.format import read_format
-from allsource.storage.model.deletion.deletions import state_at, truncation
+from allsource.storage.model.deletion.deletions import truncation
+from allsource.storage.model.deletion.views import state_at
 from allsource.storage.model.entry import Configuration
 from allsource.storage.model.errors import DirectoryInUse, ForeignDirectory
 from allsource.storage.model.history import CONTINUED, Fork, history_id

@@ -7,8 +7,9 @@ import pytest
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.cleanup.retention_plan import PAUSE_MIN_US, GroupPosition, RetentionPlanner
 from allsource.storage.model.cleanup.retention_sizes import PrefixSize
-from allsource.storage.model.deletion.deletions import deletion, erasure, state_at, truncation
+from allsource.storage.model.deletion.deletions import deletion, erasure, truncation
 from allsource.storage.model.deletion.retention import RetentionPolicy
+from allsource.storage.model.deletion.views import state_at
 from allsource.storage.model.stream_names.groups import scope_of
 from tests.storage.contract import PARTITIONS, P
 from tests.storage.scavenge_contract import ALWAYS, STREAMS, A, B, Writer

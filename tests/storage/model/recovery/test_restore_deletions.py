@@ -7,7 +7,8 @@ import pytest
 from allsource.config.schema import Limits
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.appends.append import AppendRequest, append_part
-from allsource.storage.model.deletion.deletions import deletion, state_at, truncation
+from allsource.storage.model.deletion.deletions import deletion, truncation
+from allsource.storage.model.deletion.views import state_at
 from allsource.storage.model.entry import EVENTS, GAP, decode_entry, make_entry, make_gap
 from allsource.storage.model.errors import NotFound, StreamDeleted
 from allsource.storage.model.events import NewEvent
