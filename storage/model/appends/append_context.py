@@ -49,8 +49,8 @@ class AppendContext(NamedTuple):
         return AppendContext({**outer.metadata, **self.metadata}, _joined(outer.labels, self.labels))
 
     def keeping_cause_of(self, outer: AppendContext | None) -> AppendContext:
-        """Like `within`, but the cause in `outer` takes precedence. A handler may copy the handled event's
-        metadata into its context, which would otherwise name that event's cause instead of the event."""
+        """Like `within`, but the cause in `outer` takes precedence. Suppose that A has caused B, and B's
+        handler copies B's metadata into its context. Its appends must still name B as their cause."""
         both = self.within(outer)
         if outer is None or CAUSATION_ID not in outer.metadata:
             return both
@@ -69,11 +69,11 @@ def context_of(metadata: Mapping[str, Any], labels: Iterable[str] = ()) -> Appen
 
 def correlation_of(event: Event) -> str:
     """The `correlation_id` that the event's effects get: its own if that fits into a label, or its id."""
+    raw = (members_of(event.metadata) or {}).get(CORRELATION_ID)
     with suppress(ValueError, InvalidRequest):
-        # A missing id (b"0" is not a JSON string) and an empty one both raise, and so get the fallback.
-        own = msgspec.json.decode((members_of(event.metadata) or {}).get(CORRELATION_ID, b"0"), type=str)
-        check_label(own and CORRELATION_LABEL + own)
-        return own
+        if raw is not None and (correlation := msgspec.json.decode(raw, type=str)):
+            check_label(CORRELATION_LABEL + correlation)
+            return correlation
     return str(event.uuid)
 
 
@@ -103,25 +103,25 @@ def members_of(metadata: bytes) -> dict[str, msgspec.Raw] | None:
 def with_context(request: AppendRequest, context: AppendContext, *, compress: bool) -> AppendRequest:
     """Add the context to the events and timers. System streams and erased events get nothing."""
 
-    def changed(
+    def add_context(
         chunks: tuple[Chunk, ...], labels: tuple[str, ...]
     ) -> tuple[tuple[Chunk, ...], tuple[str, ...]]:
         events = unpack_chunks(chunks)
         if any(event[2:] == (b"", b"", JSON) for event in events):  # an erased event
             return chunks, labels
         if context.metadata:
-            chunks = _repacked(events, lambda event: _merged(event[3], context.metadata), compress)
+            chunks = _repacked(events, lambda _, metadata: _merged(metadata, context.metadata), compress)
         return chunks, _joined(labels, context.labels)
 
     if context == NO_CONTEXT or any(part.stream.startswith(SYSTEM_PREFIX) for part in request.parts):
         return request
     parts, all_labels, timers = [], [], []
-    for part, own in zip(request.parts, _labels_by_part(request), strict=True):
-        chunks, labels = changed(part.chunks, own)
+    for part, part_labels in zip(request.parts, _labels_by_part(request), strict=True):
+        chunks, labels = add_context(part.chunks, part_labels)
         parts.append(part._replace(chunks=chunks))
         all_labels.append(labels)
     for timer in request.timers:
-        chunks, labels = changed(timer.chunks, timer.labels)
+        chunks, labels = add_context(timer.chunks, timer.labels)
         timers.append(timer._replace(chunks=chunks, labels=labels))
     return request._replace(
         parts=tuple(parts), labels=tuple(all_labels) if any(all_labels) else (), timers=tuple(timers)
@@ -131,7 +131,7 @@ def with_context(request: AppendRequest, context: AppendContext, *, compress: bo
 def without_context(request: AppendRequest) -> AppendRequest:
     """The request with events that have neither metadata nor labels."""
     parts = [
-        part._replace(chunks=_repacked(unpack_chunks(part.chunks), lambda _: b"", compress=False))
+        part._replace(chunks=_repacked(unpack_chunks(part.chunks), lambda *_: b"", compress=False))
         for part in request.parts
     ]
     return request._replace(parts=tuple(parts), labels=())
@@ -140,13 +140,16 @@ def without_context(request: AppendRequest) -> AppendRequest:
 def as_stored(request: AppendRequest, stored: Iterable[Event]) -> AppendRequest:
     """The request with the metadata and labels of those of its events that are `stored`."""
     found = {each.id: each for each in stored if not each.erased}
+
+    def stored_metadata(event_id: bytes, metadata: bytes) -> bytes:
+        return found[event_id].metadata if event_id in found else metadata
+
     parts, all_labels = [], []
     for part, labels in zip(request.parts, _labels_by_part(request), strict=True):
         events = unpack_chunks(part.chunks)
-        if repeated := [found[event[0]] for event in events if event[0] in found]:
+        if repeated := [found[event_id] for event_id, *_ in events if event_id in found]:
             labels = repeated[0].labels
-            metadata = lambda event: found[event[0]].metadata if event[0] in found else event[3]  # noqa: E731
-            part = part._replace(chunks=_repacked(events, metadata, compress=False))
+            part = part._replace(chunks=_repacked(events, stored_metadata, compress=False))
         parts.append(part)
         all_labels.append(labels)
     return request._replace(parts=tuple(parts), labels=tuple(all_labels) if any(all_labels) else ())
@@ -154,24 +157,28 @@ def as_stored(request: AppendRequest, stored: Iterable[Event]) -> AppendRequest:
 
 def _merged(metadata: bytes, added: Mapping[str, bytes]) -> bytes:
     """Add the missing keys to the metadata, without encoding it again. Only a JSON object gets keys."""
-    if (own := members_of(metadata)) is None:
+    if (members := members_of(metadata)) is None:
         return metadata
-    new = [b"%b:%b" % (msgspec.json.encode(key), raw) for key, raw in added.items() if key not in own]
+    new = [b"%b:%b" % (msgspec.json.encode(key), raw) for key, raw in added.items() if key not in members]
     if not new:
         return metadata
-    # Replace the object's closing brace with a comma, or begin a new object if there are no members.
-    return (metadata.rstrip()[:-1] + b"," if own else b"{") + b",".join(new) + b"}"
+    start = metadata.rstrip().removesuffix(b"}") + b"," if members else b"{"
+    return start + b",".join(new) + b"}"
 
 
 def _repacked(
-    events: list[PackedEvent], metadata: Callable[[PackedEvent], bytes], compress: bool
+    events: list[PackedEvent], new_metadata: Callable[[bytes, bytes], bytes], compress: bool
 ) -> tuple[Chunk, ...]:
-    return pack_chunks([(*event[:3], metadata(event), event[4]) for event in events], compress=compress)
+    changed = [
+        (event_id, event_type, data, new_metadata(event_id, metadata), encoding)
+        for event_id, event_type, data, metadata, encoding in events
+    ]
+    return pack_chunks(changed, compress=compress)
 
 
 def _labels_by_part(request: AppendRequest) -> Iterable[tuple[str, ...]]:
     return request.labels or [()] * len(request.parts)
 
 
-def _joined(own: tuple[str, ...], added: tuple[str, ...]) -> tuple[str, ...]:
-    return labels_of("labels", own + added) if own and added else own or added
+def _joined(labels: tuple[str, ...], added: tuple[str, ...]) -> tuple[str, ...]:
+    return labels_of("labels", labels + added) if labels and added else labels or added

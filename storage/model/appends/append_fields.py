@@ -125,11 +125,8 @@ def _names_in(field: str) -> Callable[[AppendRequest], Iterable[str]]:
 
 def _unless_undated(request: AppendRequest) -> Iterable[str]:
     """`Field.names` of a timestamp, which needs its grant unless it is `UNDATED_US` for marks alone."""
-    return (
-        ()
-        if request.timestamp_us == UNDATED_US and not (request.parts or request.timer_streams())
-        else ("",)
-    )
+    is_exempt = request.timestamp_us == UNDATED_US and not (request.parts or request.timer_streams())
+    return () if is_exempt else ("",)
 
 
 def _tags(request: AppendRequest) -> Iterable[str]:

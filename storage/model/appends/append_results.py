@@ -2,7 +2,10 @@
 rejection is final.
 
 A *part* is the events that an append adds to one stream, and *chunks* hold them in packed form. An unpacked
-event is the tuple `(id, type, data, metadata, encoding)`. An erased one is `(id, type, b"", b"", JSON)`.
+event is the tuple `(id, type, data, metadata, encoding)`.
+
+A retry can arrive after a deletion. An erased event keeps its id and type. A truncation removes a part's
+first events, and the part keeps only its count, its types and its first id (rule 112).
 """
 
 from __future__ import annotations
@@ -19,15 +22,9 @@ from allsource.storage.model.chunks import (
     same_content,
     unpack_chunks,
 )
-from allsource.storage.model.deletion.deletions import (
-    command_in,
-    record_of,
-)
+from allsource.storage.model.deletion.deletions import command_in, record_of
 from allsource.storage.model.deletion.stored_errors import without_error
-from allsource.storage.model.entry import (
-    Part,
-    StoredAppend,
-)
+from allsource.storage.model.entry import Part, StoredAppend
 from allsource.storage.model.errors import (
     AllsourceError,
     ConditionFailed,
@@ -40,15 +37,8 @@ from allsource.storage.model.errors import (
 from allsource.storage.model.events import JSON
 from allsource.storage.model.expected import NEVER_MET
 from allsource.storage.model.packing import new_tuple
-from allsource.storage.model.part_labels import (
-    may_have_had,
-    repeats_labels,
-)
-from allsource.storage.model.partition import (
-    DELETIONS,
-    GROUPS,
-    tag_of,
-)
+from allsource.storage.model.part_labels import may_have_had, repeats_labels
+from allsource.storage.model.partition import DELETIONS, GROUPS, tag_of
 
 
 def result_of(stored: StoredAppend, *, duplicate: bool) -> AppendResult:
@@ -56,18 +46,18 @@ def result_of(stored: StoredAppend, *, duplicate: bool) -> AppendResult:
     position, parts = stored.first_position, stored.parts
     if len(parts) == 1:  # the common case
         part = parts[0]
-        count, number = part.count, part.first_tag_number
+        count, tag_number = part.count, part.first_tag_number
         streams: tuple[AppendedStream, ...] = (
             new_tuple(AppendedStream, (part.stream, part.first_version, part.first_version + count - 1)),
         )
         # The tag number of the last event. It stays 0 for a stream without a {tag}.
-        number += count - 1 if number else 0
+        tag_number += count - 1 if tag_number else 0
     else:
         count = sum([part.count for part in parts])
-        streams, number = _streams_of(parts), _last_tag_number(parts, count)
+        streams, tag_number = _streams_of(parts), _last_tag_number(parts, count)
     last = position + count - 1
     result = new_tuple(
-        AppendResult, (stored.partition, stored.index, position, last, streams, duplicate, number)
+        AppendResult, (stored.partition, stored.index, position, last, streams, duplicate, tag_number)
     )
     result.timestamp_us = stored.timestamp_us
     return result
@@ -103,10 +93,7 @@ def result_of_retry(
     Deleted and erased events are compared by what is left of them: no digest of their data is kept, because
     the data could be guessed from it. Raises `Corrupt` if the stored data is corrupt.
 
-    `unmade` is the error to return if the stored append lacks some of the request's timer changes. There is
-    one exception, for a consumer's batch handler of release 0.4. It sets no `request.cause`, and cannot
-    handle that error. It gets the ordinary conflict if a longer batch has stored all the request's events,
-    because that batch has also made newer timer changes.
+    `unmade` is the error to return if the stored append lacks some of the request's timer changes.
     """
     if not request.parts:
         # The request has no events, so its result lists no parts.
@@ -114,23 +101,82 @@ def result_of_retry(
         return result_of(marks, duplicate=True)
     parts = request.parts
     compares_data = request.compares_data and not parts[0].stream.startswith(DELETIONS)
-    before = _by_stream([part.stream for part in stored.parts], content)
-    wanted = _by_stream([part.stream for part in parts], [part.chunks for part in parts])
-    kept = sum([chunk.count for chunks in content for chunk in chunks])
-    is_intact = kept == sum([part.count for part in stored.parts])
     labels: Sequence[Sequence[str]] = request.labels or [() for _ in parts]
+    if _is_retry(parts, labels, stored, content, compares_data):
+        return unmade or result_of(stored, duplicate=True)
+    repeated = _repeated_parts(parts, labels, stored, content, compares_data)
+    conflict = _conflict(parts, stored, repeated, compares_data)
+    # A batch handler of release 0.4 sets no cause, and cannot handle `unmade`. If a longer batch has stored
+    # all its events, that batch has also made newer timer changes, so the ordinary conflict suffices.
+    if request.cause is None and len(repeated) == len(parts):
+        return conflict
+    return unmade or conflict
+
+
+def _is_retry(
+    parts: Sequence[AppendPart],
+    labels: Sequence[Sequence[str]],
+    stored: StoredAppend,
+    content: Sequence[Sequence[Chunk]],
+    compares_data: bool,
+) -> bool:
+    original = _by_stream([part.stream for part in stored.parts], content)
+    wanted = _by_stream([part.stream for part in parts], [part.chunks for part in parts])
     counts = [sum([chunk.count for chunk in part.chunks]) for part in parts]
     labelled = [(parts[at].stream, counts[at], labels[at]) for at in range(len(parts))]
-    if (
-        before.keys() == wanted.keys()
-        and (compares_data or repeats_labels(labelled, stored.parts, content))
-        and (
-            (is_intact and all(same_content(before[stream], chunks) for stream, chunks in wanted.items()))
-            or _matches_what_is_left(wanted, stored.parts, content, compares_data)
-        )
-    ):
-        return unmade or result_of(stored, duplicate=True)
-    # Not a retry. The details tell the client which of its events are stored, and where.
+    if original.keys() != wanted.keys():
+        return False
+    if not compares_data and not repeats_labels(labelled, stored.parts, content):
+        return False
+    kept = sum([chunk.count for chunks in content for chunk in chunks])
+    is_intact = kept == sum([part.count for part in stored.parts])
+    if is_intact and all(same_content(original[stream], chunks) for stream, chunks in wanted.items()):
+        return True
+    return _matches_what_is_left(wanted, stored.parts, content, compares_data)
+
+
+def _matches_what_is_left(
+    wanted: dict[str, list[Chunk]],
+    parts: Sequence[Part],
+    content: Sequence[Sequence[Chunk]],
+    compares_data: bool,
+) -> bool:
+    """Whether the `wanted` events repeat the stored parts, although their bytes differ."""
+    unmatched = {stream: unpack_chunks(chunks) for stream, chunks in wanted.items()}
+    for part, chunks in zip(parts, content, strict=True):
+        events = unmatched[part.stream][: part.count]
+        del unmatched[part.stream][: part.count]
+        if len(events) != part.count or _id_of(events[0]) != part.first_id:
+            return False
+        if part.types and set(part.types) != {_type_of(event) for event in events}:
+            return False
+        kept = unpack_chunks(chunks)
+        for event, stored in zip(events[part.count - len(kept) :], kept, strict=True):
+            if not _is_stored_as(part.stream, event, stored, compares_data):
+                return False
+    return not any(unmatched.values())
+
+
+def _is_stored_as(stream: str, event: PackedEvent, stored: PackedEvent, compares_data: bool) -> bool:
+    """Whether `stored` is this event, possibly erased, or the record of this deletion."""
+    event_id, event_type, data, metadata, encoding = event
+    stored_id, _, stored_data, stored_metadata, _ = stored
+    if stream.startswith(DELETIONS):
+        command = command_in(pack_chunks([event], compress=False))
+        # `record_of` returns `(command, state)`.
+        return event_id == stored_id and command.as_recorded() == record_of(stored_data, stored_metadata)[0]
+    if compares_data and stored == (event_id, event_type, data, stored_metadata, encoding):
+        return True
+    # The data of a consumer group's event can hold an error text, which may have been erased since.
+    if stream.startswith(GROUPS) and stored_data != data:
+        event = event_id, event_type, without_error(event_type, data), metadata, encoding
+    return stored in (event, _erased(event))
+
+
+def _conflict(
+    parts: Sequence[AppendPart], stored: StoredAppend, repeated: list[list[int]], compares_data: bool
+) -> EventIdConflict:
+    """The error for an append that is no retry. Its details say which events are stored, and where."""
     conflict = EventIdConflict(
         f"the event ids of this append are already stored in partition {stored.partition}, position "
         f"{stored.first_position}, with other content. A retry must repeat the same events"
@@ -139,9 +185,7 @@ def result_of_retry(
         partition=stored.partition,
         first_position=stored.first_position,
     )
-    if not parts[0].stream.startswith(DELETIONS) and (
-        repeated := _repeated(parts, labels, stored, content, compares_data)
-    ):
+    if repeated:
         conflict.details.update(stored=repeated, index=stored.index, timestamp_us=stored.timestamp_us)
         if len(parts) == 1:  # tells an import up to which version the stored append had its events
             ends = [part.last_version for part in stored.parts if part.stream == parts[0].stream]
@@ -153,9 +197,7 @@ def result_of_retry(
             timestamp_us=stored.timestamp_us,
         )
     conflict.details.update(_answer_to_probe(parts, stored))
-    # The request is a shorter form of the stored append if every one of its parts was found there.
-    is_shorter = len(conflict.details.get("stored", ())) == len(parts)
-    return conflict if unmade is None or (is_shorter and request.cause is None) else unmade
+    return conflict
 
 
 def _answer_to_probe(parts: Sequence[AppendPart], stored: StoredAppend) -> dict[str, object]:
@@ -169,12 +211,12 @@ def _answer_to_probe(parts: Sequence[AppendPart], stored: StoredAppend) -> dict[
         # A probe's part expects an impossible version, and has one uncompressed event.
         if (part.expected, chunk.count, chunk.codec) != (NEVER_MET, 1, PLAIN):
             return {}
-        numbers[unpack_chunks([chunk])[0][0]] = number  # by the id of the part's only event
+        numbers[_id_of(unpack_chunks([chunk])[0])] = number
     begun: list[list[int]] = []
-    for head in stored.parts:
-        if (at := numbers.get(head.first_id)) is not None:
-            is_own = head.stream == parts[at].stream
-            begun.append([at, head.first_version, head.last_version] if is_own else [at, 0, 0])
+    for stored_part in stored.parts:
+        if (at := numbers.get(stored_part.first_id)) is not None:
+            versions = [stored_part.first_version, stored_part.last_version]
+            begun.append([at] + (versions if stored_part.stream == parts[at].stream else [0, 0]))
     return {"begun": begun, "timestamp_us": stored.timestamp_us}
 
 
@@ -184,52 +226,14 @@ def _part_begun_by_erased(parts: Sequence[AppendPart], stored: StoredAppend) -> 
     if [chunk.count for part in parts for chunk in part.chunks] != [1]:
         return None
     (event,) = unpack_chunks(parts[0].chunks)
-    begun = (part for part in stored.parts if (part.stream, part.first_id) == (parts[0].stream, event[0]))
-    return next(begun, None) if event[2:] == (b"", b"", JSON) else None
+    if event == _erased(event):
+        for part in stored.parts:
+            if part.stream == parts[0].stream and part.first_id == _id_of(event):
+                return part
+    return None
 
 
-def _matches_what_is_left(
-    wanted: dict[str, list[Chunk]],
-    parts: Sequence[Part],
-    content: Sequence[Sequence[Chunk]],
-    compares_data: bool,
-) -> bool:
-    """Whether the `wanted` events repeat the stored parts, although their bytes differ. Of deleted events,
-    only the count, the types and the part's first id are compared (rule 112). `_is_stored_as` compares the
-    other events."""
-    left: dict[str, list[PackedEvent]] = {
-        stream: unpack_chunks(chunks) for stream, chunks in wanted.items()
-    }
-    for part, chunks in zip(parts, content, strict=True):
-        events = left[part.stream][: part.count]
-        del left[part.stream][: part.count]
-        if len(events) != part.count or events[0][0] != part.first_id:
-            return False
-        if part.types and set(part.types) != {event[1] for event in events}:
-            return False
-        kept = unpack_chunks(chunks)
-        for event, stored in zip(events[part.count - len(kept) :], kept, strict=True):
-            if not _is_stored_as(part.stream, event, stored, compares_data):
-                return False
-    return not any(left.values())
-
-
-def _is_stored_as(stream: str, event: PackedEvent, stored: PackedEvent, compares_data: bool) -> bool:
-    """Whether `stored` is this event, possibly erased, or the record of this deletion."""
-    if stream.startswith(DELETIONS):
-        command = command_in(pack_chunks([event], compress=False))
-        # The ids must be equal, and so must the commands. `record_of` returns `(command, state)`.
-        return event[0] == stored[0] and command.as_recorded() == record_of(stored[2], stored[3])[0]
-    # Compare everything except the metadata.
-    if compares_data and event[:3] == stored[:3] and event[4] == stored[4]:
-        return True
-    # The data of a consumer group's event can hold an error text, which may have been erased since.
-    if stream.startswith(GROUPS) and stored[2] != event[2]:
-        event = event[0], event[1], without_error(event[1], event[2]), event[3], event[4]
-    return stored in (event, (event[0], event[1], b"", b"", JSON))
-
-
-def _repeated(
+def _repeated_parts(
     parts: Sequence[AppendPart],
     labels: Sequence[Sequence[str]],
     stored: StoredAppend,
@@ -238,53 +242,67 @@ def _repeated(
 ) -> list[list[int]]:
     """`[part number, version, position, tag number]` for each single-event part that the stored append also
     contains. A client uses these to resend only the other parts."""
+    if parts[0].stream.startswith(DELETIONS):
+        return []
     wanted: dict[bytes, tuple[int, PackedEvent]] = {}  # by event id: the part number and the event
     for number, part in enumerate(parts):
         if len(part.chunks) == 1 and part.chunks[0].count == 1:
             event = unpack_chunks(part.chunks)[0]
-            wanted[event[0]] = number, event
+            wanted[_id_of(event)] = number, event
     if not wanted:
         return []
     repeated: list[list[int]] = []
     position = stored.first_position
-    for head, chunks in zip(stored.parts, content, strict=True):
-        kept = unpack_chunks(chunks)
-        # Each remaining event with its offset in the part. The deleted events were the first ones.
-        remains = list(enumerate(kept, head.count - len(kept)))
-        if len(kept) < head.count and head.first_id in wanted:
-            # Rebuild the deleted first event. If the part lists no types, use the requested event's type.
-            first_type = head.types[0] if head.types else wanted[head.first_id][1][1]
-            remains.insert(0, (0, (head.first_id, first_type, b"", b"", JSON)))
-            remains[1:1] = _deleted_after_first(head, head.count - len(kept), parts, wanted)
-        for at, remnant in remains:
-            if remnant[0] not in wanted:
+    for stored_part, chunks in zip(stored.parts, content, strict=True):
+        stream, kept = stored_part.stream, unpack_chunks(chunks)
+        deleted = stored_part.count - len(kept)
+        by_offset = list(enumerate(kept, deleted))
+        if deleted > 0 and stored_part.first_id in wanted:
+            by_offset = list(enumerate(_deleted_events(stored_part, deleted, parts, wanted))) + by_offset
+        for offset, stored_event in by_offset:
+            if _id_of(stored_event) not in wanted:
                 continue
-            number, event = wanted[remnant[0]]
-            is_same = parts[number].stream == head.stream and _is_stored_as(
-                head.stream, event, remnant, compares_data
-            )
+            number, event = wanted[_id_of(stored_event)]
+            is_same_stream = parts[number].stream == stream
+            is_same = is_same_stream and _is_stored_as(stream, event, stored_event, compares_data)
             # `may_have_had`: the stored part has these labels, or may have lost them along with its data.
-            if is_same and (compares_data or may_have_had(head, kept, labels[number])):
-                tag_number = head.first_tag_number + at if head.first_tag_number else 0
-                repeated.append([number, head.first_version + at, position + at, tag_number])
-        position += head.count
+            if is_same and (compares_data or may_have_had(stored_part, kept, labels[number])):
+                tag_number = stored_part.first_tag_number + offset if stored_part.first_tag_number else 0
+                repeated.append([number, stored_part.first_version + offset, position + offset, tag_number])
+        position += stored_part.count
     return repeated
 
 
-def _deleted_after_first(
-    stored: Part, deleted: int, parts: Sequence[AppendPart], wanted: dict[bytes, tuple[int, PackedEvent]]
-) -> list[tuple[int, PackedEvent]]:
-    """Reconstruct a part's deleted events after the first, as `(offset, event without data)`. The log has
-    lost their ids, so the request's next events for the stream stand in, if their number and types fit."""
-    first = wanted[stored.first_id][0]  # the number of the request's part with that id
+def _deleted_events(
+    stored: Part, count: int, parts: Sequence[AppendPart], wanted: dict[bytes, tuple[int, PackedEvent]]
+) -> list[PackedEvent]:
+    """Reconstruct a part's `count` deleted events, without data. The log has only the first one's id. The
+    request's next events for the stream stand in for the others, if their number and types fit."""
+    first_number, requested = wanted[stored.first_id]
+    first_type = stored.types[0] if stored.types else _type_of(requested)
+    first: list[PackedEvent] = [(stored.first_id, first_type, b"", b"", JSON)]
+    if count == 1:
+        return first
     following = [
         event
-        for number, event in (wanted.values() if deleted > 1 else ())
-        if number > first and parts[number].stream == stored.stream
-    ][: deleted - 1]
-    if len(following) < deleted - 1 or any(event[1] not in stored.types for event in following):
-        return []
-    return [(at, (event[0], event[1], b"", b"", JSON)) for at, event in enumerate(following, 1)]
+        for number, event in wanted.values()
+        if number > first_number and parts[number].stream == stored.stream
+    ][: count - 1]
+    if len(following) < count - 1 or any(_type_of(event) not in stored.types for event in following):
+        return first
+    return first + [_erased(event) for event in following]
+
+
+def _id_of(event: PackedEvent) -> bytes:
+    return event[0]
+
+
+def _type_of(event: PackedEvent) -> str:
+    return event[1]
+
+
+def _erased(event: PackedEvent) -> PackedEvent:
+    return _id_of(event), _type_of(event), b"", b"", JSON
 
 
 def _by_stream(streams: Sequence[str], content: Sequence[Sequence[Chunk]]) -> dict[str, list[Chunk]]:

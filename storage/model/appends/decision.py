@@ -44,12 +44,7 @@ from allsource.storage.model.appends.append import AppendRequest, StreamCheck, d
 from allsource.storage.model.appends.conditions import Matched, Unfinished
 from allsource.storage.model.appends.kept_ids import keeping
 from allsource.storage.model.appends.receipts import SLOTS, Receipt, ReceiptKey, key_reused
-from allsource.storage.model.chunks import (
-    CheckedEvents,
-    Chunk,
-    pack_chunks,
-    unpack_chunks,
-)
+from allsource.storage.model.chunks import CheckedEvents, Chunk, pack_chunks, unpack_chunks
 from allsource.storage.model.deletion.deleted_parts import SKIPPED_TYPE, DeletedPart
 from allsource.storage.model.deletion.deletions import (
     Deletion,
@@ -84,16 +79,8 @@ from allsource.storage.model.events import JSON
 from allsource.storage.model.expected import ANY, is_met, show_expected
 from allsource.storage.model.labels import Match
 from allsource.storage.model.log import MarkAt
-from allsource.storage.model.part_labels import (
-    label_bytes,
-)
-from allsource.storage.model.partition import (
-    DELETIONS,
-    DOT_SEGMENTS,
-    KEPT_IDS_MARK,
-    SYSTEM_PREFIX,
-    tag_of,
-)
+from allsource.storage.model.part_labels import label_bytes
+from allsource.storage.model.partition import DELETIONS, DOT_SEGMENTS, KEPT_IDS_MARK, SYSTEM_PREFIX, tag_of
 from allsource.storage.model.timer_state.timer_records import COUNT_MARK, TimerLog
 
 _PART_OVERHEAD = 64
@@ -232,16 +219,16 @@ def _decide_receipt(request: AppendRequest, key: ReceiptKey, log: DecisionLog) -
         names = key.marks(slot)
         if (first := log.mark(names[0])) is None or first.position != key.key:
             continue
-        # The digest, the outcome and the detail.
         values = [mark.position for mark in map(log.mark, names[1:]) if mark is not None]
         if len(values) < len(names) - 1:  # a restore into scavenged history has lost some
             continue
-        if values[0] != key.content:
+        content, outcome, detail = values
+        if content != key.content:
             return ExpectationFailed(key_reused(), first.index)
         stream, expected = _expectation_of(request)
         cancelled = [each.name for each in request.cancelled_timers]
         return ExpectationFailed(
-            Receipt(values[1], values[2]).rejection(stream, expected, cancelled), first.index
+            Receipt(outcome, detail).rejection(stream, expected, cancelled), first.index
         )
     return None
 

@@ -23,5 +23,5 @@ def keeps_ids(marks: Sequence[Mark]) -> bool:
 def keeping(stored: MarkAt | None, earlier: int = 0) -> tuple[Mark, ...]:
     """The marks for an append with `keeps_ids`: one move of `KEPT_IDS_MARK` to its next position. `stored`
     is that mark in the log, and `earlier` counts the preceding appends that are not in the log yet."""
-    # The arguments are the name, the position and the generation, which never changes here.
-    return (Mark(KEPT_IDS_MARK, (0 if stored is None else stored.position) + earlier + 1, 0),)
+    position = 0 if stored is None else stored.position
+    return (Mark(KEPT_IDS_MARK, position + earlier + 1, generation=0),)

@@ -3,9 +3,10 @@
 A retry is normally recognized by its event ids. A rejected request stores none, so a delayed copy of it
 could succeed after the client was told that it failed. The leader finds the receipt, and rejects the copy.
 
-A receipt consists of marks: named pairs of numbers, called position and generation. Unlike events, marks
-appear in no read or export, and scavenging removes their old values. A partition has `RINGS` ring buffers
-of `SLOTS` receipts, and the request's key selects the ring. `node.http.receipts` writes the receipts.
+A receipt consists of marks, which are named numbers. Unlike events, marks appear in no read or export, and
+scavenging removes their old values. A partition has `RINGS` ring buffers of `SLOTS` receipts, and the
+request's key selects the ring. The receipt in slot 3 of ring 17 is the four marks that end in `17/3/key`,
+`17/3/content`, `17/3/outcome` and `17/3/detail`. `node.http.receipts` writes the receipts.
 
 The marks' names are not reserved, because a leader of release 0.4 accepts no reserved mark. Only an
 administrator may move them.
@@ -35,7 +36,7 @@ _FIELDS = ("key", "content", "outcome", "detail")
 
 
 class ReceiptKey(NamedTuple):
-    """Identifies a request's receipt. `content` is a digest of its body."""
+    """Identifies a receipt by digests of the request's idempotency `key`, and of its body (`content`)."""
 
     ring: Natural
     key: Natural
@@ -88,7 +89,7 @@ class Receipt(NamedTuple):
             return nothing_to_remove(stream)
         if self.outcome == Outcome.TIMER_FIRED:
             return TimerFired(stream, cancelled)
-        return InvalidRequest(
+        return InvalidRequest(  # a removal is a deletion, truncation or erasure
             f"the removal was invalid for stream {stream!r} when a request with this key first arrived;"
             " nothing was removed",
             stream=stream,

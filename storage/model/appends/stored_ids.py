@@ -73,19 +73,21 @@ class FoundAppend(NamedTuple):
     def of(cls, result: AppendResult, parts: Iterable[tuple[int, int, int]]) -> FoundAppend:
         # Scavenging replaces a long-deleted part with a placeholder whose stream name is empty.
         streams = tuple([each for each in result.streams if each.stream])
-        # The slice is `index`, `first_position` and `last_position`.
-        return cls(*result[1:4], streams, result.tag_number, result.timestamp_us, tuple(parts))
+        location = result.index, result.first_position, result.last_position
+        return cls(*location, streams, result.tag_number, result.timestamp_us, tuple(parts))
 
     def result(self, partition: int) -> AppendResult:
-        # The slice is the fields from `index` to `streams`, and True is `duplicate`.
-        return AppendResult(partition, *self[:4], True, self.tag_number, self.timestamp_us)
+        fields = partition, self.index, self.first_position, self.last_position, self.streams
+        return AppendResult(
+            *fields, duplicate=True, tag_number=self.tag_number, timestamp_us=self.timestamp_us
+        )
 
 
 class IdsPage(NamedTuple):
     """The response for the first `answered` ids of a `LookupIds`; it answers at least one.
 
-    `began_kept` says that the stream has deleted events, and that its first append kept its ids. It is set
-    only if the request has `keeps_ids`.
+    `began_kept` says that the stream has deleted events, and that its first append had `keeps_ids`
+    (rule 137). It is set only if the request has `keeps_ids`.
     """
 
     partition: Natural
@@ -111,7 +113,8 @@ class IdsPageBuilder:
 
     def add(self, stored: StoredAppend | None) -> None:
         """Answer the next id with the append in which it begins a part, if there is one."""
-        at, self._answered = self._answered, self._answered + 1
+        id_index = self._answered
+        self._answered += 1
         if stored is None:
             return
         position = stored.first_position
@@ -120,11 +123,12 @@ class IdsPageBuilder:
             self._appends[position] = result, []
             self._streams += len(result.streams)
             for part in stored.parts:
-                is_own = part.stream == self._request.stream
-                versions = (part.first_version, part.last_version) if is_own else (0, 0)
+                is_same_stream = part.stream == self._request.stream
+                versions = (part.first_version, part.last_version) if is_same_stream else (0, 0)
                 self._versions[position, part.first_id] = versions
-        if (found := self._versions.get((position, self._request.ids[at]))) is not None:
-            self._appends[position][1].append((at, *found))
+        if (found := self._versions.get((position, self._request.ids[id_index]))) is not None:
+            _, found_parts = self._appends[position]
+            found_parts.append((id_index, *found))
 
     def page(self, began_kept: bool = False) -> IdsPage:
         appends = [FoundAppend.of(result, parts) for result, parts in self._appends.values() if parts]
@@ -132,7 +136,7 @@ class IdsPageBuilder:
 
 
 def parts_in(page: IdsPage) -> Iterator[tuple[int, StoredPart]]:
-    """The parts of a page, each with the index of its id. They include those of other streams."""
+    """The parts of a page, each with the index of its id. A part of another stream has version 0."""
     for append in page.appends:
         result = append.result(page.partition)
         for at, first, last in append.parts:

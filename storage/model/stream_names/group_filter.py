@@ -48,8 +48,7 @@ class GroupFilter(msgspec.Struct, frozen=True):
             has_types = not self.types and set(self.not_types) <= set(other.not_types)
         theirs = each_prefix(other.prefixes or other.prefix)
         has_streams = all(prefix.startswith(self.prefixes or self.prefix) for prefix in theirs)
-        # If the other filter passes deletion notices, this one must too.
-        return has_types and has_streams and self.notices >= other.notices
+        return has_types and has_streams and (self.notices or not other.notices)
 
     def __str__(self) -> str:
         given = msgspec.json.decode(msgspec.json.encode(self))
