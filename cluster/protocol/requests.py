@@ -47,14 +47,9 @@ from allsource.storage.model.reads.pages import read_from as read_from
 from allsource.storage.model.reads.pages import until_of as until_of
 from allsource.storage.model.stream_names.group_filter import GroupFilter
 from allsource.storage.model.stream_names.prefixes import Prefixes
-from allsource.storage.model.timer_state.timer_causes import exported
-from allsource.storage.model.timer_state.timer_records import (
-    StoredTimer,
-    StreamTimers,
-    ended_in,
-    listed,
-    may_have_forgotten,
-)
+from allsource.storage.model.timer_state.past_timers import exported_settings, may_have_forgotten
+from allsource.storage.model.timer_state.timer_reaches import exported
+from allsource.storage.model.timer_state.timer_records import StoredTimer, StreamTimers, listed
 from allsource.storage.model.timers import Edition, FormerKeys, NameKeys, PendingTimer, Reaches, SettingKeys
 
 Run = ChunkSlice
@@ -320,7 +315,7 @@ class RememberedTimers(NamedTuple):
         return cls(
             timers.stream,
             timers.fired,
-            ended_in(timers),
+            exported_settings(timers),
             timers.former,
             timers.cleared,
             exported(timers.causes, may_have_forgotten=may_have_forgotten(timers)),

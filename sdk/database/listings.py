@@ -19,7 +19,8 @@ from allsource.database.pages import SCANNED_MAX, packed
 from allsource.database.store import Store
 from allsource.storage.model.deletion.deleted_parts import SKIPPED_TYPE, DeletedPart
 from allsource.storage.model.partition import SYSTEM_PREFIX, partition_of, tag_of
-from allsource.storage.model.timer_state.timer_records import remembers_timers, timers_in
+from allsource.storage.model.timer_state.past_timers import remembers_timers
+from allsource.storage.model.timer_state.timer_records import timers_in
 from allsource.storage.postgres.deleting import HAS_TYPES
 from allsource.storage.postgres.searching import LAST_POSITION, PAGE_BYTES
 from allsource.storage.postgres.tables import EVENT_COLUMNS, labelled_events_of, labels_column

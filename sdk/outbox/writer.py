@@ -20,7 +20,7 @@ from allsource.storage.model.errors import Rejected
 from allsource.storage.model.events import Events
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.queries import append_request
-from allsource.storage.model.timer_rules.timer_changes import asked_in
+from allsource.storage.model.timer_rules.timer_changes import changes_by_stream
 from allsource.storage.model.timer_state.timer_records import StreamTimers
 from allsource.storage.model.timers import Timer
 
@@ -117,7 +117,7 @@ class Outbox:
 
 def _check_timers_fit(request: AppendRequest, stream: str) -> None:
     """Raise the error that the append would get in a stream without other timers."""
-    undated = asked_in(request)[stream].applied(StreamTimers(stream))
+    undated = changes_by_stream(request)[stream].applied(StreamTimers(stream))
     outcome = undated if isinstance(undated, Rejected) else undated.at(time.time_ns() // 1000)
     if isinstance(outcome, Rejected):
         raise outcome

@@ -1,6 +1,6 @@
 """Timers: events that are appended to a stream when they are due.
 
-This module has what callers and requests hold. `timer_records` decides what an append does to the timers.
+This module has what callers and requests hold. `timer_rules` decides what an append does to the timers.
 
 A stream remembers its past timers only by short digests, called *keys* (rule 123). The types that end in
 `Keys` carry those keys through an export.
@@ -19,7 +19,7 @@ from typing import Annotated, Any, NamedTuple
 from msgspec import Meta
 
 from allsource.storage.model.arguments import describe_value
-from allsource.storage.model.chunks import Chunk, check_chunks, pack_chunks
+from allsource.storage.model.chunks import Chunk, PackedEvent, check_chunks, pack_chunks, unpack_chunks
 from allsource.storage.model.errors import InvalidRequest, TooLarge
 from allsource.storage.model.events import NewEvent, new_event_id
 from allsource.storage.model.labels import Labels, labels_of
@@ -100,6 +100,14 @@ class SetTimer(NamedTuple):
     is_delay: bool
     chunks: tuple[Chunk, ...]
     labels: Labels
+
+    @property
+    def event(self) -> PackedEvent:
+        return unpack_chunks(self.chunks)[0]
+
+    @property
+    def event_id(self) -> bytes:
+        return self.event[0]
 
 
 class CancelTimer(NamedTuple):
@@ -199,10 +207,10 @@ def timers_of(stream: str, timers: object, given: list[Timer] | None = None) -> 
         timers = [timers]
     if isinstance(timers, str | bytes) or not isinstance(timers, Iterable):
         raise InvalidRequest(f"timers must be a list of Timer, not {describe_value(timers)}")
-    every = list(timers)
+    listed = list(timers)
     if given is not None:
-        given += every
-    return [_set_timer(stream, timer, f"timers[{number}]") for number, timer in enumerate(every)]
+        given += listed
+    return [_set_timer(stream, timer, f"timers[{number}]") for number, timer in enumerate(listed)]
 
 
 def _set_timer(stream: str, timer: object, where: str) -> SetTimer:

@@ -112,7 +112,7 @@ MUTANTS = {
         "before its cause",
     ),
     "deletion-keeps-timers": Mutant(
-        "storage.model.timer_state.timer_records.after_deletion",
+        "storage.model.timer_state.timer_updates.after_deletion",
         lambda timers, command: timers,
         "append('log-1', 1); set_timer('log-1', 0.5); delete('log-1', False)",
         "the timer of log-1 is pending",
@@ -136,7 +136,7 @@ MUTANTS = {
         "the timer of log-1 is pending",
     ),
     "import-forgets-cancellations": Mutant(
-        "storage.model.timer_state.timer_causes.with_imported",
+        "storage.model.timer_state.timer_reaches.with_imported",
         lambda rows, reaches: rows,
         "set_timer('log-1', 0.5); schedule('log-1', 'cancel', 1, False); set_timer('log-1', 0.5);"
         " migrate(); schedule('order-1', 'set', 5, False)",

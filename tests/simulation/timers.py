@@ -22,7 +22,7 @@ from allsource.node.replica import timers as node_timers
 from allsource.storage.model import timers
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.timer_rules import timed_append
-from allsource.storage.model.timer_state import timer_records
+from allsource.storage.model.timer_state import timer_records, timer_updates
 from allsource.storage.reading import timers as reading
 from allsource.storage.reading.log_view import LogView
 from tests.simulation.calls import operation_of
@@ -208,7 +208,7 @@ def _fires_all(self: timed_append.DueStream, now_us: int, limits: Any) -> Append
     return _firing(self, reading.NEVER, limits)._replace(after_us=0)
 
 
-_fired, _cancelled, _firing = timer_records.fired, timer_records.cancelled, timed_append.DueStream.firing
+_fired, _cancelled, _firing = timer_updates.fired, timer_updates.cancelled, timed_append.DueStream.firing
 
 TIMER_MUTANTS = {
     "timer-ignores-unwritten": (
@@ -217,11 +217,11 @@ TIMER_MUTANTS = {
     ),
     "rule-46-fires-cancelled": (
         "A firing is accepted although its timer is no longer pending",
-        lambda: mock.patch.object(timer_records, "fired", _fires_anyway),
+        lambda: mock.patch.object(timer_updates, "fired", _fires_anyway),
     ),
     "rule-46-cancels-fired": (
         "The cancellation of a timer that has fired succeeds",
-        lambda: mock.patch.object(timer_records, "cancelled", _forgets_firings),
+        lambda: mock.patch.object(timer_updates, "cancelled", _forgets_firings),
     ),
     "timer-fires-early": (
         "All timers of a stream fire when the first is due",

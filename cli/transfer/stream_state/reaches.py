@@ -27,12 +27,8 @@ from allsource.client import AccessDenied, Client, Event
 from allsource.storage.concurrency.tasks import for_each
 from allsource.storage.model.partition import SYSTEM_PREFIX
 from allsource.storage.model.reads.subscriptions import Selection
-from allsource.storage.model.timer_state.timer_causes import (
-    ALL_PARTITIONS,
-    Reach,
-    packed_reaches,
-    reaches_in,
-)
+from allsource.storage.model.timer_state.timer_causes import ALL_PARTITIONS
+from allsource.storage.model.timer_state.timer_reaches import Reach, packed_reaches, reaches_in
 from allsource.storage.model.timers import point_of
 from allsource.storage.model.times import as_datetime
 

@@ -39,7 +39,7 @@ from allsource.cluster.protocol.requests import (
 from allsource.config.schema import Limits
 from allsource.storage.interface import Storage
 from allsource.storage.model.stream_names.group_filter import GroupFilter
-from allsource.storage.model.timer_state.timer_records import remembers_timers
+from allsource.storage.model.timer_state.past_timers import remembers_timers
 from allsource.storage.reading.backlog import Backlog
 from allsource.storage.reading.continuation import Continuation
 from allsource.storage.reading.deleted import DeletedScan, DeletedSoFar

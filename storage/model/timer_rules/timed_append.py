@@ -14,8 +14,9 @@ The request of a group's handler has a `cause`: the events being handled. The ch
 delivery has made are skipped (rule 124). Deletions and firings also change timers, and have their own
 functions below.
 
-The generators yield after each stream, so that the caller can do other work. `StepEnds` asks the caller to
-decide again later, with what `TimerScan` has cached.
+An append can concern a thousand streams, so the work can be interrupted. A `Pausing` generator yields after
+each stream. `TimerScan.examine` calls a function for each stream, and caches the results under the name of
+a question. When it has read too much, it raises `StepEnds`, and the decision starts again with that cache.
 """
 
 from __future__ import annotations
@@ -37,20 +38,13 @@ from allsource.storage.model.entry import Append, NewAppend, Place
 from allsource.storage.model.errors import EventIdConflict, MarkRefused, NotFound, Rejected, StreamDeleted
 from allsource.storage.model.expected import ANY
 from allsource.storage.model.part_labels import label_bytes
-from allsource.storage.model.timer_rules.timer_changes import Asked, asked_in, request_keys
-from allsource.storage.model.timer_state import timer_records
-from allsource.storage.model.timer_state.timer_records import (
-    Change,
-    StreamTimers,
-    Undated,
-    newest,
-)
+from allsource.storage.model.timer_rules.timer_changes import StreamChanges, changes_by_stream, request_keys
+from allsource.storage.model.timer_state import past_timers, timer_updates, timer_writes
+from allsource.storage.model.timer_state.timer_records import StreamTimers, newest
 from allsource.storage.model.timer_state.timer_scan import Pausing, StepEnds, TimerScan, finished
-from allsource.storage.model.timers import (
-    TIMER_BYTES_MAX,
-    Firing,
-    too_many_timer_bytes,
-)
+from allsource.storage.model.timer_state.timer_updates import Undated
+from allsource.storage.model.timer_state.timer_writes import Change
+from allsource.storage.model.timers import TIMER_BYTES_MAX, Firing, too_many_timer_bytes
 
 Decision = NewAppend | DuplicateIds | ExpectationFailed | Unfinished
 """An append to write, a retry of a stored one, a rejection with the log index on which it rests, or a
@@ -67,7 +61,7 @@ make."""
 
 _FIRED_AT_ONCE = 256
 _DIGESTS_MAX = 8192
-"""Bounds the work of `Asked.moved_back` for one request."""
+"""Bounds the work of `StreamChanges.moved_timer` for one request."""
 _IDLE_BYTES = 400
 """An upper bound for what a stream without timers takes of an append's limit, with its name and marks."""
 
@@ -104,10 +98,10 @@ def drafting(
             return _already_stored(request, decision, log)
         return _firing(request, request.firing, decision, log) if type(decision) is NewAppend else decision
     used = sum([part.size for part in request.parts]) + label_bytes(request.labels)
-    changes = _Changes(request, log, scan or TimerScan(), now_us, max(0, bytes_max - used))
+    decider = _Decider(request, log, scan or TimerScan(), now_us, max(0, bytes_max - used))
     while True:
         try:
-            return (yield from changes.decide(decision))
+            return (yield from decider.decide(decision))
         except StepEnds:
             if scan is not None:
                 return Unfinished(checked_to=0)
@@ -118,6 +112,7 @@ class Draft(NamedTuple):
 
     new: NewAppend
     changes: list[tuple[Change, Undated]]
+    """For each stream, its change at `now_us`, and the means to compute it for another time."""
     now_us: int
     log: DecisionLog
     spare_bytes: int
@@ -136,12 +131,19 @@ def dated(draft: Decision | Draft, now_us: int) -> Decision:
             return ExpectationFailed(after, draft.newest_index)
         changes.append(Change(before, after))
     return _decision(
-        timer_records.with_records(draft.new, changes, draft.log, draft.spare_bytes), draft.newest_index
+        timer_writes.with_records(draft.new, changes, draft.log, draft.spare_bytes), draft.newest_index
     )
 
 
+class _Repetition(NamedTuple):
+    """What a repeated request means for one stream."""
+
+    has_effect: bool = False
+    moved_timer: str | None = None
+
+
 @dataclass(slots=True)
-class _Changes:
+class _Decider:
     """The decision on a request that sets, cancels or imports timers. Its methods raise `StepEnds`."""
 
     request: AppendRequest
@@ -153,149 +155,159 @@ class _Changes:
     def decide(self, decision: Decision) -> Pausing[Decision | Draft]:
         """Run the steps that the module's docstring lists."""
         request = self.request
-        keys: tuple[bytes, ...] = (
-            () if request.parts else self.scan.once("keys", lambda: request_keys(request))
-        )
-        is_batch = request.cause is not None and request.cause.is_batch
-        is_repeated = not keys and isinstance(decision, DuplicateIds)
-        if is_batch and (overlap := (yield from self._overlap(is_repeated))):
-            return overlap
-        if keys and (repeated := (yield from self._repetition(keys))) is not None:
-            return repeated
-        # The request is no retry, yet its marks already have the requested values: another append moved
-        # them.
-        if keys and isinstance(decision, DuplicateIds):
-            return ExpectationFailed(MarkRefused(*request.marks[0]), decision.place.index)
+        has_stored_events = bool(request.parts) and isinstance(decision, DuplicateIds)
+        if request.cause is not None and request.cause.is_batch:
+            overlap = yield from self._batch_overlap(has_stored_events)
+            if overlap is not None:
+                return overlap
+        keys: tuple[bytes, ...] = ()
+        if not request.parts:
+            keys = self.scan.once("keys", lambda: request_keys(request))
+            repetition = yield from self._decide_repetition(keys)
+            if repetition is not None:
+                return repetition
+            if isinstance(decision, DuplicateIds):
+                # It is no retry, so another append has moved its marks to the requested values.
+                return ExpectationFailed(MarkRefused(*request.marks[0]), decision.place.index)
         if isinstance(decision, DuplicateIds):
-            return DuplicateIds(decision.place, (yield from self._conflict_if_unmade(decision.place)))
+            conflict = yield from self._conflict_if_unmade(decision.place)
+            return DuplicateIds(decision.place, conflict)
         if type(decision) is not NewAppend:
             return decision
-        return (yield from self._draft(self._asked_by_stream(), decision, keys))
+        return (yield from self._draft(self._by_stream(), decision, keys))
 
-    def _asked_by_stream(self, *, is_known: bool = False, by_data: bool = False) -> dict[str, Asked]:
-        """The requested changes of each stream. With `is_known`, the request is remembered. With `by_data`,
-        comparisons ignore metadata and labels."""
-        request = self.request._replace(compares_data=True) if by_data else self.request
-        return self.scan.once(f"asked {is_known} {by_data}", lambda: asked_in(request, is_known=is_known))
+    def _by_stream(
+        self, *, is_known: bool = False, ignores_metadata: bool = False
+    ) -> dict[str, StreamChanges]:
+        """The requested changes of each stream. With `is_known`, the request is remembered."""
+        request = self.request._replace(compares_data=True) if ignores_metadata else self.request
+        cache_key = f"changes {is_known} {ignores_metadata}"
+        return self.scan.once(cache_key, lambda: changes_by_stream(request, is_known=is_known))
 
-    def _overlap(self, is_repeated: bool) -> Pausing[ExpectationFailed | None]:
+    def _batch_overlap(self, has_stored_events: bool) -> Pausing[ExpectationFailed | None]:
         """The rejection of a handler's batch whose changes may be partly repeated and partly new. The
         handler then gets the events singly."""
-        log, every = self.log, self._asked_by_stream()
+        log, by_stream = self.log, self._by_stream()
 
         def examine(stream: str) -> ExpectationFailed | None:
             timers, place = newest(log, stream)
-            error = every[stream].overlap(timers, is_repeated=is_repeated)
+            error = by_stream[stream].overlap(timers, has_stored_events=has_stored_events)
             return None if error is None else ExpectationFailed(error, place.index)
 
-        found = yield from self.scan.examine(f"overlap {is_repeated}", every, log, examine)
+        found = yield from self.scan.examine(f"overlap {has_stored_events}", by_stream, log, examine)
         return next(filter(None, found.values()), None)
 
-    def _repetition(self, keys: tuple[bytes, ...]) -> Pausing[Decision | Draft | None]:
+    def _decide_repetition(self, keys: tuple[bytes, ...]) -> Pausing[Decision | Draft | None]:
         """The decision for a request without events that repeats an earlier one; None if it is new. A
         handler's repetition can still have an effect, such as setting a timer again that the redelivery has
         cancelled."""
         request, log = self.request, self.log
         if (place := _place_of_import(request, log)) is not None:
             return DuplicateIds(place)
-        first = self.scan.once("first", lambda: timed_streams(request)[0])
-        timers, place = log.timers(first)
+        first_stream = self.scan.once("first", lambda: timed_streams(request)[0])
+        timers, place = log.timers(first_stream)
+        original = past_timers.find_request(timers, keys)
+        # A handler that finds the events of its append stored then sends the changes of timers alone.
         is_stored = request.cause is not None and request.cause.is_stored
-        original, later = timer_records.remembered(timers, keys)
-        if not (original or is_stored):
+        if original is None and not is_stored:
             return None
-        later = 0 if is_stored else later
         # `keys[0]` covers the whole request. If only another key has matched, the metadata may differ.
-        every = self._asked_by_stream(is_known=True, by_data=bool(original) and original != keys[0])
+        ignores_metadata = original is not None and original.whole_key != keys[0]
+        by_stream = self._by_stream(is_known=True, ignores_metadata=ignores_metadata)
 
-        # Returns whether the repetition has an effect, and the name of a timer that was moved since.
-        def examine(stream: str) -> tuple[bool, str]:
-            asked = every[stream]
+        def examine(stream: str) -> _Repetition:
+            changes = by_stream[stream]
             # Even without a timer, a stored cancellation shows how far a failed batch has got.
-            if not (asked.new or asked.cause) or (not is_stored and asked.is_idle(stream, log)):
-                return False, ""
-            record = newest(log, stream)[0]
-            # Each stream gets its share of the work for `moved_back`; -1 skips that check.
-            share = -1 if is_stored else _DIGESTS_MAX * len(asked.new) // max(1, len(request.timers))
-            later_requests = later if stream == first else 0  # only the first stream counts them
-            return asked.is_behind(record), asked.moved_back(record, later_requests, share)
+            if is_stored:
+                record, _ = newest(log, stream)
+                return _Repetition(changes.repetition_has_effect(record))
+            is_plain_cancellation = not changes.new and changes.cause is None
+            if is_plain_cancellation or changes.is_idle(stream, log):
+                return _Repetition()
+            record, _ = newest(log, stream)
+            digests_max = _DIGESTS_MAX * len(changes.new) // max(1, len(request.timers))
+            later_requests = original.later_requests if original and stream == first_stream else 0
+            moved_timer = changes.moved_timer(record, later_requests, digests_max)
+            return _Repetition(changes.repetition_has_effect(record), moved_timer)
 
-        found = yield from self.scan.examine("repetition", every, log, examine)
-        if behind := {stream: every[stream] for stream, (is_behind, _) in found.items() if is_behind}:
-            return (yield from self._draft(behind, NewAppend(Append(()), ()), ()))
-        for stream, (_, moved) in found.items():
-            if moved:
-                return ExpectationFailed(_moved_back(stream, moved), log.timers(stream)[1].index)
+        found = yield from self.scan.examine("repetition", by_stream, log, examine)
+        if affected := {stream: by_stream[stream] for stream in found if found[stream].has_effect}:
+            return (yield from self._draft(affected, _empty_append(), keys=()))
+        for stream, repetition in found.items():
+            if repetition.moved_timer is not None:
+                _, moved_at = log.timers(stream)
+                return ExpectationFailed(_moved_back(stream, repetition.moved_timer), moved_at.index)
         return ExpectationFailed(NotFound(NOTHING_OWED), place.index) if is_stored else DuplicateIds(place)
 
     def _draft(
-        self, every: dict[str, Asked], decision: NewAppend, keys: tuple[bytes, ...]
+        self, by_stream: dict[str, StreamChanges], decision: NewAppend, keys: tuple[bytes, ...]
     ) -> Pausing[Decision | Draft]:
-        """Apply the changes to each stream's newest record. The first stream also remembers the request's
-        `keys`."""
+        """Apply the changes to each stream's newest record. The first one also remembers the `keys`."""
         log = self.log
         changes: list[tuple[Change, Undated]] = []
         newest_index = size = 0
-        for stream, is_optional in (yield from self._streams_to_change(every, remembers=bool(keys))):
-            asked = every[stream]
+        required, optional = yield from self._streams_to_change(by_stream, has_keys=bool(keys))
+        for number, stream in enumerate(required + optional):
             before, place = newest(log, stream)
             newest_index = max(newest_index, place.index)
-            if isinstance(undated := asked.applied(before), Rejected):
+            if isinstance(undated := by_stream[stream].applied(before), Rejected):
                 return ExpectationFailed(undated, place.index)
             version, index = log.head(stream)
-            # A negative version means that the stream is deleted.
-            if version < 0 and undated.new and log.deletion(stream).forever:
+            is_deleted = version < 0
+            if is_deleted and undated.new and log.deletion(stream).forever:
                 return ExpectationFailed(StreamDeleted(stream), index)
-            if keys and not changes:
-                undated = Undated(timer_records.remembering(undated.timers, keys), undated.new)
+            if keys and number == 0:
+                undated = Undated(past_timers.with_request(undated.timers, keys), undated.new)
             if isinstance(after := undated.at(self.now_us), Rejected):
                 return ExpectationFailed(after, place.index)
-            size += timer_records.least_size(after) if after != before else 0
-            if is_optional and size + _IDLE_BYTES * (len(changes) + 1) > 2 * TIMER_BYTES_MAX:
+            if after != before:
+                size += timer_writes.least_size(after)
+            is_optional = number >= len(required)
+            if is_optional and size + _IDLE_BYTES * (number + 1) > 2 * TIMER_BYTES_MAX:
                 break
             changes.append((Change(before, after), undated))
-            if size > 2 * TIMER_BYTES_MAX:  # the other streams may have a thousand times as much
+            if size > 2 * TIMER_BYTES_MAX:  # stop early: a thousand more streams may follow
                 return ExpectationFailed(too_many_timer_bytes(size), newest_index)
             yield
         return Draft(decision, changes, self.now_us, log, self.spare_bytes, newest_index)
 
     def _streams_to_change(
-        self, every: dict[str, Asked], *, remembers: bool
-    ) -> Pausing[list[tuple[str, bool]]]:
-        """The streams that get a record, each with whether the record may be left out for lack of room.
+        self, by_stream: dict[str, StreamChanges], *, has_keys: bool
+    ) -> Pausing[tuple[list[str], list[str]]]:
+        """The streams that must get a record, and those that get one if there is room, smallest first.
 
-        With `remembers`, the first stream always gets one. A stream is *idle* if the request only cancels
-        timers that it lacks. Its record is optional, and only notes a handler's cancellation for rule 124.
+        The latter are *idle*: the request only cancels timers that they lack. Their records just note a
+        handler's cancellation for rule 124.
         """
         log = self.log
 
         def size_if_idle(stream: str) -> int | None:
-            before = log.timer_bytes
-            return log.timer_bytes - before if every[stream].is_idle(stream, log) else None
+            bytes_read = log.timer_bytes  # `is_idle` reads the record, which adds its size
+            return log.timer_bytes - bytes_read if by_stream[stream].is_idle(stream, log) else None
 
-        # As an index, `remembers` is 1 or 0.
-        first = list(every)[:remembers]
-        sizes = yield from self.scan.examine("idle", list(every)[remembers:], log, size_if_idle)
-        needed = first + [stream for stream, size in sizes.items() if size is None]
-        idle = sorted([(size, stream) for stream, size in sizes.items() if size is not None])
-        # Idle streams need no record if a single event's handler appends events, whose ids identify a
-        # repetition.
+        streams = list(by_stream)
+        required = [streams.pop(0)] if has_keys else []  # the first stream remembers the keys
+        sizes = yield from self.scan.examine("idle", streams, log, size_if_idle)
+        required += [stream for stream, size in sizes.items() if size is None]
         cause = self.request.cause
-        leaves_rows = cause is not None and (cause.is_batch or not self.request.parts)
-        return [(name, False) for name in needed] + [(name, True) for _, name in idle if leaves_rows]
+        # If the handler of a single event appends events, their ids identify a repetition.
+        if cause is None or (self.request.parts and not cause.is_batch):
+            return required, []
+        idle = sorted([(size, stream) for stream, size in sizes.items() if size is not None])
+        return required, [stream for _, stream in idle]
 
     def _conflict_if_unmade(self, original: Place) -> Pausing[EventIdConflict | None]:
         """The conflict of a request whose events are stored at `original`, if that append lacked some of
         its changes, and no later one has overridden them."""
-        log, every = self.log, self._asked_by_stream()
+        log, by_stream = self.log, self._by_stream()
 
         def names_in(stream: str) -> list[str]:
-            asked = every[stream]
-            return (
-                [] if asked.is_idle(stream, log) else list(asked.unmade(newest(log, stream)[0], original))
-            )
+            if by_stream[stream].is_idle(stream, log):
+                return []
+            timers, _ = newest(log, stream)
+            return list(by_stream[stream].unmade(timers, original))
 
-        found = yield from self.scan.examine(original, every, log, names_in)
+        found = yield from self.scan.examine(original, by_stream, log, names_in)
         if not (unmade := sorted([stream, name] for stream, names in found.items() for name in names)):
             return None
         stream, name = unmade[0]
@@ -321,11 +333,13 @@ def _moved_back(stream: str, name: str) -> EventIdConflict:
 
 def _place_of_import(request: AppendRequest, log: DecisionLog) -> Place | None:
     """If the request repeats an import, the place of the stream's timer record; otherwise None."""
-    if request.fired_timers is None or request.marks or len(asked := asked_in(request)) > 1:
+    if request.fired_timers is None or request.marks:
         return None
-    stream = request.fired_timers.stream
+    stream, by_stream = request.fired_timers.stream, changes_by_stream(request)
+    if len(by_stream) > 1:
+        return None
     timers, place = log.timers(stream)
-    return place if all(key in timers.imported for key in asked[stream].import_keys().values()) else None
+    return place if all(key in timers.imported for key in by_stream[stream].import_keys()) else None
 
 
 def timed_streams(request: AppendRequest) -> list[str]:
@@ -335,6 +349,10 @@ def timed_streams(request: AppendRequest) -> list[str]:
     if request.firing is not None:
         return [part.stream for part in request.parts[:1]]
     return request.timer_streams()
+
+
+def _empty_append() -> NewAppend:
+    return NewAppend(Append(parts=()), data=())
 
 
 def _decision(outcome: NewAppend | Rejected, index: int) -> Decision:
@@ -356,20 +374,20 @@ def _deleting(request: AppendRequest, command: Deletion, decision: Decision, log
         decision = deletion_record(part.stream, part.chunks, command, INTACT, log)
     if not isinstance(decision, NewAppend):
         return decision
-    change = Change(before, timer_records.after_deletion(before, command))
-    return _decision(timer_records.with_records(decision, [change], log), place.index)
+    change = Change(before, timer_updates.after_deletion(before, command))
+    return _decision(timer_writes.with_records(decision, [change], log), place.index)
 
 
 def _firing(request: AppendRequest, firing: Firing, new: NewAppend, log: DecisionLog) -> Decision:
     """Add to a firing the record without its timers (rule 122). A firing without events only advances the
     queue's start."""
     if not request.parts:
-        return _decision(timer_records.queue_from(firing.queue_from_us, log), 0)
+        return _decision(timer_writes.queue_from(firing.queue_from_us, log), 0)
     before, place = newest(log, request.parts[0].stream)
-    after = timer_records.fired(before, {part.first_id for part in new.append.parts})
+    after = timer_updates.fired(before, {part.first_id for part in new.append.parts})
     if isinstance(after, Rejected):
         return ExpectationFailed(after, place.index)
-    return _decision(timer_records.with_records(new, [Change(before, after)], log), place.index)
+    return _decision(timer_writes.with_records(new, [Change(before, after)], log), place.index)
 
 
 def _already_stored(request: AppendRequest, duplicate: DuplicateIds, log: DecisionLog) -> Decision:
@@ -377,12 +395,12 @@ def _already_stored(request: AppendRequest, duplicate: DuplicateIds, log: Decisi
     block its stream's timers forever. This happens if a caller appends a listed timer's event, or a
     restored log lacks the firing's record."""
     before, place = newest(log, request.parts[0].stream)
-    ids = [unpack_chunks(part.chunks)[0][0] for part in request.parts]
-    after = timer_records.fired(before, {each for each in ids if log.place_of_append(each) is not None})
+    events = [unpack_chunks(part.chunks)[0] for part in request.parts]
+    stored_ids = {event_id for event_id, *_ in events if log.place_of_append(event_id) is not None}
+    after = timer_updates.fired(before, stored_ids)
     if isinstance(after, Rejected):  # the firing is a repetition
         return duplicate
-    nothing = NewAppend(Append(()), ())
-    return _decision(timer_records.with_records(nothing, [Change(before, after)], log), place.index)
+    return _decision(timer_writes.with_records(_empty_append(), [Change(before, after)], log), place.index)
 
 
 class DueStream(NamedTuple):

@@ -3,7 +3,7 @@
 A change can have been made by the original of a retry, by an earlier import (rule 139), or by a group's
 handler in an earlier delivery (rule 124). The record recognizes requests and timers by short digests,
 called *keys*. Its *history* has a row for the newest timer of each name, with the places in the log at
-which that timer was set and ended. A packed event is `(id, type, data, metadata, encoding)`.
+which that timer was set and ended.
 """
 
 from __future__ import annotations
@@ -19,13 +19,16 @@ from allsource.storage.model.entry import Place
 from allsource.storage.model.errors import InvalidRequest, Rejected
 from allsource.storage.model.timer_rules import timer_imports
 from allsource.storage.model.timer_rules.timer_plan import Plan
-from allsource.storage.model.timer_state import timer_causes, timer_records
-from allsource.storage.model.timer_state.timer_history import HistoryRow, row_in
+from allsource.storage.model.timer_state import past_timers, timer_causes, timer_updates
+from allsource.storage.model.timer_state.timer_history import HistoryRow, row_in, setting_of
 from allsource.storage.model.timer_state.timer_records import (
     NOWHERE,
+    REQUESTS_MAX,
     StoredTimer,
     StreamTimers,
     TimerLog,
+    has_event_of,
+    history_row_of,
     key_of,
 )
 from allsource.storage.model.timer_state.timer_stamps import stamp_of
@@ -36,7 +39,7 @@ BATCH_OVERLAPS = "batch_overlaps"
 
 
 @dataclass(slots=True)
-class Asked:
+class StreamChanges:
     """What a request asks for in one stream. The timers are listed by name."""
 
     cause: Cause | None
@@ -52,7 +55,7 @@ class Asked:
     of its events were already stored."""
     imported: FiredTimers | None = None
     """For an import, the source and what it remembers of past timers."""
-    compares_data: bool = False
+    ignores_metadata: bool = False
     """Whether a retry may differ in metadata and labels."""
 
     def is_idle(self, stream: str, log: TimerLog) -> bool:
@@ -60,46 +63,57 @@ class Asked:
         need not be decoded."""
         return not (self.new or self.imported or log.may_have_timers(stream, self.cancelled))
 
-    def import_keys(self) -> dict[str, bytes]:
-        """By name, the keys of the imported timers. An import of past timers alone has one key, under the
-        empty name."""
-        keys = {name: timer_imports.import_key(timer) for name, timer in self.new.items()}
-        return keys or {"": key_of(self.imported)}
+    def import_keys(self) -> list[bytes]:
+        """The keys by which an import is remembered: one for each `new` timer, or else a single one."""
+        return [timer_imports.import_key(timer) for timer in self.new.values()] or [key_of(self.imported)]
 
-    def applied(self, timers: StreamTimers) -> timer_records.Undated | Rejected:
-        """The stream's timers after the request, with delays not yet converted to times, or the
-        rejection."""
-        already_made = {*self.new, *self.cancelled} if self.is_known else set()
+    def applied(self, timers: StreamTimers) -> timer_updates.Undated | Rejected:
+        """The stream's timers after the request, with delays not yet converted to times."""
         if self.imported is not None:
-            keys = self.import_keys()
-            already_made = {name for name in self.new if keys[name] in timers.imported}
-            already_made |= timer_imports.already_pending(timers, self.new.values())
-            unknown = [timer for name, timer in self.new.items() if name not in already_made]
-            if (error := timer_imports.rejection(timers, unknown, self.imported)) is not None:
-                return error
-            timers = timer_imports.remembering_import(timers, keys.values())
-            timers = timer_imports.with_copies(timers, self.new.values(), self.imported)
-            if not self.new:
-                timers = timer_imports.with_imported(timers, self.imported)
-        if self.repeated:
-            already_made |= timer_records.was_set(
-                timers, self.repeated.values(), is_repetition=self.has_events
-            )
-        # The stream lacks the keys of the appends that preceded an import, or that were scavenged.
-        lacks_keys = timers.imported or timers.salvaged or timer_records.may_have_forgotten(timers)
-        if self.cause is not None and lacks_keys and not self.has_events:
-            already_made |= timer_records.was_set(timers, self.new.values(), is_repetition=False)
-        cancelled = [name for name in self.cancelled if name not in already_made]
-        new = [timer for name, timer in self.new.items() if name not in already_made]
-        if self.cause is not None:
-            if isinstance(plan := self._plan(self.cause, timers, already_made), Rejected):
+            return self._apply_import(timers, self.imported)
+        return self._apply(timers, already_made={*self.new, *self.cancelled} if self.is_known else set())
+
+    def _apply_import(self, timers: StreamTimers, export: FiredTimers) -> timer_updates.Undated | Rejected:
+        """A request of an import either sets copies of pending timers, or merges the source's past ones."""
+        keys = self.import_keys()
+        already_made = {name for name, key in zip(self.new, keys, strict=False) if key in timers.imported}
+        already_made |= timer_imports.already_pending(timers, self.new.values())
+        unknown = [timer for name, timer in self.new.items() if name not in already_made]
+        if (error := timer_imports.rejection(timers, unknown, export)) is not None:
+            return error
+        timers = timer_imports.remembering_import(timers, keys)
+        timers = timer_imports.with_copies(timers, self.new.values(), export)
+        if not self.new:
+            timers = timer_imports.with_imported(timers, export)
+        return self._apply(timers, already_made)
+
+    def _apply(self, timers: StreamTimers, already_made: set[str]) -> timer_updates.Undated | Rejected:
+        """Cancel and then set the timers, except for the names whose change was made before."""
+        already_made = already_made | self._set_by_earlier_delivery(timers)
+        if self.cause is None:
+            cancelled = [name for name in self.cancelled if name not in already_made]
+            new = [timer for name, timer in self.new.items() if name not in already_made]
+        else:
+            plan = self._plan(self.cause, timers, already_made)
+            if isinstance(plan, Rejected):
                 return plan
             cancelled, new = plan.cancelled, plan.new
             timers = replace(timers, causes=timer_causes.with_rows(timers.causes, plan.rows))
-        after = timer_records.cancelled(timers, dict.fromkeys(cancelled))
+        after = timer_updates.cancelled(timers, dict.fromkeys(cancelled))
         if isinstance(after, Rejected):
             return after
-        return timer_records.with_set(after, new, are_exported=bool(self.imported and self.imported.source))
+        return timer_updates.with_set(after, new, are_exported=bool(self.imported and self.imported.source))
+
+    def _set_by_earlier_delivery(self, timers: StreamTimers) -> set[str]:
+        names: set[str] = set()
+        if self.repeated:
+            names = past_timers.was_set(timers, self.repeated.values(), is_repetition=self.has_events)
+        if self.cause is None or self.has_events:
+            return names
+        # After an import, a restore or an overflow, the stream may know a timer but not its request.
+        if timers.imported or timers.salvaged or past_timers.may_have_forgotten(timers):
+            names |= past_timers.was_set(timers, self.new.values(), is_repetition=False)
+        return names
 
     def _plan(self, cause: Cause, timers: StreamTimers, already_made: set[str]) -> Plan | Rejected:
         """Decide each change of a handler by its cause."""
@@ -115,76 +129,90 @@ class Asked:
                 return _overlap(timers.stream, name)
         return plan
 
-    def is_behind(self, timers: StreamTimers) -> bool:
+    def overlap(self, timers: StreamTimers, *, has_stored_events: bool) -> Rejected | None:
+        """The error for a batch with a change that may belong either to a redelivered event or to a new
+        one. If some events of the append are stored, that holds for every change that has an effect."""
+        assert self.cause is not None
+        plan = Plan(timers, self.cause, (), has_events=False)
+        candidates = self.new.values() if has_stored_events else ()
+        set_before = past_timers.was_set(timers, candidates, is_repetition=False)
+        for name in dict.fromkeys([*self.new, *self.cancelled]):
+            change = plan.change_of(name)
+            has_effect = name not in set_before if name in self.new else change.current.exists
+            if (has_stored_events and has_effect) or change.is_partly_redelivered():
+                return _overlap(timers.stream, name)
+        return None
+
+    # -- if the request repeats an earlier one
+
+    def repetition_has_effect(self, timers: StreamTimers) -> bool:
         """Whether a handler's remembered request must still change the record, as when the redelivery has
         cancelled its timer."""
         if self.cause is None:
             return False
         plan = Plan(timers, self.cause, self.new.values(), has_events=False)
-        names = [name for name in self.cancelled if name not in self.new]
-        return any(map(plan.repeat, self.new.values())) or any(map(plan.is_behind, names))
+        if any(plan.repeat(timer) for timer in self.new.values()):
+            return True
+        return any(
+            plan.cancelling_again_has_effect(name) for name in self.cancelled if name not in self.new
+        )
 
-    def overlap(self, timers: StreamTimers, *, is_repeated: bool) -> Rejected | None:
-        """The error for a batch whose changes may be partly repeated and partly new, or None. With
-        `is_repeated`, some events of its append are stored, but its changes may belong to the others."""
-        assert self.cause is not None
-        plan = Plan(timers, self.cause, (), has_events=False)
-        new = self.new.values() if is_repeated else ()
-        known = timer_records.was_set(timers, new, is_repetition=False)
-        for name in dict.fromkeys([*self.new, *self.cancelled]):
-            is_new_timer = name not in known if name in self.new else None
-            if plan.is_in_doubt(name, is_repeated=is_repeated, is_new_timer=is_new_timer):
-                return _overlap(timers.stream, name)
-        return None
-
-    def _compared_with(self, pending: StoredTimer) -> SetTimer:
-        """The requested timer to compare with a pending one. With `compares_data`, it gets the pending
-        one's metadata and labels."""
-        timer = self.new[pending.name]
-        return _with_metadata(timer, pending.event[3], pending.labels) if self.compares_data else timer
-
-    def moved_back(self, timers: StreamTimers, later: int, digests_max: int) -> str:
-        """For a remembered request, the name of a timer that was since set again with the same event, but
-        another time or other labels; empty if there is none. `later` counts the requests since then, and
-        `digests_max` bounds the work."""
-        pending = {timer.name: timer for timer in timers.pending}
+    def moved_timer(self, timers: StreamTimers, later_requests: int, digests_max: int) -> str | None:
+        """The name of a timer that this request has set, and that was then *moved*: set again with the same
+        event, but another time or other labels. A stored event's id hashes the revision of the record that
+        set it, so recognizing the event takes a digest for each possible revision, up to `digests_max`."""
+        pending_by_name = {timer.name: timer for timer in timers.pending}
         for name in self.new:
-            if name not in pending or digests_max < 0:
+            if name not in pending_by_name or digests_max < 0:
                 continue
-            now, row = pending[name], row_in(timers.history, key_of(name))
-            timer = self._compared_with(now)
-            # A row's first three fields are the keys of the name, the event id and the due time.
-            if row[:3] == timer_records.history_row_of(timer)[:3] and now.labels == timer.labels:
+            pending, row = pending_by_name[name], row_in(timers.history, key_of(name))
+            requested = self._requested_for(pending)
+            has_same_labels = pending.labels == requested.labels
+            if has_same_labels and setting_of(row) == setting_of(history_row_of(requested)):
                 continue
-            revisions = timer_records.revisions_that_moved(timers, now, timer, later)
+            if has_same_labels and requested.is_delay:
+                # A delay cannot be compared with a stored time, so any later request may have moved it.
+                revision_count = later_requests
+            elif has_same_labels and requested.due_us == pending.due_us:
+                continue
+            else:
+                revision_count = REQUESTS_MAX
+            revisions = range(max(0, timers.revision - revision_count), timers.revision)
             digests_max -= len(revisions)
-            if timer_records.has_event_of(now, timer, revisions):
+            if has_event_of(pending, requested, revisions):
                 return name
-        return ""
+        return None
 
     def unmade(self, timers: StreamTimers, original: Place) -> Iterator[str]:
         """For a retry of the append at `original`: the names whose requested change that append did not
         make, and no later append has overridden."""
         fired = set(timers.fired)
-        pending = {timer.name: timer for timer in timers.pending}
+        pending_by_name = {timer.name: timer for timer in timers.pending}
         for name in {*self.cancelled, *self.new}:
-            key = key_of(name)
-            row = row_in(timers.history, key)
-            # Where a caller last changed the name; a firing does not count. If the history does not say,
-            # assume the latest possible place, which is where the history begins.
-            changed_at = row.set_at if row.has_fired else max(row.set_at, row.ended_at)
-            if changed_at == NOWHERE:
-                changed_at = timers.history_after
+            pending, row = pending_by_name.get(name), row_in(timers.history, key_of(name))
+            exists = pending is not None or row.name_key in fired
+            changed_at = _last_change_by_caller(timers, row)
             if name not in self.new:
-                is_made = name not in pending and key not in fired
+                is_made = not exists
             elif name in self.repeated:  # an append before `original` may have set it
-                is_made = name not in pending or not _differs(
-                    self._compared_with(pending[name]), pending[name], row
-                )
+                is_made = pending is None or not _differs(self._requested_for(pending), pending, row)
             else:
-                is_made = changed_at == original and (name in pending or row.has_fired or key in fired)
+                is_made = changed_at == original and (exists or row.has_fired)
             if changed_at <= original and not is_made:
                 yield name
+
+    def _requested_for(self, pending: StoredTimer) -> SetTimer:
+        """The requested timer to compare with a pending one. Ignored fields get the pending values."""
+        timer = self.new[pending.name]
+        _, _, _, metadata, _ = pending.event
+        return _with_metadata(timer, metadata, pending.labels) if self.ignores_metadata else timer
+
+
+def _last_change_by_caller(timers: StreamTimers, row: HistoryRow) -> Place:
+    """Where the name was last set or cancelled. If the history does not say, assume the latest possible
+    place, which is where the history begins."""
+    changed_at = row.set_at if row.has_fired else max(row.set_at, row.ended_at)
+    return timers.history_after if changed_at == NOWHERE else changed_at
 
 
 def request_keys(request: AppendRequest) -> tuple[bytes, ...]:
@@ -207,15 +235,14 @@ def request_key(request: AppendRequest) -> bytes:
     If it sets timers, the ids of their events make it unique. If it only cancels, a handler's cause does,
     or else the random ids that the client library gives to cancellations.
     """
-    # `each[:2]` is a cancellation's stream and name, without its random id.
-    cancelled: list[object] = [each[:2] if request.timers else each for each in request.cancelled_timers]
-    if (cause := request.cause) is not None and not request.timers:
-        cancelled = [
-            cause.consumer,
-            stamp_of(cause).call,
-            cause.step,
-            *[each[:2] for each in request.cancelled_timers],
-        ]
+    names = [(each.stream, each.name) for each in request.cancelled_timers]
+    cancelled: list[object]
+    if request.timers:
+        cancelled = [*names]
+    elif (cause := request.cause) is not None:
+        cancelled = [cause.consumer, stamp_of(cause).call, cause.step, *names]
+    else:
+        cancelled = [*request.cancelled_timers]
     timers = [timer._replace(chunks=()) for timer in request.timers]
     events = [unpack_chunks(timer.chunks) for timer in request.timers]
     # `fired_timers` counts only in a request that sets no timers. Other requests thus keep the keys that
@@ -226,7 +253,7 @@ def request_key(request: AppendRequest) -> bytes:
 
 def _with_metadata(timer: SetTimer, metadata: bytes, labels: tuple[str, ...]) -> SetTimer:
     """The timer with this metadata and these labels in place of its own."""
-    event_id, event_type, data, _, encoding = unpack_chunks(timer.chunks)[0]
+    event_id, event_type, data, _, encoding = timer.event
     chunks = pack_chunks([(event_id, event_type, data, metadata, encoding)], compress=False)
     return timer._replace(chunks=chunks, labels=labels)
 
@@ -243,31 +270,30 @@ def _overlap(stream: str, name: str) -> InvalidRequest:
 
 
 def _differs(timer: SetTimer, pending: StoredTimer, row: HistoryRow) -> bool:
-    """Whether they differ in more than the id of the event."""
+    """Whether they differ in more than the event's id, which is its first field."""
     if timer.is_delay:
         # Only the history knows the original delay. An empty key means that it is unknown.
-        is_moved = row.due_key not in (b"", timer_records.history_row_of(timer).due_key)
+        is_moved = row.due_key not in (b"", history_row_of(timer).due_key)
     else:
         is_moved = timer.due_us != pending.due_us
-    return is_moved or (unpack_chunks(timer.chunks)[0][1:], timer.labels) != (
-        pending.event[1:],
-        pending.labels,
-    )
+    return is_moved or timer.labels != pending.labels or timer.event[1:] != pending.event[1:]
 
 
-def asked_in(request: AppendRequest, *, is_known: bool = False) -> dict[str, Asked]:
+def changes_by_stream(request: AppendRequest, *, is_known: bool = False) -> dict[str, StreamChanges]:
     """Split a request's changes of timers by stream."""
-    asked = {
-        stream: Asked(request.cause, bool(request.parts), is_known, compares_data=request.compares_data)
+    changes = {
+        stream: StreamChanges(
+            request.cause, bool(request.parts), is_known, ignores_metadata=request.compares_data
+        )
         for stream in request.timer_streams()
     }
     repeated = set(request.repeated_timers)
     for stream, name, _ in request.cancelled_timers:
-        asked[stream].cancelled.append(name)
+        changes[stream].cancelled.append(name)
     for timer in request.timers:
-        asked[timer.stream].new[timer.name] = timer
+        changes[timer.stream].new[timer.name] = timer
         if (timer.stream, timer.name) in repeated:
-            asked[timer.stream].repeated[timer.name] = timer
+            changes[timer.stream].repeated[timer.name] = timer
     if request.fired_timers is not None:
-        asked[request.fired_timers.stream].imported = request.fired_timers
-    return asked
+        changes[request.fired_timers.stream].imported = request.fired_timers
+    return changes

@@ -4,18 +4,21 @@ An import first merges the source's past timers into the record (`with_imported`
 each pending timer, unless `rejection` finds that the *original* has ended. A later export ends the copies
 whose originals have ended.
 
-Throughout, `timers` is the record here, and `imported` comes from the source. Both use these terms:
+Throughout, `timers` is the record here, and `export` is what the source remembers. A name appears as its
+*key*, a short hash. A *setting* joins the keys of a timer's name, event id and due time, a *digest* hashes
+the setting, and a *fingerprint* is a hash that a timer shares with all its copies.
 
-    key           a short digest, usually of a timer's name; `imported.keys` are the fired names
-    setting       the keys of a timer's name, event id and due time; `imported.ended` has each name's last
-    row           a `HistoryRow`: the setting of a name's newest timer, and what became of that timer
-    earlier       the digests of timers that no longer have a row; the record calls them `former`
-    fingerprint   a digest that a timer shares with all its copies; `retired` has those of ended timers
-    edition       the version of the source's record in an export
-    omitted       the pending timers that an export's filter has left out
-    cleared       the source's revision at the last deletion of all its timers
-
-A packed event begins with its id, so `event[0]` is the id.
+    in `export`   in `timers`
+    keys          fired         the names whose newest timer has fired
+    former_keys                 the names that an earlier run of the export had in `keys`
+    cancelled                   the names whose newest timer was cancelled
+    ended         history       the setting of each name's newest timer, even of a pending one
+    earlier       former        the digests of older timers
+    retired       retired       the fingerprints of ended timers
+    edition       editions      the version of the source's record
+    omitted                     the pending timers that the export's filter has left out
+    cleared                     the source's revision when a deletion last removed all its timers
+                  originals     by name, the digest of the source's timer at the last import
 
 A stream keeps only its last fingerprints, so an old export could revive a forgotten timer. To prevent that,
 the stream also remembers the latest edition from each source. An older edition can change only the timers
@@ -29,13 +32,14 @@ from collections.abc import Collection, Iterable
 
 from msgspec.structs import replace
 
-from allsource.storage.model.chunks import unpack_chunks
 from allsource.storage.model.errors import InvalidRequest
-from allsource.storage.model.timer_state import timer_causes
+from allsource.storage.model.timer_state import timer_reaches
+from allsource.storage.model.timer_state.past_timers import is_copy, was_set
 from allsource.storage.model.timer_state.timer_history import (
     HERE,
     NOWHERE,
     HistoryRow,
+    name_key_in,
     row_in,
     rows_in,
     setting_of,
@@ -51,9 +55,9 @@ from allsource.storage.model.timer_state.timer_records import (
     digests_in,
     fingerprint_of,
     history_row_of,
-    is_copy,
     key_of,
-    was_set,
+)
+from allsource.storage.model.timer_state.timer_updates import (
     with_ended,
     with_former,
     with_history_rows,
@@ -80,191 +84,157 @@ _COPY = struct.Struct(f">16s{KEY_BYTES}sQ")
 """The id of an imported timer's stored event, and the `source` and `cleared` of its import."""
 
 
-def rejection(
-    timers: StreamTimers, new: Collection[SetTimer], imported: FiredTimers
-) -> InvalidRequest | None:
-    """The error if these new copies must not be set: an original has ended or may have, or two timers would
-    share an event id."""
-    stream = timers.stream
-    names = was_set(timers, new, is_repetition=False)  # an export has identified these copies as ended
-    retired = set(digests_in(timers.retired))
-    names.update(timer.name for timer in new if _fingerprint(timer) in retired)
-    if (omitted := _omitted_by_later_edition(timers, imported)) is not None:
-        names.update(
-            timer.name for timer in new if omitted.get(key_of(timer.name)) != history_row_of(timer).id_key
-        )
-    if names:
-        return InvalidRequest(
-            f"timer {min(names)!r} of stream {stream!r} has ended or moved since its export; leave it out",
-            stream=stream,
-            names=sorted(names),
-            reason=OLDER_EXPORT,
-        )
-    if new and not imported.edition and any(each.source == imported.source for each in timers.editions):
-        return InvalidRequest(
-            f"the timers of stream {stream!r} were imported from another export of this source. This input"
-            " has no `ended_timers` line for the stream, so its timers may have ended since. Pass"
-            " --skip-timers, or import a new export that release 0.5 or later has made",
-            stream=stream,
-        )
-    ids = {timer.name: timer.event[0] for timer in timers.pending}
-    ids |= {timer.name: _copy_id(timers, timer) for timer in new}
-    if imported.source and len(set(ids.values())) < len(ids):
-        message = f"two timers of stream {stream!r} have events with one id; give one of them a new id"
-        return InvalidRequest(message, stream=stream)
-    return None
+# -- merging the source's past timers
 
 
-def _copy_id(timers: StreamTimers, timer: SetTimer) -> bytes:
-    return copy_id_of(unpack_chunks(timer.chunks)[0][0], timer, timers.revision)
-
-
-def with_imported(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
+def with_imported(timers: StreamTimers, export: FiredTimers) -> StreamTimers:
     """Merge the source's past timers into the record, and end the copies whose originals have ended."""
-    if (omitted := _omitted_by_later_edition(timers, imported)) is not None:
-        ended = tuple(setting for setting in imported.ended if setting[:KEY_BYTES] in omitted)
-        only_ended = FiredTimers(
-            imported.stream, keys=(), former_keys=(), number=0, ended=ended, earlier=b""
-        )
+    if (omitted := _omitted_by_later_edition(timers, export)) is not None:
+        ended = tuple(setting for setting in export.ended if name_key_in(setting) in omitted)
+        only_ended = FiredTimers(export.stream, keys=(), former_keys=(), number=0, ended=ended, earlier=b"")
         return _merged(timers, only_ended) if ended else timers
-    if imported.source and imported.edition:
-        others = [each for each in timers.editions if each.source != imported.source]
-        editions = (*others, Imported(imported.source, imported.edition, imported.omitted))
+    if export.source and export.edition:
+        others = [each for each in timers.editions if each.source != export.source]
+        editions = (*others, Imported(export.source, export.edition, export.omitted))
         timers = replace(timers, editions=editions[-_SOURCES_MAX:])
-    return _without_retired(_merged(timers, imported), imported)
+    return _without_retired(_merged(timers, export), export)
 
 
-def already_pending(timers: StreamTimers, new: Iterable[SetTimer]) -> set[str]:
-    """The names of the exported timers that are pending here, as the original or as another copy."""
-    pending = {timer.name: timer for timer in timers.pending}
-    return {
-        timer.name
-        for timer in new
-        if (own := pending.get(timer.name))
-        and fingerprint_of(own.name, own.due_us, own.event[0]) == _fingerprint(timer)
-    }
-
-
-def _fingerprint(timer: SetTimer) -> bytes:
-    return fingerprint_of(timer.name, timer.due_us, unpack_chunks(timer.chunks)[0][0])
-
-
-def _without_retired(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
-    """End the pending timers whose fingerprints the source has retired, and remember those fingerprints."""
-    retired, fired = dict.fromkeys(digests_in(imported.retired)), set(imported.keys)
-    names = {
-        name for name, due, event, _ in timers.pending if fingerprint_of(name, due, event[0]) in retired
-    }
-    timers = with_ended(timers, {name for name in names if key_of(name) in fired}, has_fired=True)
-    newest = [*(key for key in digests_in(timers.retired) if key not in retired), *retired][-TIMERS_MAX:]
-    return replace(with_ended(timers, names), retired=b"".join(newest))
-
-
-def _omitted_by_later_edition(timers: StreamTimers, imported: FiredTimers) -> dict[bytes, bytes] | None:
+def _omitted_by_later_edition(timers: StreamTimers, export: FiredTimers) -> dict[bytes, bytes] | None:
     """None unless a later edition from this source is already imported. Then, the timers that it has
     omitted, as `{key of the name: key of the event id}`."""
     for each in timers.editions:
-        if imported.edition and each.source == imported.source and imported.edition < each.edition:
+        if export.edition and each.source == export.source and export.edition < each.edition:
             return _pairs_in(each.omitted)
     return None
 
 
-def _merged(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
+def _merged(timers: StreamTimers, export: FiredTimers) -> StreamTimers:
     """Merge the source's history into the record. A change that was made here is overridden only by what is
     new since the last import. A pending timer stays, unless its original has ended."""
-    # 1. End the copies whose originals were deleted, have fired or were cancelled.
-    timers = _without_deleted_copies(timers, imported)
-    source_rows, originals = _rows_to_import(timers, imported)
-    ended_keys = {*imported.keys, *imported.cancelled}
+    timers = _without_deleted_copies(timers, export)
+    source_rows, originals = _rows_to_import(timers, export)
     local_rows = {row.name_key: row for row in rows_in(timers.history)}
-    ended_copies = {
-        key
-        for key in source_rows
-        if key in ended_keys and key in local_rows and is_copy(timers, local_rows[key])
-    }
+
+    # 1. End the copies whose originals have fired or were cancelled.
+    ended_in_source = source_rows.keys() & {*export.keys, *export.cancelled}
+    ended_copies = {key for key in ended_in_source & local_rows.keys() if is_copy(timers, local_rows[key])}
+    ending = ended_copies | (_inherited_copies(timers, source_rows) & ended_in_source)
     pending_names = {key_of(timer.name): timer.name for timer in timers.pending}
-    inherited = _inherited_copies(timers, source_rows) & ended_keys
-    timers = with_ended(
-        timers, {pending_names.pop(key) for key in (ended_copies | inherited) & pending_names.keys()}
-    )
+    timers = with_ended(timers, {name for key, name in pending_names.items() if key in ending})
+    still_pending = pending_names.keys() - ending
+
     # 2. Take the source's rows, except for pending names. An ended copy keeps its own row, because an
     # export from here may already have listed it.
     for key in ended_copies:
-        if source_rows[key].has_fired or not local_rows[key].has_fired:
+        has_fired_only_here = local_rows[key].has_fired and not source_rows[key].has_fired
+        if not has_fired_only_here:
             source_rows[key] = row_in(timers.history, key)._replace(has_fired=source_rows[key].has_fired)
-    rows = [row for key, row in source_rows.items() if key not in pending_names]
-    # 3. Update the fired names. If the import has no row for a name, a change made here takes precedence.
-    with_source_row = {setting[:KEY_BYTES] for setting in imported.ended}
-    # A row from an import has an `id_key`, and was set `NOWHERE` in this log. All other rows are local.
-    changed_here = {
-        *pending_names,
-        *(key for key, row in local_rows.items() if row.set_at != NOWHERE or not row.id_key),
-    }
-    cleared = _no_longer_fired(timers, imported) & local_rows.keys()
-    protected = changed_here - {key for key in cleared if is_copy(timers, local_rows[key])}
-    no_longer_fired = {*imported.former_keys, *cleared} - with_source_row - protected
-    fired = dict.fromkeys(key for key in timers.fired if key not in no_longer_fired)
-    for row in rows:
-        fired.pop(row.name_key, None)
-    has_fired = {row.name_key for row in rows if row.has_fired} | (
-        set(imported.keys) - with_source_row - changed_here
-    )
-    fired |= dict.fromkeys(key for key in imported.keys if key in has_fired)
-    rows += [
-        local_rows[key]._replace(ended_at=HERE, has_fired=False)
-        for key in sorted(no_longer_fired & local_rows.keys())
-    ]
+    rows = [row for key, row in source_rows.items() if key not in still_pending]
+
+    # 3. Update the fired names. A name's new row decides, if it has one.
+    newly_fired, no_longer_fired = _fired_without_row(timers, export, local_rows, still_pending)
+    newly_fired |= {row.name_key for row in rows if row.has_fired}
+    outdated = no_longer_fired | {row.name_key for row in rows}
+    fired = dict.fromkeys(key for key in timers.fired if key not in outdated)
+    fired |= dict.fromkeys(key for key in export.keys if key in newly_fired)
+    for key in sorted(no_longer_fired & local_rows.keys()):
+        rows.append(local_rows[key]._replace(ended_at=HERE, has_fired=False))
+
     # 4. Store the rows. The source's other timers are remembered by their digests.
     timers = with_history_rows(timers, rows, TIMERS_MAX)
     remembered = set(settings_in(timers.history))
-    without_row = [digest_of_setting(setting) for setting in imported.ended if setting not in remembered]
-    timers = with_former(timers, [*digests_in(imported.earlier), *without_row], TIMERS_MAX)
-    timers = replace(timers, causes=timer_causes.with_imported(timers.causes, imported.reaches))
+    without_row = [digest_of_setting(setting) for setting in export.ended if setting not in remembered]
+    timers = with_former(timers, [*digests_in(export.earlier), *without_row], TIMERS_MAX)
+    timers = replace(timers, causes=timer_reaches.with_imported(timers.causes, export.reaches))
     return replace(timers, fired=tuple(fired)[-FIRED_MAX:], history_after=HERE, originals=originals)
 
 
-def with_copies(timers: StreamTimers, new: Iterable[SetTimer], imported: FiredTimers) -> StreamTimers:
-    """Record the source and the `cleared` of the copies that are about to be set, so that a later deletion
-    in the source ends them. An export without an edition lacks that information."""
-    if not (imported.source and imported.edition):
-        return timers
-    pending = {timer.event[0] for timer in timers.pending}
-    rows = [row for row in _COPY.iter_unpack(timers.copies) if row[0] in pending]
-    rows += [(_copy_id(timers, timer), imported.source, imported.cleared) for timer in new]
-    return replace(timers, copies=b"".join([_COPY.pack(*row) for row in rows]))
-
-
-def _without_deleted_copies(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
+def _without_deleted_copies(timers: StreamTimers, export: FiredTimers) -> StreamTimers:
     """End the copies that were imported before the source last deleted all timers of the stream."""
     ids = {
-        own_id
-        for own_id, source, cleared in _COPY.iter_unpack(timers.copies)
-        if source == imported.source and cleared < imported.cleared
+        stored_id
+        for stored_id, source, cleared in _COPY.iter_unpack(timers.copies)
+        if source == export.source and cleared < export.cleared
     }
-    if not (names := {timer.name for timer in timers.pending if timer.event[0] in ids}):
+    if not (names := {timer.name for timer in timers.pending if timer.stored_id in ids}):
         return timers
     timers = with_ended(timers, names)
     return timers if timers.pending else without_pending(timers)
 
 
+def _rows_to_import(timers: StreamTimers, export: FiredTimers) -> tuple[dict[bytes, HistoryRow], bytes]:
+    """The history rows to import, by name key: the timers that are new here, or have ended since the last
+    import. Also returns the updated `originals`."""
+    originals = _pairs_in(timers.originals)
+    earlier = set(digests_in(export.earlier))
+    fired, cancelled = set(export.keys), set(export.cancelled)
+    rows = {}
+    for setting in export.ended:
+        name, event_id, due = setting[:KEY_BYTES], setting[KEY_BYTES:-KEY_BYTES], setting[-KEY_BYTES:]
+        digest, last_imported = digest_of_setting(setting), originals.get(name)
+        if digest == last_imported:
+            local_row = row_in(timers.history, name)
+            was_changed_here = setting_of(local_row) != setting and not is_copy(timers, local_row)
+            has_fired_here = local_row.has_fired and local_row.set_at != NOWHERE
+            is_pending_in_source = name not in fired and name not in cancelled
+            if was_changed_here or has_fired_here or is_pending_in_source:
+                continue
+        elif digest in timers.former and last_imported not in earlier:
+            continue  # an older export: its timer is past here, and it does not know the last imported one
+        else:
+            originals.pop(name, None)  # so that the name becomes the newest
+            originals[name] = digest
+        rows[name] = HistoryRow(name, event_id, due, set_at=NOWHERE, ended_at=HERE, has_fired=name in fired)
+    pairs = [name + digest for name, digest in originals.items()]
+    return rows, b"".join(pairs[-HISTORY_MAX:])
+
+
 def _inherited_copies(timers: StreamTimers, sources: dict[bytes, HistoryRow]) -> set[bytes]:
     """The keys of the pending timers that release 0.4 has probably imported. It did not record its imports,
     so an equal name and due time suffice."""
-    pending = {timer.event[0] for timer in timers.pending} if timers.inherited else set()
+    pending = {timer.stored_id for timer in timers.pending} if timers.inherited else set()
     return {
         key
-        for key, own_id, due_us in INHERITED.iter_unpack(timers.inherited)
-        if own_id in pending and key in sources and sources[key].due_key == key_of(due_us, False)
+        for key, stored_id, due_us in INHERITED.iter_unpack(timers.inherited)
+        if stored_id in pending and key in sources and sources[key].due_key == key_of(due_us, False)
     }
 
 
-def _no_longer_fired(timers: StreamTimers, imported: FiredTimers) -> set[bytes]:
-    """The fired names whose imported timer the source has forgotten in a deletion."""
-    earlier, originals = (
-        set(digests_in(imported.earlier if imported.cleared else b"")),
-        _pairs_in(timers.originals),
-    )
-    return {key for key in timers.fired if originals.get(key) in earlier} - set(imported.keys)
+def _fired_without_row(
+    timers: StreamTimers, export: FiredTimers, local_rows: dict[bytes, HistoryRow], pending: set[bytes]
+) -> tuple[set[bytes], set[bytes]]:
+    """Of the names that the source's history lacks: those that count as fired now, and those that no longer
+    do. A name that was changed here keeps its state, unless it has a copy whose original was deleted."""
+    in_source_history = set(map(name_key_in, export.ended))
+    changed_here = pending | {key for key, row in local_rows.items() if not _is_from_source(row)}
+    deleted = _fired_but_deleted(timers, export) & local_rows.keys()
+    protected = changed_here - {key for key in deleted if is_copy(timers, local_rows[key])}
+    newly_fired = set(export.keys) - in_source_history - changed_here
+    no_longer_fired = {*export.former_keys, *deleted} - in_source_history - protected
+    return newly_fired, no_longer_fired
+
+
+def _is_from_source(row: HistoryRow) -> bool:
+    """Whether `_rows_to_import` has made the row: it identifies a timer that was never set in this log."""
+    return bool(row.id_key) and row.set_at == NOWHERE
+
+
+def _fired_but_deleted(timers: StreamTimers, export: FiredTimers) -> set[bytes]:
+    """The fired names whose original has left the source's history in a deletion."""
+    if not export.cleared:
+        return set()
+    earlier, originals = set(digests_in(export.earlier)), _pairs_in(timers.originals)
+    return {key for key in timers.fired if originals.get(key) in earlier} - set(export.keys)
+
+
+def _without_retired(timers: StreamTimers, export: FiredTimers) -> StreamTimers:
+    """End the pending timers whose fingerprints the source has retired, and remember those fingerprints."""
+    retired, fired = dict.fromkeys(digests_in(export.retired)), set(export.keys)
+    names = {timer.name for timer in timers.pending if timer.fingerprint in retired}
+    timers = with_ended(timers, {name for name in names if key_of(name) in fired}, has_fired=True)
+    newest = [*(key for key in digests_in(timers.retired) if key not in retired), *retired][-TIMERS_MAX:]
+    return replace(with_ended(timers, names), retired=b"".join(newest))
 
 
 def _pairs_in(joined: bytes) -> dict[bytes, bytes]:
@@ -273,34 +243,73 @@ def _pairs_in(joined: bytes) -> dict[bytes, bytes]:
     return dict(zip(digests[::2], digests[1::2], strict=False))
 
 
-def _rows_to_import(timers: StreamTimers, imported: FiredTimers) -> tuple[dict[bytes, HistoryRow], bytes]:
-    """The history rows to import, by name key: the timers that are new here, or have ended since the last
-    import. Also returns the updated `originals`, which map each name to the digest of its timer in the
-    source."""
-    originals = _pairs_in(timers.originals)
-    earlier, fired, cancelled = (
-        set(digests_in(imported.earlier)),
-        set(imported.keys),
-        set(imported.cancelled),
-    )
-    rows = {}
-    for setting in imported.ended:
-        name, event_id, due = setting[:KEY_BYTES], setting[KEY_BYTES:-KEY_BYTES], setting[-KEY_BYTES:]
-        digest, local_row = digest_of_setting(setting), row_in(timers.history, name)
-        if originals.get(name) != digest:
-            if originals.get(name) not in earlier and digest in timers.former:
-                continue  # the export is older than one that was imported
-            originals.pop(name, None)
-            originals[name] = digest
-        elif setting_of(local_row) != setting and not is_copy(timers, local_row):
-            continue  # the stream has changed this name since
-        elif (local_row.has_fired and local_row.set_at != NOWHERE) or not (
-            name in fired or name in cancelled
-        ):
-            continue  # the timer has already fired here, or is still pending in the source
-        rows[name] = HistoryRow(name, event_id, due, set_at=NOWHERE, ended_at=HERE, has_fired=name in fired)
-    pairs = [name + digest for name, digest in originals.items()]
-    return rows, b"".join(pairs[-HISTORY_MAX:])
+# -- setting copies
+
+
+def already_pending(timers: StreamTimers, new: Iterable[SetTimer]) -> set[str]:
+    """The names of the exported timers that are pending here, as the original or as another copy."""
+    pending = {timer.name: timer for timer in timers.pending}
+    return {
+        timer.name
+        for timer in new
+        if timer.name in pending and pending[timer.name].fingerprint == _fingerprint(timer)
+    }
+
+
+def rejection(
+    timers: StreamTimers, new: Collection[SetTimer], export: FiredTimers
+) -> InvalidRequest | None:
+    """The error if these new copies must not be set: an original has ended or may have, or two timers would
+    share an event id."""
+    stream = timers.stream
+    if names := _outdated_among(timers, new, export):
+        return InvalidRequest(
+            f"timer {min(names)!r} of stream {stream!r} has ended or moved since its export; leave it out",
+            stream=stream,
+            names=sorted(names),
+            reason=OLDER_EXPORT,
+        )
+    if new and not export.edition and any(each.source == export.source for each in timers.editions):
+        return InvalidRequest(
+            f"the timers of stream {stream!r} were imported from another export of this source. This input"
+            " has no `ended_timers` line for the stream, so its timers may have ended since. Pass"
+            " --skip-timers, or import a new export that release 0.5 or later has made",
+            stream=stream,
+        )
+    ids = {timer.name: timer.stored_id for timer in timers.pending}
+    ids |= {timer.name: _copy_id(timers, timer) for timer in new}
+    if export.source and len(set(ids.values())) < len(ids):
+        message = f"two timers of stream {stream!r} have events with one id; give one of them a new id"
+        return InvalidRequest(message, stream=stream)
+    return None
+
+
+def _outdated_among(timers: StreamTimers, new: Collection[SetTimer], export: FiredTimers) -> set[str]:
+    """The names of the `new` copies whose originals have ended or moved since this export."""
+    names = was_set(timers, new, is_repetition=False)  # an export has identified these copies as ended
+    retired = set(digests_in(timers.retired))
+    names.update(timer.name for timer in new if _fingerprint(timer) in retired)
+    if (omitted := _omitted_by_later_edition(timers, export)) is not None:
+        for timer in new:
+            is_omitted = omitted.get(key_of(timer.name)) == key_of(timer.event_id)
+            if not is_omitted:
+                names.add(timer.name)
+    return names
+
+
+def with_copies(timers: StreamTimers, new: Iterable[SetTimer], export: FiredTimers) -> StreamTimers:
+    """Record the source and the `cleared` of the copies that are about to be set, so that a later deletion
+    in the source ends them. An export without an edition lacks that information."""
+    if not (export.source and export.edition):
+        return timers
+    pending = {timer.stored_id for timer in timers.pending}
+    kept = [
+        _COPY.pack(stored_id, source, cleared)
+        for stored_id, source, cleared in _COPY.iter_unpack(timers.copies)
+        if stored_id in pending
+    ]
+    added = [_COPY.pack(_copy_id(timers, timer), export.source, export.cleared) for timer in new]
+    return replace(timers, copies=b"".join(kept + added))
 
 
 def import_key(timer: SetTimer) -> bytes:
@@ -311,5 +320,13 @@ def import_key(timer: SetTimer) -> bytes:
 def remembering_import(timers: StreamTimers, keys: Iterable[bytes]) -> StreamTimers:
     """The timers with these digests as the newest `imported` ones."""
     new = dict.fromkeys(keys)
-    every = [*(key for key in digests_in(timers.imported) if key not in new), *new]
-    return replace(timers, imported=b"".join(every[-IMPORTED_MAX:]))
+    digests = [*(key for key in digests_in(timers.imported) if key not in new), *new]
+    return replace(timers, imported=b"".join(digests[-IMPORTED_MAX:]))
+
+
+def _copy_id(timers: StreamTimers, timer: SetTimer) -> bytes:
+    return copy_id_of(timer.event_id, timer, timers.revision)
+
+
+def _fingerprint(timer: SetTimer) -> bytes:
+    return fingerprint_of(timer.name, timer.due_us, timer.event_id)

@@ -15,23 +15,15 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from allsource.storage.model.timer_state.timer_causes import (
-    Action,
-    Current,
-    Row,
-    cancellation_by_others,
-    row_in,
-    setting_by_others,
-)
+from allsource.storage.model.timer_state.past_timers import identity_of, inherited_among, may_have_forgotten
+from allsource.storage.model.timer_state.timer_causes import Action, Current, HandlerChange, Row, row_in
 from allsource.storage.model.timer_state.timer_history import HistoryRow
+from allsource.storage.model.timer_state.timer_reaches import cancellation_by_others, setting_by_others
 from allsource.storage.model.timer_state.timer_records import (
     StreamTimers,
     digest_of,
     history_row_of,
-    identity_of,
-    inherited_among,
     key_of,
-    may_have_forgotten,
 )
 from allsource.storage.model.timer_state.timer_stamps import stamp_of
 from allsource.storage.model.timers import Cause, SetTimer
@@ -61,124 +53,113 @@ class Plan:
         self.new: list[SetTimer] = []
         self.rows: list[Row] = []
 
-    def _state(self, name: str) -> tuple[Row, Current]:
-        """The consumer's row for a name, and the name's newest timer."""
+    def change_of(self, name: str) -> HandlerChange:
         key = key_of(name)
         current = Current(identity_of(self._timers, key), name in self._pending, key in self._fired)
-        return row_in(self._timers.causes, self._consumer, key), current
+        return HandlerChange(self._cause, row_in(self._timers.causes, self._consumer, key), current)
 
     def set(self, timer: SetTimer, *, cancels: bool) -> bool:
         """Plan a timer that the stream does not remember. With `cancels`, the append first cancels that
         name. Returns False if the batch must be divided."""
-        row, current = self._state(timer.name)
+        change = self.change_of(timer.name)
         digest = digest_of(history_row_of(timer))
         if not self._has_events:
             # The last batch began with this timer, so the handler is repeating that batch.
-            if digest == row.first_timer:
-                self.rows.append(row._replace(is_repeating=True))
+            if digest == change.row.first_timer:
+                self.rows.append(change.row._replace(is_repeating=True))
                 return True
-            action = row.setting(self._cause, current, may_be_forgotten=self._may_be_forgotten)
+            action = change.action_for_new_timer(may_be_forgotten=self._may_be_forgotten)
             if action is Action.MAKE and self._may_be_forgotten and not self._cause.is_parked:
-                action = setting_by_others(self._timers.causes, row, self._cause)
+                action = setting_by_others(self._timers.causes, change.row, self._cause)
             if action is not Action.MAKE:
                 return action is Action.SKIP
-        # Skip the cancellation if it may be a repetition that precedes the consumer's current timer.
-        if cancels and not (self._may_repeat and row.is_before(self._cause, current)):
+        if cancels and not (self._may_repeat and change.may_precede_own_timer()):
             self.cancelled.append(timer.name)
         self.new.append(timer)
-        self.rows.append(row.after_change(self._cause, current, digest))
+        self.rows.append(change.row_after_setting(digest))
         return True
 
     def repeat(self, timer: SetTimer) -> bool:
         """Plan a timer that an earlier delivery has set. It is set again only if it is owed. Returns
         whether a timer or a row changes."""
-        row, current = self._state(timer.name)
+        change = self.change_of(timer.name)
         history_row = history_row_of(timer)
-        digests = [digest_of(history_row)]
+        digest = digest_of(history_row)
+        digests = [digest]
         if timer.name in self._inherited:  # the history has only its name
             digests.append(digest_of(HistoryRow(history_row.name_key)))
-        if (owed := row.owed(self._cause, digests, current)) is None:
-            # The redelivery has set a timer for an earlier event, which this one would have replaced.
-            if current.digest not in digests and row.outdates(self._cause, current):
-                self.cancelled.append(timer.name)
-                self.rows.append(row.after_change(self._cause, current, digests[0]))
-                return True
-            if (seen := row.seen_again(self._cause, digests, current)) != row:
-                self.rows.append(seen)
-            return seen != row
-        if not owed.has_fired:
-            self.new.append(timer)
-        elif current.is_pending and current.digest == row.timer:  # the fired timer has replaced this one
+        if (owed := change.owed_timer(digests)) is not None:
+            if not owed.has_fired:
+                self.new.append(timer)
+            elif change.current.is_pending and change.finds_own_timer():
+                self.cancelled.append(timer.name)  # the fired timer would have replaced the pending one
+            row = change._replace(row=change.row.without_owed(owed)).row_after_setting(digest)
+            self.rows.append(row._replace(is_interim=False))  # no later redelivered event replaces it
+        elif change.current.digest not in digests and change.replaces_interim_timer():
             self.cancelled.append(timer.name)
-        # The timer is no longer owed (`settled`), and no later redelivered event replaces it
-        # (`is_interim`).
-        row = row.settled(owed).after_change(self._cause, current, digests[0])
-        self.rows.append(row._replace(is_interim=False))
+            self.rows.append(change.row_after_setting(digest))
+        elif (row := change.row_after_repeated_timer(digests)) != change.row:
+            self.rows.append(row)
+        else:
+            return False
         return True
 
     def cancel(self, name: str, *, is_known: bool) -> bool:
         """Plan a cancellation. `is_known` says that the stream remembers the whole append. Returns False if
         the batch must be divided."""
-        row, current = self._state(name)
-        claims = self._claims(row, is_known=is_known)
+        change = self.change_of(name)
+        claims = self._claims(change, is_known=is_known)
         if claims and self._cause.is_batch:
             return False
-        action = Action.MAKE
-        is_superseded = self._may_be_forgotten and row.supersedes(self._cause)
-        if is_superseded or (is_known and not self.follows_own_timer(name)):
-            action = Action.SKIP
-        elif self._may_repeat:
-            action = row.cancellation(self._cause, current, has_events=self._has_events)
-            # The group may have made it under another row, as before an import.
-            if action is not Action.SKIP and self._may_end_other(row, current):
-                by_others = cancellation_by_others(self._timers.causes, row, self._cause)
-                if by_others is Action.SKIP or (by_others is Action.DIVIDE and current.exists):
-                    action = by_others
-        # Update the row. Even a skipped cancellation can show how far a batch got.
-        updated = row.seen_stored(self._cause) if self._is_stored else row
+        action, row = self._action_for_cancellation(change, is_known=is_known), change.row
         if action is Action.MAKE:
             self.cancelled.append(name)
-            updated = row.after_change(self._cause, current)
+            row = change.row_after_cancelling()
+        elif self._is_stored:  # even a skipped cancellation can show how far a batch got
+            row = change.row_after_stored_cancellation()
         if claims:
-            updated = updated.after_claim(self._cause)
-        elif not (is_known or self._has_events) and updated.cancelled != row.cancelled:
+            row = row.after_claim(self._cause)
+        elif not (is_known or self._has_events) and row.cancelled != change.row.cancelled:
             # A batch counts each new cancellation, so that its events can claim them if it fails.
-            updated = updated.counting(self._cause)
-        if action is Action.MAKE or updated != row:
-            self.rows.append(updated)
+            row = row.after_batch_cancellation(self._cause)
+        if action is Action.MAKE or row != change.row:
+            self.rows.append(row)
         return action is not Action.DIVIDE
 
-    def is_behind(self, name: str) -> bool:
+    def _action_for_cancellation(self, change: HandlerChange, *, is_known: bool) -> Action:
+        if self._may_be_forgotten and change.is_superseded():
+            return Action.SKIP
+        if is_known and not self._ends_own_timer(change):
+            return Action.SKIP
+        if not self._may_repeat:
+            return Action.MAKE
+        action = change.action_for_cancellation(has_events=self._has_events)
+        has_timer = change.current.exists
+        if action is Action.SKIP or self._has_events or (has_timer and change.may_follow_own_timer()):
+            return action
+        # The group may have made it as another consumer, as before an import. That matters even without a
+        # timer, because a needless new row could evict a needed one.
+        by_others = cancellation_by_others(self._timers.causes, change.row, self._cause)
+        overrides = by_others is Action.SKIP or (by_others is Action.DIVIDE and has_timer)
+        return by_others if overrides else action
+
+    def cancelling_again_has_effect(self, name: str) -> bool:
         """Whether the record must change for a repeated cancellation, although the stream remembers its
         append: the repetition ends the consumer's own timer, or shows how far a batch got."""
-        row = self._state(name)[0]
-        if self.follows_own_timer(name) or self._claims(row, is_known=True):
+        change = self.change_of(name)
+        if self._ends_own_timer(change) or self._claims(change, is_known=True):
             return True
-        return self._is_stored and row.seen_stored(self._cause) != row
+        return self._is_stored and change.row_after_stored_cancellation() != change.row
 
-    def _claims(self, row: Row, *, is_known: bool) -> bool:
+    def _claims(self, change: HandlerChange, *, is_known: bool) -> bool:
         """Whether this cancellation claims one of a failed batch's cancellations. An append with events
         never does, because its event ids already show whether it is a repetition."""
-        return not (self._has_events or self._is_stored) and row.claims(self._cause, is_known=is_known)
+        return not (self._has_events or self._is_stored) and change.claims(is_known=is_known)
 
-    def _may_end_other(self, row: Row, current: Current) -> bool:
-        """Whether a cancellation without events must be checked against the group's other rows: the timer
-        is not one that this consumer has set earlier. A missing timer counts too, because a needless new
-        row could evict a needed one."""
-        return not (self._has_events or (current.exists and row.may_end_own(self._cause, current)))
-
-    def follows_own_timer(self, name: str) -> bool:
-        """Whether the name has a pending timer that the consumer may have set before this append."""
-        row, current = self._state(name)
-        # A cancellation in an append with events may have left no row. So for a stored append, a row
-        # without a cancellation does not show that this one is the first.
-        follows = row.ends_own if self._is_stored else row.may_be_after
-        return current.is_pending and follows(self._cause, current)
-
-    def is_in_doubt(self, name: str, *, is_repeated: bool, is_new_timer: bool | None) -> bool:
-        """Whether a batch must be divided, because this change may belong either to a redelivered event or
-        to a new one. With `is_repeated`, some events of the append are stored. `is_new_timer` says whether
-        the timer to set is new to the stream, and is None for a cancellation."""
-        row, current = self._state(name)
-        has_effect = current.exists if is_new_timer is None else is_new_timer
-        return (is_repeated and has_effect) or row.is_straddled_by(self._cause)
+    def _ends_own_timer(self, change: HandlerChange) -> bool:
+        """Whether the name has a pending timer that the consumer may have set before this cancellation."""
+        if not change.current.is_pending:
+            return False
+        # An append with events may have cancelled without leaving a row, so it can look like the first.
+        is_first = not self._is_stored and change.is_first_cancellation_of_own_timer()
+        return is_first or change.must_cancel_own_timer()

@@ -8,8 +8,8 @@ result. A timer is *doubtful* if it is restored as pending, but may have been ca
 `ErasedTimers` finds the timers that a restore would bring back although their data was erased later. An
 erasure by label, tag or prefix leaves a *timer barrier* in the log for that purpose (rule 126).
 
-A stream's *mark* is the name under which its records are indexed, a *key* is the digest of a timer's name,
-and `timer.event[0]` is the id of a timer's event.
+A stream's *mark* is the name under which its records are indexed, and a *key* is the digest of a timer's
+name.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from operator import attrgetter
 from msgspec.structs import replace
 
 from allsource.storage.model.entry import Entry, NewAppend, Place
-from allsource.storage.model.timer_state import timer_causes, timer_records
+from allsource.storage.model.timer_state import timer_reaches, timer_records, timer_updates, timer_writes
 from allsource.storage.model.timer_state.timer_history import HistoryRow, packed, rows_in
 from allsource.storage.model.timer_state.timer_records import (
     NOWHERE,
@@ -46,21 +46,21 @@ class ScavengedTimers:
         """The last index that is known not to be after the restore point."""
         self._revisions: dict[str, tuple[int, bool]] = {}
         """By a stream's mark, its last revision up to `end`, and whether timers were pending."""
-        self._followed: set[str] = set()
+        self._with_later_record: set[str] = set()
         """The marks that have a record after `end`."""
         self.gaps: dict[str, StreamTimers] = {}
         """By a stream's mark, its first record after `end`, if the previous revision is missing."""
         self._before: dict[str, StreamTimers] = {}
         """For the same marks, the last record up to `end`."""
-        self._is_stored: dict[bytes, bool] = {}
-        """For the timers that are pending in `_before`, by event id: whether the log has the event, so that
-        it has fired."""
+        self._has_fired: dict[bytes, bool] = {}
+        """For the timers that are pending in `_before`, by event id: whether the log has the event."""
 
     @property
     def lacks_records(self) -> bool:
         """Whether a stream has pending timers at `end`, and `find` has not seen a later record of it."""
         return any(
-            has_pending and name not in self._followed for name, (_, has_pending) in self._revisions.items()
+            has_pending and name not in self._with_later_record
+            for name, (_, has_pending) in self._revisions.items()
         )
 
     def find(self, entry: Entry) -> None:
@@ -70,8 +70,8 @@ class ScavengedTimers:
         for name, timers, place in _records_in(entry):
             if entry.index <= self._end:
                 self._revisions[name] = timers.revision, bool(timers.pending)
-            elif name not in self._followed:
-                self._followed.add(name)
+            elif name not in self._with_later_record:
+                self._with_later_record.add(name)
                 last_revision, _ = self._revisions.get(name, (0, False))
                 if timers.revision > last_revision + 1:
                     self.gaps[name] = timer_records.placed(timers, place)
@@ -81,35 +81,31 @@ class ScavengedTimers:
         for name, timers, place in _records_in(entry):
             if name in self.gaps:
                 self._before[name] = timer_records.placed(timers, place)
-                self._is_stored.update({timer.event[0]: False for timer in timers.pending})
+                self._has_fired.update({timer.stored_id: False for timer in timers.pending})
         # A firing has a timer record, so its entry has the format flag `needs_deletions`.
-        for append in entry.appends if self._is_stored and entry.needs_deletions else ():
+        for append in entry.appends if self._has_fired and entry.needs_deletions else ():
             for part in append.parts:
-                if part.first_id in self._is_stored:
-                    self._is_stored[part.first_id] = True
+                if part.first_id in self._has_fired:
+                    self._has_fired[part.first_id] = True
 
     def streams(self) -> Iterator[tuple[str, NewAppend, bool]]:
         """Each stream with a gap, the append of its state at `end`, and whether a timer is doubtful."""
         for name, later in sorted(self.gaps.items()):
             before = self._before.get(name, StreamTimers(later.stream))
             timers, is_doubtful = self._at_end(before, later)
-            yield later.stream, timer_records.restoring(timers, self._end_us), is_doubtful
+            yield later.stream, timer_writes.restoring(timers, self._end_us), is_doubtful
 
     def _at_end(self, before: StreamTimers, later: StreamTimers) -> tuple[StreamTimers, bool]:
         """A stream's timers at the restore point, from the records `before` and `later`, and whether one is
         doubtful."""
-        later_rows, earlier_rows = (
-            {row.name_key: row for row in rows_in(each.history)} for each in (later, before)
-        )
+        later_rows = {row.name_key: row for row in rows_in(later.history)}
+        earlier_rows = {row.name_key: row for row in rows_in(before.history)}
 
         def is_settled(key: bytes) -> bool:
             """Whether the name has not changed between the restore point and the later record."""
-            last = (
-                max(later_rows[key].set_at, later_rows[key].ended_at)
-                if key in later_rows
-                else later.history_after
-            )
-            return last.index <= self._certain
+            row = later_rows.get(key)
+            last_change = later.history_after if row is None else max(row.set_at, row.ended_at)
+            return last_change.index <= self._certain
 
         def set_at(key: bytes, history: dict[bytes, HistoryRow]) -> Place:
             return history[key].set_at if key in history else NOWHERE
@@ -124,31 +120,31 @@ class ScavengedTimers:
 
         pending = [timer for timer in later.pending if is_settled(key_of(timer.name))]
         fired = [*filterfalse(is_outdated, before.fired), *filter(is_settled, later.fired)]
-        is_doubtful, later_ids = False, {timer.event[0] for timer in later.pending}
+        is_doubtful, later_ids = False, {timer.stored_id for timer in later.pending}
         for timer in before.pending:
             if is_outdated(key := key_of(timer.name)):
                 continue
-            if self._is_stored[timer.event[0]]:
+            if self._has_fired[timer.stored_id]:
                 fired.append(key)
                 continue
             pending.append(timer)
             # It was certainly pending at the point only if it ended afterwards, or is still pending.
-            is_same = NOWHERE != set_at(key, later_rows) == set_at(key, earlier_rows)
-            has_ended_later = is_same and later_rows[key].ended_at.index > self._end
-            is_doubtful |= not (has_ended_later or timer.event[0] in later_ids)
+            is_same_timer = NOWHERE != set_at(key, later_rows) == set_at(key, earlier_rows)
+            has_ended_later = is_same_timer and later_rows[key].ended_at.index > self._end
+            is_doubtful |= not (has_ended_later or timer.stored_id in later_ids)
         settled = [row for row in later_rows.values() if is_settled(row.name_key)]
         timers = replace(
-            timer_records.without_history(before),
+            timer_updates.without_history(before),
             revision=later.revision,
             pending=tuple(sorted(pending, key=attrgetter("due_us"))),
             fired=tuple(fired[-FIRED_MAX:]),
             history=packed(settled),
-            causes=timer_causes.with_imported(
-                before.causes, timer_causes.salvaged(later.causes, is_settled)
+            causes=timer_reaches.with_imported(
+                before.causes, timer_reaches.salvaged(later.causes, is_settled)
             ),
             salvaged=Salvaged(later.former, b"".join([row.name_key for row in settled])),
         )
-        return timer_records.with_retired(before, timers), is_doubtful
+        return timer_updates.with_retired(before, timers), is_doubtful
 
 
 class ErasedTimers:

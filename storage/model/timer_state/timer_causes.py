@@ -2,31 +2,35 @@
 
 Suppose that event 1 cancels a timer, and event 2 sets it again. If event 1 is redelivered, its cancellation
 must not end the new timer. A cancellation has no id, so the client sends the *cause* of each change: the
-events that the handler was called with. A `Stamp` is a cause in a form that can be compared. The stream's
-timer record has a `Row` with the last stamps for each timer name and *consumer*: a group in one partition,
-or an ordered group with batches. A *call* is one invocation of the handler, and its changes are numbered
-*steps*. `timer_plan` applies the decisions to an append.
+events of the handler's *call*, and a *step* that numbers the call's changes. The stream's timer record has
+a `Row` with the last causes for each timer name and *consumer*: a group in one partition, or an ordered
+group with batches. `HandlerChange` compares a change with that row, and `timer_plan` applies the result.
+
+Causes are compared as `Stamp`s. A change for event 5, compared with one for the batch
+
+    1-4   `follows` it
+    3-7   `overlaps` it: the order of the two changes is unknown
+    6-9   `precedes` it, and also `overlaps` it, because event 5 had been delivered by then
+
+`overlaps` needs one event that had been delivered by then. `is_within` and `is_covered_by` need all.
 
 A cancellation is skipped if the consumer has already made one for the same or later events, or if the timer
-belongs to a later event and has fired. Other changes are made. Four cases need more:
+belongs to a later event and has fired. Other changes are made. Three cases need more:
 
-- **Displaced timers.** A change may end a timer that a later event has set. That timer is then *owed*: the
-  row remembers it, and it is set again when the later event is redelivered.
-- **Claims.** A batch can fail at any event, so its stamp may cover events that it has not handled. Its
-  events then arrive singly, and each that cancels *claims* one of the batch's counted cancellations. The
-  last claim shows how far the batch got. A parked event counts as a repetition only while a cancellation is
-  unclaimed.
+- **Displaced timers.** Event 2 has set a timer, and a redelivered event 1 ends it. The row remembers that
+  timer, which is now *owed*: it is set again when event 2 is redelivered.
+- **Claims.** The batch 1-9 cancels for events 2 and 4, and fails at event 5. Its stamp says 1-9, so a
+  cancellation for event 7 would pass for a repetition. The row therefore counts the two cancellations. When
+  the events arrive singly, 2 and 4 each *claim* one, and the stamp shrinks to end at 4. A parked event
+  counts as a repetition only while a cancellation is unclaimed.
 - **Superseded changes.** Once a stream may have forgotten old timers, it also skips any change of a name
   that the consumer has changed for a later event. This holds even after a reset with new handler code,
   unless the group or the timer is renamed.
-- **Reaches.** After an import, or a switch to or from ordered batches, the group is a new consumer without
-  rows. The `Reach` of its old rows says up to which event it has made its cancellations.
 """
 
 from __future__ import annotations
 
-import struct
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Sequence
 from enum import Enum, auto
 from hashlib import blake2b
 from itertools import islice
@@ -37,22 +41,18 @@ import msgspec
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.packing import pack
 from allsource.storage.model.timer_state.timer_stamps import NEVER, Stamp
-from allsource.storage.model.timers import GROUP_KEY_BYTES, HISTORY_MAX, KEY_BYTES, POINT_BYTES, point_of
+from allsource.storage.model.timers import GROUP_KEY_BYTES, HISTORY_MAX, KEY_BYTES
 
 Rows = dict[bytes, bytes]
 """The packed rows of a stream by their keys, oldest first."""
 
 NO_TIMER = bytes(KEY_BYTES)
-_NO_NAME = bytes(KEY_BYTES)
+NO_NAME = bytes(KEY_BYTES)
 _NO_STATE = bytes(KEY_BYTES + 1)
-_REACH = struct.Struct(f">{GROUP_KEY_BYTES}sH{POINT_BYTES}s")
 
 ALL_PARTITIONS = 0x7FFF
 """Stands in for the partition of an ordered group with batches, and of a group after an import into another
 number of partitions."""
-_IMPORTED = 0x8000
-"""A flag in the key of a row that an import or a restore has made. No consumer has such a key, so the row
-acts only as a reach."""
 
 
 class Action(Enum):
@@ -81,52 +81,14 @@ class Current(NamedTuple):
         """The digest, and a byte that says whether the timer has fired."""
         return self.digest + bytes([self.has_fired])
 
-
-class Reach(NamedTuple):
-    """A group has made its cancellations of one name up to the event at `point`: a packed time, partition
-    and position.
-
-    `key` is a digest of the group and the name. Under a `_superseded_key`, the reach instead says that the
-    group's changes up to `point` are superseded.
-    """
-
-    key: bytes
-    partition: int
-    point: bytes
-
-    @property
-    def timestamp_us(self) -> int:
-        return _event_at(self.point)[0]
-
-    @property
-    def event_partition(self) -> int:
-        return _event_at(self.point)[1]
-
-    @property
-    def position(self) -> int:
-        return _event_at(self.point)[2]
-
-    def cancellation(self, cause: Stamp, own: int) -> Action:
-        """The action for a cancellation by another consumer of the group, whose partition is `own`."""
-        # An ordered group's batch spans partitions, but this reach covers only one.
-        if own == ALL_PARTITIONS != self.partition and cause.is_batch:
-            return Action.DIVIDE if cause.first <= self.point else Action.MAKE  # its partitions are unknown
-        if self._covers(cause.last):
-            return Action.SKIP
-        return Action.DIVIDE if self._covers(cause.first) else Action.MAKE
-
-    def _covers(self, point: bytes) -> bool:
-        """Whether the event at `point` is within the reach. Across partitions, only times can be
-        compared."""
-        timestamp_us, partition, position = _event_at(point)
-        if partition == self.event_partition:
-            return timestamp_us <= self.timestamp_us and position <= self.position
-        return self.partition == ALL_PARTITIONS and timestamp_us <= self.timestamp_us
+    @classmethod
+    def from_state(cls, state: bytes) -> Current:
+        has_fired = bool(state[-1])
+        return cls(state[:-1], is_pending=not has_fired, has_fired=has_fired)
 
 
 class Row(NamedTuple):
-    """The last changes that one consumer made to one name. In the methods, `cause` is the stamp of the
-    requested change, and `current` is the name's newest timer."""
+    """The last changes that one consumer made to one name. The order of the fields is stored."""
 
     key: bytes
     """A digest of the group and the name, followed by the consumer's partition."""
@@ -143,8 +105,8 @@ class Row(NamedTuple):
     displaced_other: bytes = _NO_STATE
     """The same for a timer that the row did not know. This consumer may have set it before an import or an
     upgrade."""
-    name_key: bytes = _NO_NAME
-    """The digest of the timer's name; `_NO_NAME` in an imported row."""
+    name_key: bytes = NO_NAME
+    """The digest of the timer's name; `NO_NAME` in an imported row."""
     frontier: Stamp = NEVER
     """A stamp that covers the events of all changes so far."""
     is_interim: bool = False
@@ -163,59 +125,12 @@ class Row(NamedTuple):
     """Whether the handler has asked for `first_timer` again after the stream forgot it, and so is repeating
     that batch."""
 
-    def cancellation(self, cause: Stamp, current: Current, *, has_events: bool) -> Action:
-        """The action for a cancellation that may be a repetition. `has_events` says that its append has new
-        events, besides those that an earlier delivery has stored."""
-        # Without a timer, making the cancellation only records it in the row.
-        if not (current.exists or has_events):
-            return Action.SKIP if self._is_redelivery(cause) else Action.MAKE
-        if not current.exists or self.ends_own(cause, current):
-            return Action.MAKE
-        if has_events:
-            return Action.DIVIDE if cause.is_batch else Action.MAKE
-        if self.yields(cause, current):
-            return Action.SKIP
-        # The remaining cases compare the cause with the last cancellation, which needs events in order.
-        is_unknown = cause.is_parked and not (self.may_claim(cause) or cause.call == self.cancelled.call)
-        if is_unknown or not (cause.is_in_order or self.cancelled.is_in_order):
-            return Action.MAKE  # only the key of the append can show that it was made
-        if not cause.follows(self.cancelled):
-            return Action.SKIP if cause.is_covered_by(self.cancelled) else Action.DIVIDE
-        return Action.SKIP if current.has_fired and self.is_before(cause, current) else Action.MAKE
-
-    def setting(self, cause: Stamp, current: Current, *, may_be_forgotten: bool) -> Action:
-        """The action for setting a timer that the stream does not remember, in an append without events.
-        With `may_be_forgotten`, an earlier delivery may have set it before the bounded history
-        overflowed."""
-        is_other_call = cause.call != self.changed.call
-        if may_be_forgotten and is_other_call and self.supersedes(cause):
-            return Action.SKIP
-        is_left_out = self.yields(cause, current) or (self.is_repeating and self._is_redelivery(cause))
-        if cause.is_batch and is_other_call and (is_left_out or may_be_forgotten):
-            return Action.DIVIDE if cause.overlaps(self.frontier) else Action.MAKE
-        return Action.SKIP if is_left_out else Action.MAKE
-
-    def supersedes(self, cause: Stamp) -> bool:
-        """Whether the change is superseded: the last change was for a later event, or this call has already
-        cancelled the name at this step or later. The replay of a parked event is late on purpose, and is
-        never superseded."""
-        if cause.is_parked or not cause.precedes(self.changed):
-            return False
-        return cause.call != self.changed.call or cause.precedes(self.cancelled)
-
-    def may_claim(self, cause: Stamp) -> bool:
-        """Whether the last cancelling batch has unclaimed cancellations, and may have had this event."""
-        return self.unclaimed > 0 and self.cancelled.may_hold(cause)
-
-    def claims(self, cause: Stamp, *, is_known: bool) -> bool:
-        """Whether this cancellation makes a claim. An event claims only once, which `claimed` shows. If
-        events are handled out of order, that is reliable only when the stream remembers the append
-        (`is_known`)."""
-        is_exact = is_known or cause.is_in_order or cause.call == self.claimed.call
-        return self.may_claim(cause) and not (is_exact and cause.is_covered_by(self.claimed))
+    def after_batch_cancellation(self, cause: Stamp) -> Row:
+        """The row with one more unclaimed cancellation, if the cause is a batch of new events."""
+        is_new = cause.is_batch and (self.unclaimed > 0 or not cause.overlaps(self.claimed))
+        return self._replace(unclaimed=self.unclaimed + 1) if is_new else self
 
     def after_claim(self, cause: Stamp) -> Row:
-        """The row after a cancellation that `claims`."""
         claimed = cause.including(self.claimed)
         if self.unclaimed > 1:
             return self._replace(unclaimed=self.unclaimed - 1, claimed=claimed)
@@ -223,142 +138,213 @@ class Row(NamedTuple):
         frontier = claimed if self.frontier.ends_with(self.cancelled) else self.frontier
         return self._replace(unclaimed=0, claimed=NEVER, cancelled=claimed, frontier=frontier)
 
-    def counting(self, cause: Stamp) -> Row:
-        """The row with one more unclaimed cancellation, if the cause is a batch of new events."""
-        is_new = cause.is_batch and (self.unclaimed > 0 or not cause.overlaps(self.claimed))
-        return self._replace(unclaimed=self.unclaimed + 1) if is_new else self
-
-    def may_end_own(self, cause: Stamp, current: Current) -> bool:
-        """Whether the consumer has set the current timer, and a change with this cause may follow that."""
-        return current.digest == self.timer and not cause.precedes(self.changed)
-
-    def is_after(self, cause: Stamp, current: Current) -> bool:
-        """Whether the consumer has set the current timer, and a change with this cause follows that."""
-        return (
-            current.digest == self.timer and cause.follows(self.changed) and not self._was_overtaken(cause)
-        )
-
-    def may_be_after(self, cause: Stamp, current: Current) -> bool:
-        """Whether a cancellation `ends_own`, or is the row's first and `may_end_own`."""
-        is_first = cause.is_in_order and self.cancelled == NEVER and self.may_end_own(cause, current)
-        return is_first or self.ends_own(cause, current)
-
-    def ends_own(self, cause: Stamp, current: Current) -> bool:
-        """Whether a cancellation must end the consumer's own timer, even if it was made before."""
-        is_undone = self.is_undone and cause.is_in_order and self.may_end_own(cause, current)
-        return is_undone or self.is_after(cause, current)
-
-    def _was_overtaken(self, cause: Stamp) -> bool:
-        """Whether the last change was made out of order, as for a parked event, after the consumer had got
-        the events of `cause`."""
-        return cause.is_in_order and not self.changed.is_in_order and cause.overlaps(self.frontier)
-
-    def is_before(self, cause: Stamp, current: Current) -> bool:
-        """Whether the consumer has set the current timer, and a change with this cause may precede that."""
-        return cause.is_in_order and current.digest == self.timer and cause.is_covered_by(self.changed)
-
-    def is_straddled_by(self, cause: Stamp) -> bool:
-        """Whether a batch mixes redelivered events with new ones."""
-        return cause.overlaps(self.frontier) and not cause.is_within(self.frontier)
-
-    def yields(self, cause: Stamp, current: Current) -> bool:
-        """Whether a redelivered change gives way to a timer that another writer has set since."""
-        return current.exists and current.digest != self.timer and self._is_redelivery(cause)
-
-    def _is_redelivery(self, cause: Stamp) -> bool:
-        """Whether an earlier change covers all these events, and this is not just a later step of the same
-        call."""
-        last = self.changed if cause.call == self.changed.call else self.frontier
-        is_next = cause.call == last.call and cause.follows(last)
-        return cause.is_in_order and not is_next and cause.is_within(self.frontier)
-
-    def outdates(self, cause: Stamp, current: Current) -> bool:
-        """Whether repeating an old timer must cancel the current one. That is so if this redelivery has set
-        the current timer for an earlier event (`is_interim`), because the old timer would have replaced
-        it."""
-        is_interim = self.is_interim and current.is_pending and cause.overlaps(self.frontier)
-        return is_interim and self.is_after(cause, current)
-
-    def owed(self, cause: Stamp, digests: Collection[bytes], current: Current) -> Current | None:
-        """The displaced timer that this repetition brings back, in its state at the time. None if no
-        displaced timer has one of these digests, if the cause precedes the last change, or if another
-        writer has set the name since."""
-        if current.exists and current.digest != self.timer:
-            return None
-        for state in () if cause.precedes(self.changed) else (self.displaced, self.displaced_other):
-            # A state is the timer's digest, and a last byte that is 1 if the timer has fired.
-            if state[:-1] in digests:
-                return Current(state[:-1], is_pending=not state[-1], has_fired=bool(state[-1]))
-        return None
-
-    def seen_again(self, cause: Stamp, digests: Collection[bytes], current: Current) -> Row:
-        """The row after the handler has repeated a timer with one of these digests. If that is the row's
-        timer or the current one, the repetition shows more exactly which events have set it, so the stamps
-        are updated."""
-        if self.timer not in digests:
-            if not current.exists or current.digest not in digests:
-                return self
-            changed, frontier = cause.replacing(self.changed), cause.including(self.frontier)
-            return self._replace(changed=changed, timer=current.digest, frontier=frontier)
-        if cause.call == self.changed.call:  # the call has fewer steps if it has lost an event
-            return self._replace(changed=self.changed._replace(step=min(cause.step, self.changed.step)))
-        if cause.follows(self.changed) or self._was_overtaken(cause):
-            return self
-        row = self._ending_at(cause)
-        # If the timer was set after the cancellation, an ordered group's redelivery may reverse the two.
-        is_reordered = cause.overlaps(self.cancelled) and not self.changed.overlaps(self.cancelled)
-        return row._replace(changed=self.changed) if is_reordered else row
-
-    def seen_stored(self, cause: Stamp) -> Row:
-        """The row after the handler has repeated a cancellation whose append has stored events. If that was
-        the last change of a batch, the stamps shrink to this event."""
-        batch = self.changed
-        is_last = self.timer == NO_TIMER and batch.is_batch and not cause.is_batch and batch.may_hold(cause)
-        return self._ending_at(cause) if is_last and not self.unclaimed else self
-
-    def _ending_at(self, cause: Stamp) -> Row:
-        """The row with its stamps ending at `cause`. That call has repeated a batch's last change, so the
-        batch changed nothing for later events."""
+    def shrunk_to(self, cause: Stamp) -> Row:
+        """The row with its stamps ending at `cause`. If event 4 repeats the last change of the batch 1-9,
+        that batch has changed nothing for the events 5 to 9."""
         changed = cause.replacing(self.changed)
         end = changed.including(NEVER)
         frontier = end if self.frontier.ends_with(self.changed) else cause.including(self.frontier)
-        is_same = self.cancelled.call == self.changed.call and not self.unclaimed
-        return self._replace(
-            changed=changed, frontier=frontier, cancelled=end if is_same else self.cancelled
-        )
+        batch_has_cancelled = self.cancelled.call == self.changed.call
+        cancelled = end if batch_has_cancelled and not self.unclaimed else self.cancelled
+        return self._replace(changed=changed, frontier=frontier, cancelled=cancelled)
 
-    def after_change(self, cause: Stamp, before: Current, digest: bytes = NO_TIMER) -> Row:
-        """The row after the timer with this digest was set, or else after a cancellation."""
-        row = self._replace(changed=cause.replacing(self.changed), timer=digest)
-        if cause.call != self.changed.call:
-            is_interim = cause.is_in_order and cause.is_within(self.frontier)
-            row = row._replace(frontier=cause.including(self.frontier), is_interim=is_interim)
-            row = row._replace(first_timer=b"", is_repeating=False)
-        if cause.is_batch and digest != NO_TIMER and not row.first_timer:
-            row = row._replace(first_timer=digest)
-        is_undone = digest != NO_TIMER and cause.is_in_order and not cause.follows(self.cancelled)
-        row = row._replace(is_undone=is_undone)
-        if digest == NO_TIMER and not cause.is_covered_by(self.cancelled):
-            row = row._replace(cancelled=row.changed.including(self.cancelled))
-            if cause.call != self.cancelled.call:
-                row = row._replace(unclaimed=0, claimed=self.cancelled if cause.is_batch else NEVER)
-        # Remember the timer that this change displaces, if any.
-        if not before.exists or digest == before.digest:
-            return row
-        if before.digest != self.timer:
-            return row._replace(displaced_other=before.state)
-        if self.is_before(cause, before) and self.changed.last >= self.displaced_for:
-            return row._replace(displaced=before.state, displaced_for=self.changed.last)
-        return row
-
-    def settled(self, owed: Current | None = None) -> Row:
-        """The row without this displaced timer, by default without any."""
+    def without_owed(self, owed: Current) -> Row:
         row = self
-        if owed is None or owed.state == self.displaced:
+        if owed.state == self.displaced:
             row = row._replace(displaced=_NO_STATE, displaced_for=b"")
-        if owed is None or owed.state == self.displaced_other:
+        if owed.state == self.displaced_other:
             row = row._replace(displaced_other=_NO_STATE)
         return row
+
+
+class HandlerChange(NamedTuple):
+    """A change of one name that a consumer requests, with its row and the name's newest timer. That timer
+    is the consumer's *own* if the row's last change has set it."""
+
+    cause: Stamp
+    row: Row
+    current: Current
+
+    # -- how the change relates to the consumer's earlier ones
+
+    def is_redelivery(self) -> bool:
+        """Whether earlier changes cover all its events, and it is not just the next step of a call."""
+        cause, row, _ = self
+        last = row.changed if cause.call == row.changed.call else row.frontier
+        is_next_step = cause.call == last.call and cause.follows(last)
+        return cause.is_in_order and not is_next_step and cause.is_within(row.frontier)
+
+    def is_partly_redelivered(self) -> bool:
+        return self.cause.overlaps(self.row.frontier) and not self.cause.is_within(self.row.frontier)
+
+    def is_superseded(self) -> bool:
+        """Whether the last change was for a later event, or this call has already cancelled the name at
+        this step or later. The replay of a parked event is late on purpose, and is never superseded."""
+        cause, row, _ = self
+        if cause.is_parked or not cause.precedes(row.changed):
+            return False
+        return cause.call != row.changed.call or cause.precedes(row.cancelled)
+
+    def _was_overtaken(self) -> bool:
+        """Whether the last change was made out of order, after these events had been delivered. If a parked
+        event 2 was replayed after event 5, a redelivered event 5 does not count as following it."""
+        cause, row, _ = self
+        return cause.is_in_order and not row.changed.is_in_order and cause.overlaps(row.frontier)
+
+    def _may_claim(self) -> bool:
+        """Whether the last cancelling batch has unclaimed cancellations, and may have had this event."""
+        return self.row.unclaimed > 0 and self.row.cancelled.may_hold(self.cause)
+
+    def claims(self, *, is_known: bool) -> bool:
+        """Whether this cancellation makes a claim, which an event does only once. `is_known` says that the
+        stream remembers its append."""
+        cause, row, _ = self
+        # Out of order, `claimed` can also cover earlier events that have not claimed yet.
+        is_reliable = is_known or cause.is_in_order or cause.call == row.claimed.call
+        return self._may_claim() and not (is_reliable and cause.is_covered_by(row.claimed))
+
+    # -- how it relates to the current timer
+
+    def finds_own_timer(self) -> bool:
+        return self.current.digest == self.row.timer
+
+    def _finds_other_writers_timer(self) -> bool:
+        return self.current.exists and not self.finds_own_timer()
+
+    def _yields_to_other_writer(self) -> bool:
+        return self._finds_other_writers_timer() and self.is_redelivery()
+
+    def follows_own_timer(self) -> bool:
+        return self.finds_own_timer() and self.cause.follows(self.row.changed) and not self._was_overtaken()
+
+    def may_follow_own_timer(self) -> bool:
+        return self.finds_own_timer() and not self.cause.precedes(self.row.changed)
+
+    def may_precede_own_timer(self) -> bool:
+        cause, row, _ = self
+        return cause.is_in_order and self.finds_own_timer() and cause.is_covered_by(row.changed)
+
+    def must_cancel_own_timer(self) -> bool:
+        """Whether this cancellation must be made even if it was made before."""
+        is_undone = self.row.is_undone and self.cause.is_in_order and self.may_follow_own_timer()
+        return is_undone or self.follows_own_timer()
+
+    def is_first_cancellation_of_own_timer(self) -> bool:
+        return self.cause.is_in_order and self.row.cancelled == NEVER and self.may_follow_own_timer()
+
+    def replaces_interim_timer(self) -> bool:
+        """Whether repeating an old timer must cancel the current one. If a redelivered event 1 has set the
+        current timer, event 2 would replace it, but the timer of event 2 is not set twice."""
+        cause, row, current = self
+        is_interim = row.is_interim and current.is_pending and cause.overlaps(row.frontier)
+        return is_interim and self.follows_own_timer()
+
+    # -- the decisions
+
+    def action_for_cancellation(self, *, has_events: bool) -> Action:
+        """The action for a cancellation that may be a repetition. `has_events` says that its append has new
+        events, besides those that an earlier delivery has stored."""
+        if not self.current.exists:  # making the cancellation only records it in the row
+            return Action.SKIP if not has_events and self.is_redelivery() else Action.MAKE
+        if self.must_cancel_own_timer():
+            return Action.MAKE
+        if has_events:
+            return Action.DIVIDE if self.cause.is_batch else Action.MAKE
+        if self._yields_to_other_writer():
+            return Action.SKIP
+        return self._action_by_last_cancellation()
+
+    def _action_by_last_cancellation(self) -> Action:
+        cause, last = self.cause, self.row.cancelled
+        is_late_replay = cause.is_parked and cause.call != last.call and not self._may_claim()
+        are_both_out_of_order = not cause.is_in_order and not last.is_in_order
+        if is_late_replay or are_both_out_of_order:
+            return Action.MAKE  # the stamps cannot show that it was made; only a remembered append can
+        if not cause.follows(last):
+            return Action.SKIP if cause.is_covered_by(last) else Action.DIVIDE
+        return Action.SKIP if self.current.has_fired and self.may_precede_own_timer() else Action.MAKE
+
+    def action_for_new_timer(self, *, may_be_forgotten: bool) -> Action:
+        """The action for setting a timer that the stream does not remember, in an append without events.
+        With `may_be_forgotten`, an earlier delivery may have set it before the history overflowed."""
+        cause, row, _ = self
+        is_new_call = cause.call != row.changed.call
+        if may_be_forgotten and is_new_call and self.is_superseded():
+            return Action.SKIP
+        would_skip = self._yields_to_other_writer() or (row.is_repeating and self.is_redelivery())
+        if cause.is_batch and is_new_call and (would_skip or may_be_forgotten):
+            return Action.DIVIDE if cause.overlaps(row.frontier) else Action.MAKE
+        return Action.SKIP if would_skip else Action.MAKE
+
+    def owed_timer(self, digests: Collection[bytes]) -> Current | None:
+        """The displaced timer that comes back when the handler repeats a timer with one of these digests.
+        It has the state in which it was displaced."""
+        if self._finds_other_writers_timer() or self.cause.precedes(self.row.changed):
+            return None
+        displaced = map(Current.from_state, (self.row.displaced, self.row.displaced_other))
+        return next((timer for timer in displaced if timer.digest in digests), None)
+
+    # -- the row afterwards
+
+    def row_after_setting(self, digest: bytes) -> Row:
+        cause, row = self.cause, self._row_after_change(digest)
+        if cause.is_batch and not row.first_timer:
+            row = row._replace(first_timer=digest)
+        return row._replace(is_undone=cause.is_in_order and not cause.follows(row.cancelled))
+
+    def row_after_cancelling(self) -> Row:
+        cause, last = self.cause, self.row.cancelled
+        row = self._row_after_change(NO_TIMER)._replace(is_undone=False)
+        if cause.is_covered_by(last):
+            return row
+        if cause.call != last.call:  # the count of cancellations starts again
+            row = row._replace(unclaimed=0, claimed=last if cause.is_batch else NEVER)
+        return row._replace(cancelled=row.changed.including(last))
+
+    def _row_after_change(self, digest: bytes) -> Row:
+        cause, old, current = self
+        row = old._replace(changed=cause.replacing(old.changed), timer=digest)
+        if cause.call != old.changed.call:
+            row = row._replace(
+                frontier=cause.including(old.frontier),
+                is_interim=cause.is_in_order and cause.is_within(old.frontier),
+                first_timer=b"",
+                is_repeating=False,
+            )
+        # Remember the timer that this change displaces, if any.
+        if not current.exists or digest == current.digest:
+            return row
+        if not self.finds_own_timer():
+            return row._replace(displaced_other=current.state)
+        if self.may_precede_own_timer() and old.changed.last >= old.displaced_for:
+            return row._replace(displaced=current.state, displaced_for=old.changed.last)
+        return row
+
+    def row_after_repeated_timer(self, digests: Collection[bytes]) -> Row:
+        """The row after the handler has repeated a timer with one of these digests. The timer is not set
+        again, but the repetition can show more exactly which events have set it."""
+        cause, row, current = self
+        if row.timer not in digests:
+            if not current.exists or current.digest not in digests:
+                return row
+            # The current timer turns out to be the consumer's own.
+            changed, frontier = cause.replacing(row.changed), cause.including(row.frontier)
+            return row._replace(changed=changed, timer=current.digest, frontier=frontier)
+        if cause.call == row.changed.call:  # the call has fewer steps if it has lost an event
+            return row._replace(changed=row.changed._replace(step=min(cause.step, row.changed.step)))
+        if cause.follows(row.changed) or self._was_overtaken():
+            return row
+        shrunk = row.shrunk_to(cause)
+        # If the timer was set after the cancellation, an ordered group's redelivery may reverse the two.
+        is_reordered = cause.overlaps(row.cancelled) and not row.changed.overlaps(row.cancelled)
+        return shrunk._replace(changed=row.changed) if is_reordered else shrunk
+
+    def row_after_stored_cancellation(self) -> Row:
+        """The row after the handler has repeated a cancellation whose append has stored events."""
+        cause, row, _ = self
+        batch_ended_by_cancelling = row.changed.is_batch and row.timer == NO_TIMER
+        repeats_that = batch_ended_by_cancelling and not cause.is_batch and row.changed.may_hold(cause)
+        return row.shrunk_to(cause) if repeats_that and not row.unclaimed else row
 
 
 def consumer_of(group: str, partition: int) -> bytes:
@@ -367,19 +353,10 @@ def consumer_of(group: str, partition: int) -> bytes:
     return digest + partition.to_bytes(2)
 
 
-def _partition_in(key: bytes) -> int:
-    return int.from_bytes(key[GROUP_KEY_BYTES:]) & ~_IMPORTED
-
-
-def _event_at(point: bytes) -> tuple[int, int, int]:
-    """Unpack a point into its timestamp, partition and position."""
-    return int.from_bytes(point[:8]), int.from_bytes(point[8:10]), int.from_bytes(point[10:])
-
-
 _decode = msgspec.msgpack.Decoder(Row).decode
 
 
-def _unpacked(row: bytes) -> Row:
+def unpacked_row(row: bytes) -> Row:
     try:
         return _decode(row)
     except ValueError as error:
@@ -389,98 +366,12 @@ def _unpacked(row: bytes) -> Row:
 def row_in(rows: Rows, consumer: bytes, name_key: bytes) -> Row:
     """The row of a name and a consumer, or an empty one."""
     group, partition = consumer[:GROUP_KEY_BYTES], consumer[GROUP_KEY_BYTES:]
-    row = _row_of(rows, blake2b(group + name_key, digest_size=GROUP_KEY_BYTES).digest() + partition)
+    row = row_with_key(rows, blake2b(group + name_key, digest_size=GROUP_KEY_BYTES).digest() + partition)
     return row._replace(name_key=name_key)
 
 
-def _row_of(rows: Rows, key: bytes) -> Row:
-    return _unpacked(rows[key]) if key in rows else Row(key)
-
-
-def _reaches_of(rows: Iterable[Row], partition: int = ALL_PARTITIONS) -> Iterator[Reach]:
-    """The reach of each row's cancellations. For an ordered group, it is the exact position in `partition`
-    if one is given, and otherwise a timestamp."""
-    for row in rows:
-        key, stamp = row.key[:GROUP_KEY_BYTES], row.cancelled
-        if partition < len(stamp.after):
-            point = point_of(_event_at(stamp.newest)[0], partition, stamp.after[partition])
-            yield Reach(key, partition, point)
-        elif stamp != NEVER:
-            yield Reach(key, _partition_in(row.key), stamp.newest)
-
-
-def cancellation_by_others(rows: Rows, own: Row, cause: Stamp) -> Action:
-    """The action for a cancellation, according to the group's other rows for the name of the row `own`."""
-    prefix, partition = own.key[:GROUP_KEY_BYTES], _partition_in(own.key)
-    others = [_unpacked(rows[key]) for key in rows if key.startswith(prefix) and key != own.key]
-    return _action_by(_reaches_of(others, partition), cause, partition)
-
-
-def setting_by_others(rows: Rows, own: Row, cause: Stamp) -> Action:
-    """The action for a timer that the stream may have forgotten, according to the group's other rows."""
-    prefixes = own.key[:GROUP_KEY_BYTES], _superseded_key(own)
-    others = [_unpacked(rows[key]) for key in rows if key.startswith(prefixes) and key != own.key]
-    imported = _reaches_of(row for row in others if row.key.startswith(prefixes[1]))
-    return _action_by([*imported, *_superseded_in(others)], cause, _partition_in(own.key))
-
-
-def _superseded_key(row: Row) -> bytes:
-    """The key of the row's reach of superseded changes. It differs from the key for its cancellations."""
-    return blake2b(row.key[:GROUP_KEY_BYTES], digest_size=GROUP_KEY_BYTES).digest()
-
-
-def _superseded_in(rows: Iterable[Row]) -> Iterator[Reach]:
-    """For each row, the reach of the superseded changes: it ends just before the row's last change."""
-    for row in rows:
-        timestamp_us, partition, position = _event_at(row.changed.first)
-        # Both are 0 in a row without a change, such as an imported one.
-        if timestamp_us and position:
-            point = point_of(timestamp_us - 1, partition, position - 1)
-            yield Reach(_superseded_key(row), _partition_in(row.key), point)
-
-
-def _action_by(reaches: Iterable[Reach], cause: Stamp, partition: int) -> Action:
-    """Combine the actions of several reaches: SKIP takes precedence over DIVIDE, and DIVIDE over MAKE."""
-    actions = {reach.cancellation(cause, partition) for reach in reaches}
-    return next((each for each in (Action.SKIP, Action.DIVIDE) if each in actions), Action.MAKE)
-
-
-def packed_reaches(reaches: Iterable[Reach]) -> bytes:
-    """Encode reaches for a request or a result."""
-    return b"".join([_REACH.pack(*reach) for reach in reaches])
-
-
-def reaches_in(packed: bytes) -> list[Reach]:
-    """The inverse of `packed_reaches`."""
-    return [Reach(*each) for each in _REACH.iter_unpack(packed[: len(packed) - len(packed) % _REACH.size])]
-
-
-def exported(rows: Rows, *, may_have_forgotten: bool) -> bytes:
-    """The packed reaches of all rows, for an export. If there are too many, those of cancellations are
-    kept."""
-    every = list(map(_unpacked, rows.values()))
-    superseded = _superseded_in(every) if may_have_forgotten else ()
-    return packed_reaches([*superseded, *_reaches_of(every)][-HISTORY_MAX:])
-
-
-def salvaged(rows: Rows, is_settled: Callable[[bytes], bool]) -> bytes:
-    """The packed reaches that a restore can take from rows written after its point. `is_settled` says, by
-    name key, that the name's timer has not changed since that point. Any later cancellation of that name
-    has then found no timer, so it can safely count as made."""
-    every = map(_unpacked, rows.values())
-    return packed_reaches(
-        _reaches_of(row for row in every if row.name_key == _NO_NAME or is_settled(row.name_key))
-    )
-
-
-def with_imported(rows: Rows, reaches: bytes) -> Rows:
-    """The rows with these packed reaches added. An existing reach never moves back."""
-    new: dict[bytes, Row] = {}
-    for group_key, partition, point in reaches_in(reaches):
-        key = group_key + (partition | _IMPORTED).to_bytes(2)
-        row = new.get(key) or _row_of(rows, key)
-        new[key] = row._replace(cancelled=Stamp(newest=max(row.cancelled.newest, point)))
-    return with_rows(rows, list(new.values()))
+def row_with_key(rows: Rows, key: bytes) -> Row:
+    return unpacked_row(rows[key]) if key in rows else Row(key)
 
 
 def with_rows(rows: Rows, new: Sequence[Row]) -> Rows:
@@ -494,4 +385,9 @@ def with_rows(rows: Rows, new: Sequence[Row]) -> Rows:
 
 def without_displaced(rows: Rows) -> Rows:
     """The rows after a deletion, which no displaced timer outlasts."""
-    return {key: pack(_unpacked(row).settled()) for key, row in rows.items()}
+    return {
+        key: pack(
+            unpacked_row(row)._replace(displaced=_NO_STATE, displaced_for=b"", displaced_other=_NO_STATE)
+        )
+        for key, row in rows.items()
+    }

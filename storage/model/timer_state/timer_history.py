@@ -100,6 +100,10 @@ def setting_of(row: HistoryRow) -> bytes:
     return row.name_key + row.id_key + row.due_key
 
 
+def name_key_in(setting: bytes) -> bytes:
+    return setting[:KEY_BYTES]
+
+
 def settings_in(history: bytes) -> list[bytes]:
     """The settings of all rows, except those whose `id_key` is empty (packed as `_NO_KEY`)."""
     return [

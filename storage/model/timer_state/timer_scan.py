@@ -64,22 +64,22 @@ class TimerScan:
         result from an earlier step is reused if the stream's mark still points to the same record.
         """
         # `log.timer_bytes` is a running total of the bytes of timer records read.
-        every, end = list(streams), log.timer_bytes + STEP_BYTES
-        new: dict[str, _Found] = {}
-        for stream in every:
+        streams, bytes_limit = list(streams), log.timer_bytes + STEP_BYTES
+        answers: dict[str, _Found] = {}
+        for stream in streams:
             if (question, stream) in self._found:
                 continue
-            if log.timer_bytes > end:
+            if log.timer_bytes > bytes_limit:
                 # Keep this step's answers for the next step.
-                for name, found in new.items():
+                for name, found in answers.items():
                     self._found[question, name] = log.mark(stream_mark(name)), found
                     yield
                 raise StepEnds
-            new[stream] = answer(stream)
+            answers[stream] = answer(stream)
             yield
-        for stream in every:
-            if stream not in new:
+        for stream in streams:
+            if stream not in answers:
                 mark, found = self._found[question, stream]
-                new[stream] = found if mark == log.mark(stream_mark(stream)) else answer(stream)
+                answers[stream] = found if mark == log.mark(stream_mark(stream)) else answer(stream)
                 yield
-        return {stream: new[stream] for stream in every}
+        return {stream: answers[stream] for stream in streams}

@@ -137,8 +137,8 @@ NEVER = Stamp()
 @lru_cache(maxsize=1)  # an append can have a thousand streams
 def stamp_of(cause: Cause) -> Stamp:
     """The stamp of a change that a handler asks for."""
-    _, first, last, step, is_in_order, _, _, before, after, is_parked = cause
-    # `(partition, (position before, position after))` for each partition in which the call has events.
-    spans = [each for each in enumerate(zip(before, after, strict=False)) if lt(*each[1])]
+    first, last, before, after = cause.first, cause.last, cause.before, cause.after
+    positions = enumerate(zip(before, after, strict=False))
+    spans = [(partition, (low, high)) for partition, (low, high) in positions if low < high]
     call = blake2b(pack((first, last, spans)), digest_size=KEY_BYTES).digest()
-    return Stamp(call, step, first, last, last, before, after, is_in_order, is_parked)
+    return Stamp(call, cause.step, first, last, last, before, after, cause.is_in_order, cause.is_parked)

@@ -7,13 +7,8 @@ from allsource import NewEvent
 from allsource.cli.transfer.stream_state.reaches import ExportedEvents
 from allsource.storage.model.reads.subscriptions import Selection
 from allsource.storage.model.timer_rules.timer_plan import Plan
-from allsource.storage.model.timer_state.timer_causes import (
-    Reach,
-    consumer_of,
-    packed_reaches,
-    row_in,
-    with_imported,
-)
+from allsource.storage.model.timer_state.timer_causes import consumer_of, row_in
+from allsource.storage.model.timer_state.timer_reaches import Reach, packed_reaches, with_imported
 from allsource.storage.model.timer_state.timer_records import StreamTimers, key_of
 from allsource.storage.model.timers import Cause, point_of
 from allsource.testing.node import MemoryNode
