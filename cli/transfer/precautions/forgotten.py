@@ -2,12 +2,14 @@
 (rule 137).
 
 A stream's *lost* events are its deleted ones, which are always its oldest. The cluster forgets their ids
-after the deduplication *window*, unless they are *kept* ids. That leaves the order and the times as
-evidence:
+after the window, unless the import has marked them as *kept*. That leaves the order and the times as
+evidence. Suppose that a stream has lost two events, and the input is A, B, C:
 
-- If the stream has a row of the input, the missing rows before that one were probably deleted.
-- Otherwise the first missing rows are *in doubt*: as many as the stream has lost, if they are old enough.
+- If C is *present* (the stream has it), A and B were probably deleted.
+- If no row is present, A and B are *in doubt*, unless they are newer than the deletion. C is new, because A
+  and B already *explain* both lost events.
 
+`_Evidence` gives each missing row a `Verdict`, and `Forgotten.counts_as_deleted` makes a decision of it.
 An import skips rows in doubt only if the user says so. It stops if storing them could undo a user's
 deletion or erasure. Otherwise it stores them with a warning.
 """
@@ -66,10 +68,11 @@ class Assumptions(NamedTuple):
     """Whether events that only resemble stored ones are new (`resembling`)."""
 
     def of(self, stream: str) -> Verdict:
-        """The user's decision for a stream. Its exact name takes precedence, and then the longest
-        prefix."""
+        """The user's decision for a stream. Its exact name wins, and then the longest prefix."""
         deleted, new = _precision(self.deleted, stream), _precision(self.new, stream)
-        return Verdict.UNDECIDED if deleted == new else Verdict.DELETED if deleted > new else Verdict.NEW
+        if deleted == new:
+            return Verdict.UNDECIDED
+        return Verdict.DELETED if deleted > new else Verdict.NEW
 
 
 NO_ASSUMPTIONS = Assumptions()
@@ -94,142 +97,142 @@ class _Row(NamedTuple):
     is_derived: bool
 
 
-@dataclass(slots=True)
-class _Stream:
-    """A stream that had lost events before the import, and the input's events for it."""
+class _Loss(NamedTuple):
+    """What a stream had lost before the import, and what the user says about it."""
 
-    name: str
-    lost: int
-    """How many events it has lost."""
-    until_us: int
-    """No lost event is newer."""
-    is_deleted: bool
+    stream: str
+    events: int
+    is_stream_deleted: bool
     has_erasures: bool
     """Whether some of the lost events are erased."""
+    may_be_forgotten: bool
+    """Whether some were lost before the window began, so that the cluster may not know their ids."""
     assumed: Verdict
     """The user's decision for this stream; `UNDECIDED` if there is none."""
     is_named: bool
     """Whether the user has given its exact name. Only that overrides evidence, and a prefix does not."""
-    has_forgotten: bool
-    """Whether it lost events before the window began, so that the cluster may have forgotten their ids."""
-    imported_rows: int = 0
-    """How many of the input's first events an earlier import has read."""
-    rows: bytearray = field(default_factory=bytearray)
-    """The packed rows that `decide` has yet to see."""
-    verdicts: dict[bytes, Verdict] = field(default_factory=dict)
+
+    @property
+    def is_named_as_deleted(self) -> bool:
+        return self.is_named and self.assumed is Verdict.DELETED
+
+
+@dataclass(slots=True)
+class _Evidence:
+    """Compares the rows of one stream with its loss. A pipe's rows can arrive in several batches."""
+
+    loss: _Loss
+    lost_until_us: int
+    """No lost event is newer."""
+    present_from_us: int = NUMBER_MAX
+    """The earliest time of the present rows so far."""
     explained: int = 0
-    """How many lost events the rows so far can account for."""
-    present_us: int = NUMBER_MAX
-    """The earliest time of the rows so far that the stream has."""
-    late: set[bytes] = field(default_factory=set)
-    """The ids of the first missing rows that are newer than `until_us`."""
-    has_derived: bool = False
-    """Whether some of the rows have derived ids."""
-    has_known: bool = False
-    """Whether the cluster has recognized the id of one of the rows so far."""
+    """How many of the rows so far can be lost events."""
+    unjudged: bytearray = field(default_factory=bytearray)
+    verdicts: dict[bytes, Verdict] = field(default_factory=dict)
+    too_late: set[bytes] = field(default_factory=set)
+    """The ids of the first missing rows that are newer than `lost_until_us`, one for each lost event."""
+    has_derived_ids: bool = False
+    has_known_id: bool = False
+    """Whether the cluster has recognized one of the rows so far as deleted."""
 
-    def revised(self, verdict: Verdict | None, *, has_kept_ids: bool) -> Verdict | None:
-        """Adjust the verdict on a row after the cluster has failed to recognize its id.
-
-        In a stream with kept ids, such a row is probably new. But ids can be missing there too, for example
-        after a rollback to release 0.4, which does not keep them. So the user must decide when other
-        evidence suggests a deletion, or when the row may be erased.
-        """
-        if (
-            has_kept_ids
-            and not self.has_derived
-            and verdict not in (None, Verdict.NEW, Verdict.PROBABLY_NEW)
-        ):
-            is_assumed = self.is_named and self.assumed is Verdict.DELETED
-            needs_decision = self.has_erasures or is_assumed or verdict is not Verdict.UNDECIDED
-            return Verdict.UNDECIDED if needs_decision else Verdict.PROBABLY_NEW
-        # Older ids are forgotten first. If an earlier row's id is known, this one's should be too.
-        return Verdict.DISPUTED if self.has_known and verdict is Verdict.PROBABLY_DELETED else verdict
-
-    def decide(self, stored: Collection[bytes]) -> None:
-        """Give the new rows their verdicts. `stored` has the stream's ids in order, and their prefixes: the
-        id of an undeleted row begins with the `copy_key` of its original id."""
-        rows = list(map(_Row._make, _ROW.iter_unpack(self.rows)))
-        self.rows.clear()
+    def judge(self, stored: Collection[bytes], first_us: int, imported_rows: int) -> None:
+        """Give the `unjudged` rows their verdicts. `Forgotten.verdict` describes the arguments."""
+        self.lost_until_us = min(self.lost_until_us, first_us)
+        stream, rows = self.loss.stream, list(map(_Row._make, _ROW.iter_unpack(self.unjudged)))
+        self.unjudged.clear()
         present = {
-            at for at, row in enumerate(rows) if row.id in stored or copy_key(self.name, row.id) in stored
+            at for at, row in enumerate(rows) if row.id in stored or copy_key(stream, row.id) in stored
         }
-        # If an earlier call has found a present row, none of these rows precedes the first present one.
-        first_present = min(present, default=0) if self.present_us == NUMBER_MAX else 0
         last_present = max(present, default=0)
-        last_derived = max((at for at in present if rows[at].is_derived), default=0)
-        # Some files begin with their newest rows, so a row's place counts only together with its time.
-        low_us, high_us = sorted((self.until_us, rows[first_present].time_us))
-        earlier = {at for at in range(first_present) if rows[at].time_us <= high_us}
-        verdict_by_order = self._verdict_before_present(rows[first_present], len(earlier), stored)
+        last_present_derived = max((at for at in present if rows[at].is_derived), default=0)
+        has_first_present = present and self.present_from_us == NUMBER_MAX  # no earlier batch had one
+        by_order = self._verdicts_by_order(rows, min(present), stored) if has_first_present else {}
         for at, row in enumerate(rows):
             if row.id in stored:
-                self.present_us = min(self.present_us, row.time_us)
+                self.present_from_us = min(self.present_from_us, row.time_us)
             elif at in present:  # only as an undeleted copy, so the original is a lost event
                 self.explained += 1
-            elif row.is_derived and at < last_derived:  # a later stored id was derived from this row's
+            elif row.is_derived and at < last_present_derived:  # a stored id was derived from this row's
                 self.explained += 1
                 self.verdicts[row.id] = Verdict.DELETED
-            elif at in earlier:
-                fits = len(earlier) <= self.lost and row.time_us <= low_us
-                self.explained += fits
-                self.verdicts[row.id] = verdict_by_order if fits else Verdict.UNDECIDED
-            elif (
-                verdict := self._verdict_by_time(row, at < last_present)
-            ) is not Verdict.NEW or at < last_present:
-                self.verdicts[row.id] = verdict
+            elif at in by_order:
+                self.verdicts[row.id] = by_order[at]
+                if by_order[at] is not Verdict.UNDECIDED:
+                    self.explained += 1
+            else:
+                precedes_present = at < last_present
+                verdict = self._verdict_by_time(row, precedes_present, was_read=row.number <= imported_rows)
+                if verdict is not Verdict.NEW or precedes_present:
+                    self.verdicts[row.id] = verdict
 
-    def _verdict_before_present(self, present: _Row, count: int, stored: Collection[bytes]) -> Verdict:
-        """The verdict on the `count` missing rows before the first present one. They are probably deleted
-        if they fill the lost versions exactly, and their ids can have expired."""
-        is_whole = count == self.lost and present.id == next(iter(stored), b"")
-        return Verdict.PROBABLY_DELETED if self.has_forgotten and is_whole else Verdict.DISPUTED
+    def _verdicts_by_order(
+        self, rows: list[_Row], first_present: int, stored: Collection[bytes]
+    ) -> dict[int, Verdict]:
+        """By index, the verdicts on the rows before the first present one.
 
-    def _verdict_by_time(self, row: _Row, precedes_present: bool) -> Verdict:
-        """The verdict on a missing row whose order proves nothing. It can be a lost event only if it is old
-        enough, and earlier rows do not account for all lost events."""
-        has_unexplained = self.explained < self.lost
-        # Lost events are older than present ones. An equal time leaves a doubt only if the rows may have
-        # been reordered, which adds 1 to the bound.
-        may_be_reordered = (
-            has_unexplained and not row.is_derived and (self.has_erasures or precedes_present)
-        )
-        if row.time_us >= self.present_us + may_be_reordered:
+        Some files begin with their newest rows, so the times must agree: a lost row is newer neither than
+        the present row nor than the loss. A row that is newer than one of them is undecided, and a row that
+        is newer than both gets no verdict here.
+        """
+        low_us, high_us = sorted((self.lost_until_us, rows[first_present].time_us))
+        earlier = [at for at in range(first_present) if rows[at].time_us <= high_us]
+        if len(earlier) > self.loss.events:
+            return dict.fromkeys(earlier, Verdict.UNDECIDED)
+        first_stored_id = next(iter(stored))
+        is_exact = len(earlier) == self.loss.events and rows[first_present].id == first_stored_id
+        verdict = Verdict.PROBABLY_DELETED if is_exact and self.loss.may_be_forgotten else Verdict.DISPUTED
+        return {at: verdict if rows[at].time_us <= low_us else Verdict.UNDECIDED for at in earlier}
+
+    def _verdict_by_time(self, row: _Row, precedes_present: bool, *, was_read: bool) -> Verdict:
+        """The verdict on a missing row whose order proves nothing. `was_read` says that an earlier import
+        has read the input up to this row."""
+        loss = self.loss
+        is_loss_explained = self.explained >= loss.events
+        # An id that is not derived stays the same if its row has moved since the earlier import.
+        may_have_moved = not row.is_derived and (loss.has_erasures or precedes_present)
+        if row.time_us > self.present_from_us:  # lost events are older than present ones
             return Verdict.NEW
-        if row.time_us > self.until_us:
-            return self._verdict_after_deletion(row)
+        if row.time_us == self.present_from_us and (is_loss_explained or not may_have_moved):
+            return Verdict.NEW
+        if row.time_us > self.lost_until_us:
+            return self._verdict_after_loss(row, was_read=was_read)
         self.explained += 1
-        if not has_unexplained:
-            may_be_erased = self.has_erasures and row.time_us and not row.is_derived
+        if is_loss_explained:
+            may_be_erased = loss.has_erasures and row.time_us and not row.is_derived
             return Verdict.UNDECIDED if may_be_erased else Verdict.NEW
-        was_likely_imported = (
-            self.is_deleted or row.number <= self.imported_rows or self.assumed is Verdict.DELETED
-        )
-        if self.has_erasures or may_be_reordered or (self.has_forgotten and was_likely_imported):
+        if loss.has_erasures or may_have_moved or loss.is_named_as_deleted:
             return Verdict.UNDECIDED
+        was_likely_imported = was_read or loss.is_stream_deleted or loss.assumed is Verdict.DELETED
         # The row is not certainly new, even during the window: an edit may have changed its id, and only
-        # the first id of each part (an append's events for one stream) is indexed.
-        return (
-            Verdict.UNDECIDED if self.is_named and self.assumed is Verdict.DELETED else Verdict.PROBABLY_NEW
-        )
+        # the first id of each part is indexed.
+        return Verdict.UNDECIDED if was_likely_imported and loss.may_be_forgotten else Verdict.PROBABLY_NEW
 
-    def _verdict_after_deletion(self, row: _Row) -> Verdict:
+    def _verdict_after_loss(self, row: _Row, *, was_read: bool) -> Verdict:
         """The verdict on a row that is dated after all lost events. It is new, unless its time is a local
         one that was read as UTC."""
-        if len(self.late) >= self.lost:
+        loss = self.loss
+        if len(self.too_late) >= loss.events:
             return Verdict.NEW
-        self.late.add(row.id)
-        if self.explained >= self.lost or row.time_us > self.until_us + ZONE_US:
+        self.too_late.add(row.id)
+        if self.explained >= loss.events or row.time_us > self.lost_until_us + ZONE_US:
             return Verdict.NEW
-        # An earlier import has read the row, and storing it again could undo a deletion or an erasure.
-        if (
-            row.number <= self.imported_rows
-            and self.has_forgotten
-            and not self.explained
-            and (self.is_deleted or self.has_erasures)
-        ):
+        may_be_lost = was_read and loss.may_be_forgotten and not self.explained
+        if may_be_lost and (loss.is_stream_deleted or loss.has_erasures):  # storing it could undo that
             return Verdict.UNDECIDED
-        return Verdict.PROBABLY_NEW if self.has_erasures else Verdict.NEW
+        return Verdict.PROBABLY_NEW if loss.has_erasures else Verdict.NEW
+
+    def revised(self, verdict: Verdict, *, would_be_kept: bool) -> Verdict:
+        """Adjust the verdict on a row in doubt after the cluster has failed to recognize its id.
+
+        If that id `would_be_kept`, the row is probably new. But kept ids can be missing too, as after a
+        rollback to 0.4. So the user must decide if anything else suggests a deletion or an erasure.
+        """
+        if would_be_kept and verdict is not Verdict.PROBABLY_NEW:
+            seems_deleted = verdict is not Verdict.UNDECIDED or self.loss.is_named_as_deleted
+            return Verdict.UNDECIDED if seems_deleted or self.loss.has_erasures else Verdict.PROBABLY_NEW
+        # Older ids are forgotten first. If an earlier row's id is known, this one's should be too.
+        return Verdict.DISPUTED if self.has_known_id and verdict is Verdict.PROBABLY_DELETED else verdict
 
 
 class Forgotten:
@@ -237,7 +240,7 @@ class Forgotten:
     events are added first, the better the evidence."""
 
     def __init__(self, assumptions: Assumptions, warn: Callable[[str], None], *, undelete: bool) -> None:
-        self.streams: dict[str, _Stream] = {}
+        self.streams: dict[str, _Evidence] = {}
         self._assumptions, self._warn, self.undelete = assumptions, warn, undelete
         self.imported_rows = 0
         """How many of the input's first events an earlier import has read."""
@@ -259,101 +262,97 @@ class Forgotten:
                 # The first range of each kind. `erased_deleted` were erased after their deletion.
                 for low, _ in each.state.erased[:1] + each.erased_deleted[:1]:
                     first_erased[each.stream] = min(low, first_erased.get(each.stream, low))
-            for name, record in {each.stream: each for each in records}.items():
-                if (lost := record.state.first_version - 1) and not record.state.forever:
-                    self.streams[name] = _Stream(
+            newest_records = {each.stream: each for each in records}
+            for name, record in newest_records.items():
+                lost = record.state.first_version - 1
+                if lost and not record.state.forever:
+                    loss = _Loss(
                         name,
                         lost,
-                        until_us=record.timestamp_us,
-                        is_deleted=bool(record.state.deleted_at),
-                        has_erasures=first_erased.get(name, NUMBER_MAX) <= lost,
+                        is_stream_deleted=bool(record.state.deleted_at),
+                        has_erasures=name in first_erased and first_erased[name] <= lost,
+                        may_be_forgotten=not has_recent or name in lost_earlier,
                         assumed=self._assumptions.of(name),
                         is_named=name in named,
-                        has_forgotten=not has_recent or name in lost_earlier,
                     )
+                    self.streams[name] = _Evidence(loss, lost_until_us=record.timestamp_us)
 
         with suppress(AccessDenied):  # `DeletedEvents` reports that
             await for_each(partitions, read)
 
     def add(self, item: Stored, number: int, time_us: int, *, is_derived: bool) -> None:
-        """Collect an input event for one of the `streams`, with its number in the input, and its time or
-        0."""
-        self.streams[item.stream].rows += _ROW.pack(item.event.id, number, time_us, is_derived)
-        self.streams[item.stream].has_derived |= is_derived
+        """Collect a row of one of the `streams`, with its number in the input, and its time or 0."""
+        self.streams[item.stream].unjudged += _ROW.pack(item.event.id, number, time_us, is_derived)
+        self.streams[item.stream].has_derived_ids |= is_derived
 
     def verdict(self, item: Stored, stored: Collection[bytes], first_us: int) -> Verdict | None:
-        """The verdict on a missing event, if it has one. `stored` is as in `_Stream.decide`, and `first_us`
-        is the time of the stream's first remaining event."""
-        if (stream := self.streams.get(item.stream)) is None:
+        """The verdict on a missing row. None if its stream had lost nothing, or it is new and precedes no
+        present row. `stored` has the stream's ids in order, and their prefixes, which may be copy keys.
+        `first_us` is the time of the stream's first remaining event."""
+        if (evidence := self.streams.get(item.stream)) is None:
             return None
-        if stream.rows:
-            stream.until_us, stream.imported_rows = min(stream.until_us, first_us), self.imported_rows
-            stream.decide(stored)
-        return stream.verdicts.get(item.event.id)
+        if evidence.unjudged:
+            evidence.judge(stored, first_us, self.imported_rows)
+        return evidence.verdicts.get(item.event.id)
 
     def is_too_late(self, item: Stored) -> bool:
         """Whether an event that has its `verdict` is dated after all that its stream has lost."""
-        return item.stream in self.streams and item.event.id in self.streams[item.stream].late
+        return item.stream in self.streams and item.event.id in self.streams[item.stream].too_late
 
     def disputes_count(self, item: Stored, *, is_exact: bool) -> bool:
-        """Whether an event may be new, although its place in the input puts it inside a deleted part. For a
-        part of three events, that concerns the two rows after the known first id. `is_exact` says whether
-        the part's length is reliable."""
+        """Whether a *counted* row may be new. If a row has the first id of a deleted part of three events,
+        the import counts the next two rows as deleted. `is_exact` says that this length is reliable."""
         return self.is_too_late(item) or (not is_exact and item.stream in self.streams)
 
     def found_deleted(self, item: Stored) -> None:
         """Note that the cluster knows this event's id as a deleted one. If the event's time contradicts
         that, stop trusting the stream's times."""
         if item.stream in self.streams:
-            self.streams[item.stream].has_known = True
+            self.streams[item.stream].has_known_id = True
         if self.is_too_late(item):
-            self.streams[item.stream].late.clear()
+            self.streams[item.stream].too_late.clear()
 
     def check_after_counted(self, item: Stored) -> None:
-        """Check the first row after those that were counted off as a deleted part. If a row was inserted
-        into the input, this one really belongs to the part. Raises `StreamMismatch` if it may then be
-        erased."""
-        stream = self.streams.get(item.stream)
-        may_be_erased = stream and stream.has_erasures and stream.assumed is Verdict.UNDECIDED
-        if may_be_erased and not (item.version or self.is_too_late(item)):
+        """Raise `StreamMismatch` if the row after the counted ones may be erased. If the part was A, B
+        and the input is now A, X, B, then X is counted, and B would be stored again."""
+        if item.stream not in self.streams or item.version or self.is_too_late(item):
+            return
+        loss = self.streams[item.stream].loss
+        if loss.has_erasures and loss.assumed is Verdict.UNDECIDED:
             raise at_line(item.place, StreamMismatch(_AFTER_COUNTED.format(shlex.quote(item.stream))))
 
     def counts_as_deleted(
         self, item: Stored, verdict: Verdict | None, *, has_kept_ids: bool = False, by_field: bool = False
     ) -> bool:
         """The final decision on an event whose id is unknown, from its verdict and the user's assumptions.
-
-        Raises `StreamMismatch` if the user must decide. `--undelete` usually needs no decision, because it
-        stores the data either way. With `--id` (`by_field`) or kept ids, it does need a decision: a new row
-        must be stored under its own id, and not as an undeleted copy.
-        """
-        stream = self.streams.get(item.stream)
-        verdict = stream.revised(verdict, has_kept_ids=has_kept_ids) if stream else None
-        if stream is None or verdict in (None, Verdict.NEW):
+        Raises `StreamMismatch` if the user must decide. `by_field` says that the import has `--id`."""
+        evidence = self.streams.get(item.stream)
+        if evidence is None or verdict is None or verdict is Verdict.NEW:
             return False
-        has_evidence = verdict in (Verdict.PROBABLY_DELETED, Verdict.DISPUTED)
-        if verdict is Verdict.PROBABLY_DELETED and (
-            stream.has_erasures or stream.assumed is not Verdict.NEW
-        ):
+        loss, would_be_kept = evidence.loss, has_kept_ids and not evidence.has_derived_ids
+        verdict = evidence.revised(verdict, would_be_kept=would_be_kept)
+        if verdict is Verdict.PROBABLY_DELETED and (loss.has_erasures or loss.assumed is not Verdict.NEW):
             return True
-        if stream.assumed is Verdict.NEW and (stream.is_named or not has_evidence):
+        is_deleted_by_order = verdict in (Verdict.PROBABLY_DELETED, Verdict.DISPUTED)
+        if loss.assumed is Verdict.NEW and (loss.is_named or not is_deleted_by_order):
             return False
         if verdict is Verdict.PROBABLY_NEW:
             if not (self._has_warned or self._assumptions.new_events):
                 self._warn(
-                    f"{item.place}: {_doubt(stream, item)}. Such events count as new, also in"
+                    f"{item.place}: {_doubt(evidence, item)}. Such events count as new, also in"
                     " other streams. If they were imported before, remove them again, and repeat any"
-                    " erasure by label" + _USE_ID * stream.has_derived
+                    " erasure by label" + (_USE_ID if evidence.has_derived_ids else "")
                 )
             self._has_warned = True
             return False
-        if stream.assumed is Verdict.DELETED:
+        if loss.assumed is Verdict.DELETED:
             if item.stream not in self._reported:
                 self._reported.add(item.stream)
-                self._warn(f"{item.place}: {_doubt(stream, item)}. They count as deleted")
+                self._warn(f"{item.place}: {_doubt(evidence, item)}. They count as deleted")
             return True
-        needs_id = by_field or (has_kept_ids and not stream.has_derived)
-        if self.undelete and not (stream.has_erasures or needs_id):  # its data is stored either way
+        # `--undelete` stores the data either way, as a copy. But a new row may need its own id.
+        needs_own_id = by_field or would_be_kept
+        if self.undelete and not (loss.has_erasures or needs_own_id):
             return True
         name = shlex.quote(item.stream)
         advice = (
@@ -361,14 +360,14 @@ class Forgotten:
             f" --assume-new {name} if not. A name that ends in * is a prefix. If only some were, remove"
             " their lines first"
         )
-        raise at_line(item.place, StreamMismatch(f"{_doubt(stream, item)}. {advice}"))
+        raise at_line(item.place, StreamMismatch(f"{_doubt(evidence, item)}. {advice}"))
 
 
-def _doubt(stream: _Stream, first: Stored) -> str:
+def _doubt(evidence: _Evidence, first: Stored) -> str:
     """The message that says how many events are in doubt from `first` on."""
-    later = dropwhile(lambda each: each != first.event.id, stream.verdicts)
-    count = sum(stream.verdicts[each] not in (Verdict.NEW, Verdict.DELETED) for each in later)
+    later = dropwhile(lambda each: each != first.event.id, evidence.verdicts)
+    count = sum(evidence.verdicts[each] not in (Verdict.NEW, Verdict.DELETED) for each in later)
     return (
-        f"stream {stream.name!r} has deleted events, and no id shows whether they include"
+        f"stream {first.stream!r} has deleted events, and no id shows whether they include"
         f" {pluralize(count, 'event') if count else 'events'} of the input from here on"
     )
