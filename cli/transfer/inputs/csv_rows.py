@@ -52,6 +52,10 @@ class _Header(NamedTuple):
     """Whether a space follows each delimiter."""
 
     @property
+    def shape(self) -> tuple[str, int]:
+        return self.delimiter, len(self.names)
+
+    @property
     def index_names(self) -> list[str]:
         """The names that pandas gives the first columns if they have none."""
         return [f"Unnamed: {number}" for number, _ in enumerate(takewhile(not_, self.names))]
@@ -63,7 +67,7 @@ class _Index:
 
     def __init__(self, header: _Header, wanted: Collection[str], warn: Callable[[str], object]) -> None:
         self.names = header.index_names
-        self._other_names, self._warn = header.names, warn
+        self._header_names, self._warn = header.names, warn
         self._has_numbers = dict.fromkeys(wanted, False)
         """By column, whether it holds row numbers to drop. A column that an option names is never
         dropped."""
@@ -84,7 +88,7 @@ class _Index:
                     f"column {column} has no name and holds row numbers, which are not imported."
                     f" --stream '{name}' takes them for the names of streams"
                 )
-        if not self._has_numbers[name] and name not in self._other_names:  # the column holds data
+        if not self._has_numbers[name] and name not in self._header_names:  # the column holds data
             return False
         if not (is_number and self._has_numbers[name]):
             raise _nameless(column, cell)
@@ -125,7 +129,8 @@ def _past_blanks(blocks: Iterator[bytes]) -> bytearray:
     buffer, blanks = bytearray(), 0
     for block in blocks:
         buffer += block
-        blanks = blank.end() if (blank := _BLANK.match(buffer, blanks)) else blanks
+        if blank := _BLANK.match(buffer, blanks):
+            blanks = blank.end()
         # Read on while the rest is empty, or may be the beginning of a byte order mark.
         if not codecs.BOM_UTF8.startswith(buffer[blanks:]) or len(buffer) >= _HEADER_BYTES_MAX:
             break
@@ -171,12 +176,10 @@ def _likely_header(start: bytes) -> _Header | None:
     the first row with the most common delimiter and number of cells."""
     lines = [line for line in start[:_HEADER_BYTES_MAX].splitlines(keepends=True) if line[-1] in b"\r\n"]
     rows = [header for header in _headers(lines) if sum(map(bool, header.names)) > 1]
-    shapes = Counter((row.delimiter, len(row.names)) for row in rows)
+    shapes = Counter(row.shape for row in rows)
+    recurring = [row for row in rows if shapes[row.shape] > 1]
     # Of equally common shapes, the one with the most cells wins.
-    usual = max(shapes, key=lambda shape: (shapes[shape], shape[1]), default=None)
-    if usual is None or shapes[usual] < 2:
-        return None
-    return next(row for row in rows if (row.delimiter, len(row.names)) == usual)
+    return max(recurring, key=lambda row: (shapes[row.shape], len(row.names)), default=None)
 
 
 class _Lines:

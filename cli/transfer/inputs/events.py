@@ -20,13 +20,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from allsource.cli.event_text.event_fields import (
-    Fields,
-    check_keys,
-    id_in,
-    shown_json,
-    string_in,
-)
+from allsource.cli.event_text.event_fields import Fields, check_keys, id_in, shown_json, string_in
 from allsource.cli.event_text.records import Place, Record
 from allsource.cli.event_text.schema_versions import KEY as SCHEMA_VERSION
 from allsource.cli.transfer.export_format.layout import laid_out_event
@@ -143,7 +137,7 @@ class EventReader:
         id_field: str | None = None,
     ) -> None:
         self.id_field = id_field
-        self.beginning: Rows = tuple  # `tuple()` yields nothing
+        self.beginning: Rows = lambda: ()
         """Yields the first objects of the input once more, to suggest a field for `--id`."""
         self.repeated = 0
         self.derivation: Derivation | None = None
@@ -156,12 +150,12 @@ class EventReader:
         self.schema_versions = RowVersions(version_field, schema_version, warn)
         self._keep_times = keep_times
         self._dates_exports = dates_exports
-        self._has_reported_labels = self._has_reported_id = False
-        self._has_read = self._has_dated = False
-        self._unreported = dict(_NOT_STORED)
+        self._warnings: set[str] = set()
+        self._has_read_event = self._has_read_time = False
+        self._unreported_keys = dict(_NOT_STORED)
         if keep_times or new_times:
-            del self._unreported["timestamp"]
-        self._versions: dict[str, int] | None = {}
+            del self._unreported_keys["timestamp"]
+        self._last_versions: dict[str, int] | None = {}
         """The last version of recent streams; None once a wrong order was reported."""
         self._last_ids: dict[str, bytes] = {}
         self._seen = SeenRows()
@@ -183,45 +177,29 @@ class EventReader:
     def read(self, record: Record, fields: Fields, *, in_export: bool = False) -> Stored | None:
         """Convert an object to an event; None if it repeats an earlier one with the same id. Raises
         `InvalidRequest`."""
-        self.derivation, given, versions = None, fields, self.schema_versions
-        is_wrapped = self.has_computed_id = False
+        self.derivation, self.has_computed_id = None, False
+        original, is_wrapped = fields, False
         if self._names is not None and not in_export:
-            fields, is_wrapped = self._renamed(self._names, record, fields), self._names.wraps
-            is_unlabelled = "labels" in given and "data" in given and "labels" not in fields
-            if is_unlabelled and not self._has_reported_labels:
-                self._has_reported_labels = True
-                self._warn(f"{record.place}: {_LABELS_AS_DATA}. {_NOT_AGAIN}")
-        elif "specversion" in fields:  # a CloudEvent
-            parsed = _cloud_event(record)._replace(timestamp_us=self._time_in(fields, "time"))
-            parsed = parsed._replace(event=versions.applied(parsed.event, given, record.place))
-            # A redelivery may have other attributes, such as `traceparent`.
-            return self._unless_repeated(
-                parsed, hash((parsed.event.type, parsed.event.data, frozenset(parsed.labels)))
-            )
+            fields = self._renamed(self._names, record, original)
+            is_wrapped = self._names.wraps
+            if "labels" in original and "data" in original and "labels" not in fields:
+                self._warn_once(record.place, f"{_LABELS_AS_DATA}. {_NOT_AGAIN}")
+        elif "specversion" in fields:
+            return self._read_cloud_event(record, fields)
         # The derived id still covers the field of --schema-version, so adding that option changes no id.
-        for_id = fields
-        if self._names is None and versions.field in fields:
-            fields = {key: raw for key, raw in fields.items() if key != versions.field}
-        try:
-            check_keys(fields, _REQUIRED, KEYS)
-        except InvalidRequest as error:
-            if in_export or self._names is not None or self._has_read:  # options apply to all objects
-                raise
-            # Without a stream or a type, the other keys are not the problem.
-            missing = [f"{key!r} is missing" for key in ("stream", "type") if key not in fields]
-            options = self._suggestion(fields, {}, record.text)
-            problem = missing[0] if missing else error.message
-            raise InvalidRequest(f"{problem}. {options}") from None
-        self._has_read = True
+        fields_for_id = fields
+        if self._names is None and self.schema_versions.field in fields:
+            fields = {key: raw for key, raw in fields.items() if key != self.schema_versions.field}
+        self._check_keys(record, fields, in_export=in_export)
         stream = string_in(fields, "stream")
         check_stream_id(stream)
-        id_ = id_in(fields) if in_export else self._id_of_row(stream, fields, given, record.place)
+        id_ = id_in(fields) if in_export else self._id_of_row(stream, fields, original, record.place)
         event = laid_out_event(
-            _with_erasure(fields), id_ or self._derived_id(stream, for_id), was_stored=in_export
+            _with_erasure(fields), id_ or self._derived_id(stream, fields_for_id), was_stored=in_export
         )
         # The schema version is not part of a derived id, so a repeat that adds it stores nothing twice.
         if fields.get("erased") != b"true":
-            event = versions.applied(event, given, record.place, is_wrapped=is_wrapped)
+            event = self.schema_versions.applied(event, original, record.place, is_wrapped=is_wrapped)
         parsed = Stored(stream, _version(fields), event, record.place, self._time_in(fields, "timestamp"))
         if in_export and self._dates_exports:
             with suppress(InvalidRequest):
@@ -230,39 +208,57 @@ class EventReader:
             parsed = parsed._replace(labels=_labels(fields))
         if "position" not in fields:  # with a position, allsource itself has written the line
             self._check_dropped_keys(fields, record.place)
-        new = (
-            parsed if in_export or id_ is None else self._unless_repeated(parsed, self._content_of(parsed))
-        )
-        if new is not None and not in_export and new.version:
-            self._check_order(new)
-        return new
+        if not in_export and id_ is not None and self._is_repeat(parsed, self._content_of(parsed)):
+            return None
+        if not in_export and parsed.version:
+            self._check_order(parsed)
+        return parsed
 
-    def _id_of_row(self, stream: str, fields: Fields, given: Fields, place: Place) -> bytes | None:
-        """The row's own UUID, or else its id from `--id`; None if the id must be derived. `given` are the
-        fields before their renaming."""
+    def _check_keys(self, record: Record, fields: Fields, *, in_export: bool) -> None:
+        """Reject missing and unknown keys. For the first object, the error suggests options."""
         try:
-            if own := id_in(fields):
-                return own
+            check_keys(fields, _REQUIRED, KEYS)
+        except InvalidRequest as error:
+            if in_export or self._names is not None or self._has_read_event:  # options apply to all objects
+                raise
+            # Without a stream or a type, the other keys are not the problem.
+            missing = [f"{key!r} is missing" for key in ("stream", "type") if key not in fields]
+            options = self._suggestion(fields, {}, record.text)
+            problem = missing[0] if missing else error.message
+            raise InvalidRequest(f"{problem}. {options}") from None
+        self._has_read_event = True
+
+    def _read_cloud_event(self, record: Record, fields: Fields) -> Stored | None:
+        parsed = _cloud_event(record)._replace(timestamp_us=self._time_in(fields, "time"))
+        parsed = parsed._replace(event=self.schema_versions.applied(parsed.event, fields, record.place))
+        # A redelivery may have other attributes, such as `traceparent`.
+        content = hash((parsed.event.type, parsed.event.data, frozenset(parsed.labels)))
+        return None if self._is_repeat(parsed, content) else parsed
+
+    def _id_of_row(self, stream: str, fields: Fields, original: Fields, place: Place) -> bytes | None:
+        """The row's own UUID, or else its id from `--id`; None if the id must be derived."""
+        try:
+            if uuid := id_in(fields):
+                return uuid
         except InvalidRequest as error:
             if self.id_field != "id":
-                hint = ". To identify the events by it, pass --id id" * (self.id_field is None)
+                hint = ". To identify the events by it, pass --id id" if self.id_field is None else ""
                 raise InvalidRequest(error.message + hint) from None
-            if not self._has_reported_id:
-                self._has_reported_id = True
-                self._warn(f"{place}: {_ID_NOT_STORED}")
+            self._warn_once(place, _ID_NOT_STORED)
         self.has_computed_id = True
         if self.id_field is None:
             return None
-        return field_id(stream, string_in(fields, "type"), given, self.id_field)
+        return field_id(stream, string_in(fields, "type"), original, self.id_field)
 
     def time_of(self, record: Record, fields: Fields, *, in_export: bool) -> int:
         """The time that `read` will find. Raises `InvalidRequest`."""
         if self._names is not None and not in_export:
             return time_in(self._renamed(self._names, record, fields), "timestamp")
-        if not (in_export or self._has_dated or {"specversion", "timestamp", "stream"} & fields.keys()):
+        is_first_row = not in_export and not self._has_read_time
+        if is_first_row and fields.keys().isdisjoint(("specversion", "timestamp", "stream")):
             options = self._suggestion(fields, {}, record.text)
             raise InvalidRequest(f"'stream' is missing. {options}")
-        self._has_dated = True
+        self._has_read_time = True
         return time_in(fields, "time" if "specversion" in fields else "timestamp")
 
     def _renamed(self, names: FieldNames, record: Record, fields: Fields) -> Fields:
@@ -347,8 +343,8 @@ class EventReader:
 
     def _check_dropped_keys(self, fields: Fields, place: Place) -> None:
         """Warn once of each key that is accepted but not stored."""
-        for key in [key for key in self._unreported if key in fields]:
-            reason = self._unreported.pop(key)
+        for key in [key for key in self._unreported_keys if key in fields]:
+            reason = self._unreported_keys.pop(key)
             self._warn(
                 f"{place}: {key!r} is not stored, because {reason}; move it into 'metadata' to keep it."
                 f" {_NOT_AGAIN}"
@@ -356,14 +352,14 @@ class EventReader:
 
     def _check_order(self, parsed: Stored) -> None:
         """Warn once if a stream's versions decrease."""
-        if self._versions is None:
+        if self._last_versions is None:
             return
-        previous = self._versions.get(parsed.stream, 0)
-        if len(self._versions) >= _STREAMS_MAX:
-            self._versions.clear()
-        self._versions[parsed.stream] = parsed.version
+        previous = self._last_versions.get(parsed.stream, 0)
+        if len(self._last_versions) >= _STREAMS_MAX:
+            self._last_versions.clear()
+        self._last_versions[parsed.stream] = parsed.version
         if parsed.version < previous:
-            self._versions = None
+            self._last_versions = None
             self._warn(
                 f"{parsed.place}: version {parsed.version} of {parsed.stream!r} follows version"
                 f" {previous}; events are stored in the order of the input, not by their versions"
@@ -380,11 +376,15 @@ class EventReader:
         data = event.data if self.id_field is None else comparable(event.data)
         return hash((event.type, data, event.metadata, event.encoding, frozenset(row.labels)))
 
-    def _unless_repeated(self, parsed: Stored, content: int) -> Stored | None:
-        if not self._seen.is_repeat(parsed, content):
-            return parsed
-        self.repeated += 1
-        return None
+    def _is_repeat(self, parsed: Stored, content: int) -> bool:
+        if is_repeat := self._seen.is_repeat(parsed, content):
+            self.repeated += 1
+        return is_repeat
+
+    def _warn_once(self, place: Place, message: str) -> None:
+        if message not in self._warnings:
+            self._warnings.add(message)
+            self._warn(f"{place}: {message}")
 
 
 def _with_erasure(fields: Fields) -> Fields:

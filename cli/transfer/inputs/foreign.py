@@ -1,24 +1,18 @@
-"""Finds the stream, type and time in the objects and rows of other programs. Pure.
-
-`FieldNames` renames their fields, and `time_in` parses a time. Most of the other functions reject a time
-that a parser would silently misread, because a stored time cannot be corrected.
-"""
+"""Finds the stream, type and time in the objects and rows of other programs. Pure."""
 
 from __future__ import annotations
 
 import json
 import re
-import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
-from datetime import UTC, datetime, timedelta
+from datetime import UTC
 from decimal import Decimal, InvalidOperation
-from functools import lru_cache
-from itertools import accumulate, pairwise, product
 
 from allsource.cli.event_text.event_fields import EVENT_KEYS, Fields, id_in, shown_json, string_in
 from allsource.cli.event_text.records import Record
 from allsource.cli.transfer.export_format.layout import LAYOUT_KEYS
+from allsource.cli.transfer.inputs.time_checks import check_offset, check_unambiguous, parse_with_format
 from allsource.node.http import rawjson
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.times import TIME_FORMS, as_microseconds, read_time
@@ -30,44 +24,8 @@ KEYS = dict.fromkeys(("stream", *EVENT_KEYS, *LAYOUT_KEYS, "labels", "schema_ver
 _UNITS = ((10**8, 10**6), (10**11, 10**3), (10**14, 1), (10**17, Decimal("0.001")))
 """For seconds, milliseconds, microseconds and nanoseconds: the lowest number that is taken as a Unix time
 in that unit, and the microseconds in it. Each covers the years 1973 to 5138."""
-_DIGIT_FORMATS = {
-    12: ("%Y%m%d%H%M", "%d%m%Y%H%M", "%m%d%Y%H%M", "%y%m%d%H%M%S"),
-    14: ("%Y%m%d%H%M%S", "%d%m%Y%H%M%S", "%m%d%Y%H%M%S"),
-    15: ("%Y%m%d%H%M%S%f", "%y%m%d%H%M%S%f"),
-    17: ("%Y%m%d%H%M%S%f", "%d%m%Y%H%M%S%f", "%m%d%Y%H%M%S%f"),
-    18: ("%Y%m%d%H%M%S%f", "%y%m%d%H%M%S%f"),
-}
-"""By their length, the dates without separators that resemble a Unix time."""
 _SECOND_TIME = re.compile(r":\d\d[\d.,Z]*(\s+\d|\s*[-+](1[5-9]|2\d))")
 """A time that follows another one would be read as its offset."""
-_OFFSET_MAX = timedelta(hours=14)
-_ZONE_NAME = re.compile(r"\b(?:[A-Z]{2,4}T|[ECMP]T|MSK|MES?Z)\b")
-_HALF_OF_DAY = re.compile(r"(?<![a-z])([ap])\.?m(?![a-z])", re.IGNORECASE)
-_MISREADING_FORMATS = (
-    (r"^(?!.*%[mbBjcx]).*%d", "it has a day but no month: %m is the month, and %M the minute"),
-    (r"^(?!.*%[HI]).*%M", "it has a minute but no hour: %m is the month, and %M the minute"),
-    (r"%[HI]:%m", "%m is the month, and %M the minute"),
-    (r"^(?!.*%[aAwudj]).*%[UW]", "a week is ignored without a weekday: add one, and read it with %u"),
-    (r"^(?!.*%z).*%[MSfpZ] ?(UTC|GMT)?[-+][0:]*[1-9]", "it ignores the offset: read that with %z"),
-)
-"""Patterns of formats with which `strptime` returns another time than the text has, and why."""
-_TICKS = (("a Windows FILETIME", 11_644_473_600), (".NET ticks", 62_135_596_800))
-"""Clocks that count 100 nanoseconds, and their seconds before 1970."""
-ROUNDED = re.compile(r"\d(\.\d{1,7})?E\+\d\d")
-"""How a spreadsheet abbreviates a long number. Programs write exact numbers with a lower-case `e`."""
-_ODD_CLOCK = re.compile(r"\d{4}-?\d\d-?\d\d\D\d\d(-\d+$|(:?\d\d)?[.,]\d*[1-9])")
-"""The minutes of `14-15` would be read as an offset, and those of `14.15Z` as a fraction of a second."""
-_ADJACENT = re.compile(r"(?:%[YymdjHIMS]){2,}")
-_WIDTHS = {"%Y": (4,), "%y": (2,), "%j": (1, 2, 3)}
-"""The numbers of digits that `strptime` accepts for a directive. The others accept one or two."""
-_ONLY_NEW_ROWS = "If you have imported this file before, first remove the rows that are stored"
-"""Advice for errors that ask for an edit, which gives a row another derived id."""
-_USE_OFFSET = (
-    "replace the name with the offset, such as +0200, and read that with %z in --time-format."
-    f" {_ONLY_NEW_ROWS}"
-)
-CLOCK = re.compile(r"\d\d?:\d\d(?::\d\d(?:[.,]\d+)?)?(?: ?(?:[AP]M|Z|UTC|[-+][\d:]+))?", re.IGNORECASE)
-"""A time of day."""
 
 
 class FieldMissing(InvalidRequest):
@@ -79,10 +37,9 @@ class FieldMissing(InvalidRequest):
 
 
 class FieldNames:
-    """Maps objects to the keys that `import` knows. `paths` holds, for some of the keys `stream`, `type`,
-    `timestamp`, `date` and `schema_version`, the field that has the value; dots lead into nested objects.
-    An object may lack only the field of `schema_version`. `time_format` is the `strptime` format of the
-    time, and `stream` is the stream of all events.
+    """Maps objects to the keys that `import` knows. With `--stream order.id --time at`, `paths` is
+    `{"stream": "order.id", "timestamp": "at"}`. It can also have `type`, `date` and `schema_version`, and
+    an object may lack only the last. `time_format` is `--time-format`, and `stream` is `--stream-name`.
 
     The first object decides how all are read. If its other keys are those of an event, they keep their
     meaning. Otherwise the whole object is the event's data, so nothing is dropped.
@@ -91,11 +48,12 @@ class FieldNames:
     def __init__(
         self, paths: Mapping[str, str], time_format: str | None = None, stream: str | None = None
     ) -> None:
-        self.paths = {**({} if stream else {"stream": "stream"}), "type": "type", **paths}
+        defaults = {"type": "type"} if stream else {"stream": "stream", "type": "type"}
+        self.paths = {**defaults, **paths}
         self._constants = {"stream": json.dumps(stream, ensure_ascii=False).encode()} if stream else {}
         self._given = paths
         self.time_format, self.stream = time_format, stream
-        self._wraps: bool | None = None
+        self._wraps: bool | None = None  # None until the first object is read
 
     @property
     def given(self) -> dict[str, str]:
@@ -114,9 +72,8 @@ class FieldNames:
         if missing := [self.paths[key] for key, value in named.items() if not value]:
             if self._wraps is not None:  # other options would change the ids of the earlier objects
                 raise InvalidRequest(f"the field {missing[0]!r} is missing: add it, or remove this event")
-            raise FieldMissing(
-                missing[0], {key: path for key, path in self.given.items() if named.get(key)}
-            )
+            present = {key: path for key, path in self.given.items() if named.get(key)}
+            raise FieldMissing(missing[0], present)
         if "timestamp" in named:
             named["timestamp"] = time_at(named, self.time_format)
             named.pop("date", None)
@@ -130,6 +87,15 @@ class FieldNames:
         return {"data": record.text, **named} if self._wraps else {**others, **named}
 
 
+def _is_event(fields: Fields) -> bool:
+    """Whether the fields besides stream, type and time are all those of an event."""
+    try:
+        id_in(fields)
+    except InvalidRequest:
+        return False
+    return "data" in fields and fields.keys() <= {*EVENT_KEYS, "version"} - {"type"}
+
+
 def value_at(fields: Fields, path: str) -> bytes:
     """The value of a field; empty if it is missing."""
     if path in fields:
@@ -138,6 +104,17 @@ def value_at(fields: Fields, path: str) -> bytes:
     if rest and fields.get(key, b"")[:1] == b"{":
         return value_at(rawjson.members(fields[key]), rest)
     return b""
+
+
+def scalars(fields: Fields, depth: int = 3) -> dict[str, bytes]:
+    """By path, the strings and numbers that an option can name, the outer ones first."""
+    found = {key: raw for key, raw in fields.items() if raw[:1] == b'"' or raw[:1].isdigit()}
+    for key, raw in fields.items():
+        if raw[:1] == b"{" and depth > 1:
+            with suppress(InvalidRequest):  # such as a duplicate key, which is valid in an event's data
+                for path, value in scalars(rawjson.members(raw), depth - 1).items():
+                    found.setdefault(f"{key}.{path}", value)
+    return found
 
 
 def text_of_value(raw: bytes) -> str:
@@ -164,121 +141,10 @@ def time_at(named: Fields, time_format: str | None) -> bytes:
                 f"--date and --time give {shown_json(raw)}, which has two times of day. Remove one, or"
                 " spell it out in a --time-format such as '%Y-%m-%d 00:00:00 %H:%M'"
             )
-    return raw if time_format is None else _in_iso_format(raw, time_format)
-
-
-def _in_iso_format(raw: bytes, time_format: str) -> bytes:
-    """Convert a time to an ISO 8601 string in JSON. Raises `InvalidRequest` if the format fails or misreads
-    it."""
-    text = text_of_value(raw)
-    try:
-        moment = datetime.strptime(text, time_format)
-    except (ValueError, re.error) as error:
-        hint = f". If its zone is not UTC or GMT, {_USE_OFFSET}" if "%Z" in time_format else ""
-        raise InvalidRequest(f"--time-format cannot read {shown_json(raw)}: {error}{hint}") from None
-    if moment.tzinfo is None and (zone := _zone_name(text, time_format)) not in ("", "UTC", "GMT"):
-        raise InvalidRequest(f"the zone {zone} in {shown_json(raw)} has no defined offset: {_USE_OFFSET}")
-    fault = _format_fault(time_format) or _hour_fault(text, time_format, moment.hour)
-    if fault := fault or _width_fault(text, time_format, moment):
-        raise InvalidRequest(f"--time-format misreads {shown_json(raw)}: {fault}. {_ONLY_NEW_ROWS}")
+    if time_format is None:
+        return raw
+    moment = parse_with_format(text_of_value(raw), raw, time_format)
     return json.dumps(moment.replace(tzinfo=moment.tzinfo or UTC).isoformat()).encode()
-
-
-@lru_cache(maxsize=8)
-def _format_fault(time_format: str) -> str:
-    return next((why for pattern, why in _MISREADING_FORMATS if re.search(pattern, time_format)), "")
-
-
-def _hour_fault(text: str, time_format: str, hour: int) -> str:
-    """Advice if the hour was misread, or else empty. `strptime` ignores PM without both `%I` and `%p`, and
-    `%I` alone reads noon as midnight."""
-    half = _HALF_OF_DAY.search(text)
-    if half and ("%p" in time_format or half[0] != "am"):  # "am" is also a German word
-        is_wrong = (half[1] in "pP") != (hour >= 12)
-    else:
-        is_wrong = not half and "%I" in time_format and hour == 0
-    return "use %I with %p for a 12-hour clock, and %H for a 24-hour clock" if is_wrong else ""
-
-
-def _width_fault(text: str, time_format: str, moment: datetime) -> str:
-    """Advice if digits without separators are ambiguous, or else empty. `strptime` gives the first of
-    adjacent directives all the digits it can: `130` becomes 13:00."""
-    for run in _ADJACENT.findall(time_format):
-        if moment.strftime(run) in re.findall(r"\d+", text):  # the common case
-            continue
-        directives = re.findall("%.", run)
-        separated = time_format.replace(run, "|".join(directives))
-        for number in re.finditer(r"\d+", text):
-            for split in _splits(number[0], directives):
-                with suppress(ValueError):
-                    other = text[: number.start()] + split + text[number.end() :]
-                    if datetime.strptime(other, separated) != moment:
-                        return f"{run} can divide {number[0]} in several ways, so add the leading zeros"
-    return ""
-
-
-def _splits(digits: str, directives: list[str]) -> Iterator[str]:
-    """Each way to divide the digits among the directives, joined by `|`, with and without restored leading
-    zeros."""
-    choices = [_WIDTHS.get(directive, (1, 2)) for directive in directives]
-    padded = digits if directives[0] == "%Y" else digits.zfill(sum(each[-1] for each in choices))
-    for text, widths in product({digits, padded}, product(*choices)):
-        if sum(widths) == len(text):
-            yield "|".join(text[start:end] for start, end in pairwise(accumulate(widths, initial=0)))
-
-
-def _check_unix_time(text: str) -> None:
-    """Reject a number that would be read as a Unix time, but is probably none."""
-    if ROUNDED.fullmatch(text):
-        raise InvalidRequest(f"the time {text} is rounded: write it with all its digits. {_ONLY_NEW_ROWS}")
-    for clock, before_s in _TICKS if len(text) == 18 and text.isdecimal() else ():
-        if 0 <= int(text) // 10**7 - before_s < 1 << 32:  # as ticks, it is between 1970 and 2106
-            raise InvalidRequest(
-                f"the time {text} can be {clock} or a Unix time. To convert the former, divide it by"
-                f" 10000000 and subtract {before_s}. For a Unix time, add .0 to the number."
-                f" {_ONLY_NEW_ROWS}"
-            )
-
-
-def _zone_name(text: str, time_format: str) -> str:
-    """The zone that `%Z` reads or that the format spells out, both of which `strptime` ignores."""
-    if "%Z" in time_format:
-        return (time.strptime(text, time_format).tm_zone or "").upper()
-    spelled = _ZONE_NAME.search(re.sub("%.", " ", time_format))
-    return spelled[0] if spelled else ""
-
-
-def _date_format_of(text: str) -> str | None:
-    """The format in which these digits are a date. No Unix time from 1980 to 2280 is taken for one."""
-    # Compares the leading digits: 1980 began at about 315,000,000 seconds of Unix time.
-    if not text.isdigit() or text >= "315":
-        return None
-    for time_format in _DIGIT_FORMATS.get(len(text), ()):
-        with suppress(ValueError):
-            moment = datetime.strptime(text, time_format)
-            if 1970 <= moment.year < 2100 and moment.strftime(time_format).startswith(text):
-                return time_format
-    return None
-
-
-def scalars(fields: Fields, depth: int = 3) -> dict[str, bytes]:
-    """By path, the strings and numbers that an option can name, the outer ones first."""
-    found = {key: raw for key, raw in fields.items() if raw[:1] == b'"' or raw[:1].isdigit()}
-    for key, raw in fields.items():
-        if raw[:1] == b"{" and depth > 1:
-            with suppress(InvalidRequest):  # such as a duplicate key, which is valid in an event's data
-                for path, value in scalars(rawjson.members(raw), depth - 1).items():
-                    found.setdefault(f"{key}.{path}", value)
-    return found
-
-
-def _is_event(fields: Fields) -> bool:
-    """Whether the fields besides stream, type and time are all those of an event."""
-    try:
-        id_in(fields)
-    except InvalidRequest:
-        return False
-    return "data" in fields and fields.keys() <= {*EVENT_KEYS, "version"} - {"type"}
 
 
 def time_in(fields: Fields, key: str) -> int:
@@ -289,36 +155,22 @@ def time_in(fields: Fields, key: str) -> int:
         )
     raw = fields[key]
     text = text_of_value(raw)
-    if CLOCK.fullmatch(text.strip()):
-        raise InvalidRequest(f"the time {shown_json(raw)} has no date: --date names the field that has it")
-    if time_format := _date_format_of(text.strip()):
-        raise InvalidRequest(
-            f"the time {shown_json(raw)} can be a date or a Unix time. For a date, pass --time with a"
-            f" --time-format such as '{time_format}'. For a Unix time, add .0 to the number."
-            f" {_ONLY_NEW_ROWS}"
-        )
-    if _ODD_CLOCK.match(text.strip()):
-        raise InvalidRequest(
-            f"the time of day in {shown_json(raw)} is ambiguous: write it with colons, or pass --time with"
-            f" a --time-format such as '%Y-%m-%d %H-%M'. {_ONLY_NEW_ROWS}"
-        )
-    _check_unix_time(text.strip())
+    check_unambiguous(text.strip(), raw)
+    time_us = None
     try:
         number = Decimal(text)
-        # The number's size determines its unit. 0 stands for an unreadable time, and is rejected below.
-        time_us = next((int(number * unit) for low, unit in _UNITS if low <= number < 1000 * low), 0)
-    except InvalidOperation:
+        for lowest, unit_us in _UNITS:
+            if lowest <= number < 1000 * lowest:
+                return int(number * unit_us)
+    except InvalidOperation:  # not a number
         try:
-            time_us = as_microseconds(moment := read_time(text))
+            moment = read_time(text)
+            time_us = as_microseconds(moment)
         except ValueError:
-            time_us = 0
-        if time_us and abs(moment.utcoffset() or timedelta()) > _OFFSET_MAX:
-            raise InvalidRequest(
-                f"{shown_json(raw)} has two times of day, or an offset that no zone has. Remove one, or"
-                " pass --time with a --time-format such as '%Y-%m-%d 00:00:00 %H%M'."
-                f" {_ONLY_NEW_ROWS}"
-            ) from None
-    if time_us <= 0:
+            pass
+        if time_us:
+            check_offset(moment, raw)
+    if time_us is None or time_us <= 0:
         raise InvalidRequest(
             f"the time must be after 1970, as a Unix time or {TIME_FORMS}, not {shown_json(raw)}. For"
             " another form, pass --time with a --time-format such as '%d.%m.%Y %H:%M'"

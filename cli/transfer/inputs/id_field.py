@@ -15,7 +15,8 @@ from hashlib import blake2b
 from itertools import islice
 
 from allsource.cli.event_text.event_fields import Fields, shown_json
-from allsource.cli.transfer.inputs.foreign import ROUNDED, scalars, text_of_value, value_at
+from allsource.cli.transfer.inputs.foreign import scalars, text_of_value, value_at
+from allsource.cli.transfer.inputs.time_checks import ROUNDED
 from allsource.storage.model.errors import InvalidRequest
 
 _SUFFIX_BYTES = 4

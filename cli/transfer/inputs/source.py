@@ -39,7 +39,7 @@ def text_of(file: BufferedIOBase, encoding: str | None = None) -> Iterator[bytes
         if start.startswith(magic):
             raise InvalidRequest(
                 f"the input is compressed with {name}, but only gzip and zstd are read: decompress it into"
-                " a pipe to `allsource import -`" + ". Save a workbook as CSV" * (name == "zip")
+                " a pipe to `allsource import -`" + (". Save a workbook as CSV" if name == "zip" else "")
             )
     if start.startswith(_GZIP):
         blocks = _from_gzip(blocks)

@@ -17,16 +17,9 @@ from itertools import chain, islice
 
 from allsource.cli.event_text.event_fields import Fields, fields_of, string_in
 from allsource.cli.event_text.records import Record, Splitter
-from allsource.cli.transfer.inputs.foreign import (
-    CLOCK,
-    KEYS,
-    scalars,
-    text_of_value,
-    time_at,
-    time_in,
-    value_at,
-)
+from allsource.cli.transfer.inputs.foreign import KEYS, scalars, text_of_value, time_at, time_in, value_at
 from allsource.cli.transfer.inputs.id_field import field_id
+from allsource.cli.transfer.inputs.time_checks import CLOCK
 from allsource.cli.transfer.inputs.wrapped import arrays_under, first_items
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import check_event_type
@@ -53,6 +46,7 @@ _USUAL_NAMES = {
 }
 """Patterns for the fields that may have each value, the likeliest first."""
 _MEANINGS = {"stream": "the stream", "type": "the event type"}
+_TIME_OPTIONS = {"date": "--date", "timestamp": "--time"}
 _EVENT_ARRAYS = re.compile(".*events|history|records")
 _EMPTY_ARRAY_NAMES = re.compile(".*(events|history|records|items|results)")
 """The names for which even an empty array is suggested."""
@@ -111,20 +105,14 @@ def _event_arrays(document: bytes, under: str | None, *, may_be_empty: bool = Fa
         if _can_be_typed(path)
         and (item or (may_be_empty and _EMPTY_ARRAY_NAMES.fullmatch(_letters_of(path))))
     }
-    # An array ranks first by whether it is named like events, and then by whether its item has a type.
-    ranks = {
-        path: (
-            bool(_EVENT_ARRAYS.fullmatch(_letters_of(path))),
-            bool(_candidates(_flat(item, {}), "type", {})),
-        )
-        for path, item in arrays.items()
-    }
-    best = max(ranks.values(), default=None)
-    found = [path for path in arrays if ranks[path] == best]
-    # An array inside the items of another one may be a field of the events, unless its name says otherwise.
-    inner = [path for path in found if not ranks[path][0]]  # not named like events
-    outer = [path for path in arrays if any(each.startswith(f"{path}.") for each in inner)]
-    return {path: arrays[path] for path in [*outer, *found]}
+    # Prefer the arrays that are named like events, and among those the ones whose item has a type.
+    with_type = {path for path, item in arrays.items() if _candidates(_flat(item, {}), "type", {})}
+    named = [path for path in arrays if _EVENT_ARRAYS.fullmatch(_letters_of(path))]
+    best = named or list(arrays)
+    best = [path for path in best if path in with_type] or best
+    # Without such a name, `orders.lines` may be only a field of the events in `orders`, so offer both.
+    outer = [] if named else [path for path in arrays if any(each.startswith(f"{path}.") for each in best)]
+    return {path: arrays[path] for path in [*outer, *best]}
 
 
 def _for_arrays(
@@ -137,8 +125,8 @@ def _for_arrays(
     ((path, item),) = arrays.items()
     purpose, option = f"To read the events in the array {path!r}", _alternatives("--events", [path])
     # Items in allsource's own format and CloudEvents (`specversion`) need no other option.
-    is_own = {"stream", "type", "data"} <= item.keys() <= KEYS.keys()
-    if not item or (not given.keys() - {"id"} and (is_own or "specversion" in item)):
+    is_known_format = {"stream", "type", "data"} <= item.keys() <= KEYS.keys() or "specversion" in item
+    if not item or (is_known_format and given.keys() <= {"id"}):
         return f"{purpose}, pass {option}"
 
     def rows() -> Iterator[Record]:
@@ -164,19 +152,20 @@ def _for_object(
         elif paths:
             choices.append(f"choose {meaning} with {_alternatives(f'--{key}', paths)}")
         else:
-            one_stream = ", or one stream for all events (--stream-name)" * (key == "stream")
+            one_stream = ", or one stream for all events (--stream-name)" if key == "stream" else ""
             choices.append(f"name the field that has {meaning} (--{key}){one_stream}")
     unique = [] if "id" in given else _unique_fields(fields, taken, rows)
     about_ids = "" if "id" in given else _NO_ID
-    if len(ids := [path for path in unique if _EVENT_ID.fullmatch(_letters_of(path))]) == 1:
+    ids = [path for path in unique if _EVENT_ID.fullmatch(_letters_of(path))]
+    if len(ids) == 1:
         certain, about_ids = [*certain, _alternatives("--id", ids)], _ID_IS_UNIQUE
     elif unique:
         about_ids += _MAY_BE_ID.format(_alternatives("--id", ids or unique))
-    steps = [f"pass {' '.join(certain)}"] * bool(certain) + choices
+    steps = [f"pass {' '.join(certain)}", *choices] if certain else choices
     times = " or ".join(_time_options(fields, taken))
     keeps_times = f" (and {times} to keep the times)" if times else ""
     names = [shlex.quote(path[:200]) for path in fields]
-    rest = " and others" * (len(names) > _LISTED_MAX)
+    rest = " and others" if len(names) > _LISTED_MAX else ""
     return printable(
         f"{purpose}, {' and '.join(steps)}{keeps_times}. The fields are"
         f" {', '.join(names[:_LISTED_MAX]) or 'missing'}{rest}{about_ids}"
@@ -256,12 +245,11 @@ def _time_options(fields: Fields, given: Mapping[str, str]) -> list[str]:
     options = []
     for path in _likeliest("timestamp", dated)[:3]:
         pairs = [{"date": path, "timestamp": clock} for clock in _clocks_of(path, clocks)]
-        for reading in [pair for pair in pairs if _formats(fields, pair)] or [{"timestamp": path}]:
-            named = [
-                _alternatives("--date" if key == "date" else "--time", [reading[key]]) for key in reading
-            ]
+        readable_pairs = [pair for pair in pairs if _formats(fields, pair)]
+        for reading in readable_pairs or [{"timestamp": path}]:
+            named = [_alternatives(_TIME_OPTIONS[key], [field]) for key, field in reading.items()]
             for time_format in _formats(fields, reading):
-                written = [_alternatives("--time-format", [time_format])] * bool(time_format)
+                written = [_alternatives("--time-format", [time_format])] if time_format else []
                 options.append(" ".join([*named, *written, "--sort"]))
     return options
 

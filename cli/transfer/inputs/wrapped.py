@@ -19,8 +19,8 @@ from allsource.storage.model.errors import InvalidRequest
 
 _IN_STRING = re.compile(rb'(?:[^"\\\n]++|\\.)*+')
 _WORD = re.compile(rb'[^\s,:"\[\]{}]*+')
-_TOKEN = re.compile(rb'("(?:[^"\\\n]++|\\.)*+")(\s*+:)?|[\[\]{}]')
-"""A bracket, or a string (group 1). The string is a key if a colon (group 2) follows."""
+_TOKEN = re.compile(rb'(?P<string>"(?:[^"\\\n]++|\\.)*+")(?P<colon>\s*+:)?|[\[\]{}]')
+"""A bracket, or a string. The string is a key if a colon follows."""
 _EMPTY_ARRAY = re.compile(rb"\[\s*+\]")
 _KEY_BYTES_MAX = 1 << 16
 _ARRAYS_MAX = 20
@@ -75,7 +75,7 @@ class _Text:
     def _enclosed(self) -> Iterator[bytes]:
         """Consume a string, an array or an object, and yield its text in pieces."""
         in_string = self.peek() == b'"'
-        at, depth = self._at + 1, int(not in_string)
+        at, depth = self._at + 1, (0 if in_string else 1)
         while depth or in_string:
             # `end_of` returns the offset at which the pattern's match ends.
             at = end_of(_IN_STRING if in_string else UNTIL_BRACKET, self._text, at)
@@ -101,8 +101,8 @@ class _Text:
         yield self._consume(at)
 
     def _consume(self, end: int) -> bytes:
-        passed, self._at = self._text[self._at : end], end
-        return passed
+        consumed, self._at = self._text[self._at : end], end
+        return consumed
 
     def _read_block(self) -> bool:
         block = next(self._blocks, b"")
@@ -222,20 +222,21 @@ def first_items(text: bytes) -> dict[str, Fields]:
     seen: set[tuple[bytes, ...]] = set()
     key = b'""'
     for token in islice(_TOKEN.finditer(text), _SEARCHED_TOKENS):
-        if token[1]:
-            key = token[1] if token[2] else key
+        if token["string"]:
+            key = token["string"] if token["colon"] else key
         elif token[0] in b"[{":
             outer, _, keys = opened[-1] if opened else (b"", 0, ())
             opened.append((token[0], token.start(), (*keys, key)[:_ARRAYS_MAX] if outer == b"{" else keys))
         elif len(opened) > 1:
             bracket, start, keys = opened.pop()
             outer, _, _ = opened[-1]
-            is_object_in_array = outer == b"[" and bracket == b"{"
-            if is_object_in_array and keys not in seen and len(keys) < _ARRAYS_MAX:
+            if keys in seen or len(keys) >= _ARRAYS_MAX:
+                continue
+            if outer == b"[" and bracket == b"{":
                 seen.add(keys)
                 with suppress(InvalidRequest, ValueError):
                     found[".".join(map(json.loads, keys))] = rawjson.members(text[start : token.end()])
-            elif _EMPTY_ARRAY.match(text, start) and keys not in seen and len(keys) < _ARRAYS_MAX:
+            elif _EMPTY_ARRAY.match(text, start):
                 with suppress(ValueError):
                     found[".".join(map(json.loads, keys))] = {}
     return found

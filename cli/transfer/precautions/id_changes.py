@@ -19,6 +19,7 @@ import struct
 from collections.abc import Iterable, Set
 from contextlib import aclosing, suppress
 from functools import partial
+from typing import NamedTuple
 
 from allsource.cli.event_text.event_fields import Fields, id_in
 from allsource.cli.event_text.records import Place
@@ -34,11 +35,10 @@ from allsource.client import AccessDenied, Event, InvalidRequest, NewEvent
 from allsource.storage.concurrency.tasks import for_each
 
 _SAMPLES = 100
-"""The first and last rows of this many streams are looked up, and up to as many evenly spaced rows."""
 _ROW = struct.Struct("<16s16s5q")
-"""An id, the `_other_form`, the hashes of the type and of the whole row, a time and a place."""
 _CANDIDATE = struct.Struct("<16s16s3q")
-"""A candidate id, the row's present id, the number of the candidate's field, and the row's `Place`."""
+_NO_FIELD = ""
+"""Stands for the field of a candidate that is the row's other form."""
 _OTHER_FIELD = (
     "stream {stream!r} has or had this event under the id that --id {field} gives it, so it would be stored"
     " twice. Repeat the earlier options, or pass that one. If that field does not identify the events,"
@@ -59,27 +59,27 @@ _OTHER_KIND = (
 )
 
 
-class IdChanges:
-    """Call `sample` and `add` with the rows, then `earlier_fields`, and then `check`.
+class _Candidate(NamedTuple):
+    """An id that a row may have had, as `_CANDIDATE` packs it."""
 
-    `field` is the value of `--id`. With `new_events`, only an equal row counts as imported. With
-    `undelete`, a deleted row may come back under another id.
-    """
+    id: bytes
+    present_id: bytes
+    field_number: int
+    line: int
+    item: int
 
-    def __init__(self, field: str | None, *, new_events: bool, undelete: bool) -> None:
-        self._field, self._new_events, self._undelete = field, new_events, undelete
-        self._candidates: dict[str, bytearray] = {}
-        self._field_numbers: dict[str, int] = {}
-        """Numbers the fields for `_CANDIDATE`. The empty name stands for a row's other form."""
-        self._rows: dict[str, bytearray] = {}
+
+class _Sample:
+    """The first and last rows of `_SAMPLES` streams, and up to as many evenly spaced rows."""
+
+    def __init__(self) -> None:
         self._first: dict[str, tuple[Stored, Fields]] = {}
         self._last: dict[str | None, tuple[Stored, Fields]] = {}
         """The last row of each sampled stream, and under None the last row of all other streams."""
         self._spaced: list[tuple[Stored, Fields]] = []
         self._count, self._spacing = 0, 1
 
-    def sample(self, item: Stored, row: Fields) -> None:
-        """Offer a row for the sample, which has first, last and evenly spaced rows."""
+    def offer(self, item: Stored, row: Fields) -> None:
         if len(self._first) < _SAMPLES:
             self._first.setdefault(item.stream, (item, row))
         self._last[item.stream if item.stream in self._first else None] = item, row
@@ -89,20 +89,41 @@ class IdChanges:
             self._spaced, self._spacing = self._spaced[::2], 2 * self._spacing
         self._count += 1
 
+    def rows(self) -> Iterable[tuple[Stored, Fields]]:
+        rows = (*self._first.values(), *self._last.values(), *self._spaced)
+        return {item.place: (item, row) for item, row in rows}.values()
+
+
+class IdChanges:
+    """Call `sample.offer` and `add` with the rows, then `earlier_fields`, and then `check`.
+
+    `field` is the value of `--id`. With `new_events`, only an equal row counts as imported. With
+    `undelete`, a deleted row may come back under another id.
+    """
+
+    def __init__(self, field: str | None, *, new_events: bool, undelete: bool) -> None:
+        self._field, self._new_events, self._undelete = field, new_events, undelete
+        self._candidates: dict[str, bytearray] = {}
+        self._field_numbers: dict[str, int] = {}
+        self._rows: dict[str, bytearray] = {}
+        self.sample = _Sample()
+
     def add(self, item: Stored, row: Fields, time_us: int, *, is_wrapped: bool) -> None:
         """Remember a row of an import with `--id`. `time_us` is 0 if it has no time. With `is_wrapped`, the
         whole row is the event's data."""
-        whole = hash(comparable(item.event.data)) if is_wrapped else 0
-        other = self._other_form(item, row)
-        type_ = hash(item.event.type) if is_from_field(item.event.id, self._field or "") else 0
-        if type_ or any(other):  # it has a field id or an other form; `NO_ID` is all zeros
-            packed = _ROW.pack(item.event.id, other, type_, whole, time_us, *item.place)
+        # A hash of 0 matches no event.
+        data_hash = hash(comparable(item.event.data)) if is_wrapped else 0
+        other_form = self._other_form(item, row)
+        has_field_id = is_from_field(item.event.id, self._field or "")
+        if has_field_id or other_form != NO_ID:
+            type_hash = hash(item.event.type) if has_field_id else 0
+            packed = _ROW.pack(item.event.id, other_form, type_hash, data_hash, time_us, *item.place)
             self._rows.setdefault(item.stream, bytearray()).extend(packed)
 
     def _other_form(self, item: Stored, row: Fields) -> bytes:
         """The row's other form of id; `NO_ID` if it has none."""
-        if (own := _own_id(row)) != item.event.id or self._field is None:
-            return own
+        if (uuid := _own_id(row)) != item.event.id or self._field is None:
+            return uuid
         with suppress(InvalidRequest):
             return field_id(item.stream, item.event.type, row, self._field)
         return NO_ID
@@ -110,10 +131,11 @@ class IdChanges:
     async def earlier_fields(self, destination: Destination) -> list[str]:
         """Add the sample's candidates, and return the other fields that an earlier `--id` has named. If
         there are any, pass every row to `add_earlier` before `check`."""
-        rows = () if self._new_events else (*self._first.values(), *self._last.values(), *self._spaced)
+        if self._new_events:
+            return []
         fields: set[str] = set()
-        for item, row in {item.place: (item, row) for item, row in rows}.values():
-            ids = possible_ids(item.stream, item.event.type, row) | {_own_id(row): ""}
+        for item, row in self.sample.rows():
+            ids = possible_ids(item.stream, item.event.type, row) | {_own_id(row): _NO_FIELD}
             fields.update(ids.values())
             if is_derived(item.event.id):  # lookups count towards a user's rate limits
                 for other, field in ids.items():
@@ -125,7 +147,7 @@ class IdChanges:
                 if (await destination.mark(0, field_mark(field))).position:
                     used.append(field)
 
-        await for_each(fields - {"", self._field or ""}, read)
+        await for_each(fields - {_NO_FIELD, self._field}, read)
         return used
 
     def add_earlier(self, item: Stored, row: Fields, fields: Iterable[str]) -> None:
@@ -135,46 +157,40 @@ class IdChanges:
                 other = field_id(item.stream, item.event.type, row, field)
                 self._add_candidate(item.stream, other, item.event.id, field, item.place)
 
-    def _add_candidate(self, stream: str, other: bytes, id_: bytes, field: str, place: Place) -> None:
-        if other not in (NO_ID, id_):
+    def _add_candidate(self, stream: str, id_: bytes, present_id: bytes, field: str, place: Place) -> None:
+        if id_ not in (NO_ID, present_id):
             number = self._field_numbers.setdefault(field, len(self._field_numbers))
-            self._candidates.setdefault(stream, bytearray()).extend(
-                _CANDIDATE.pack(other, id_, number, *place)
-            )
+            packed = _CANDIDATE.pack(id_, present_id, number, *place)
+            self._candidates.setdefault(stream, bytearray()).extend(packed)
 
     async def check(self, destination: Destination, complete: Set[str]) -> None:
         """Raise `InvalidRequest` if a row may be stored under another id. The `complete` streams have all
         their rows, and are skipped."""
-        destination = Destination(destination.client, destination.partitions)
+        destination = Destination(destination.client, destination.partitions)  # a copy, to change it
         destination.finds_kept_ids, erasures = True, Erasures(destination)
-        await for_each(
-            [each for each in self._candidates if each not in complete],
-            partial(self._check_candidates, destination, erasures),
-        )
+        streams = [each for each in self._candidates if each not in complete]
+        await for_each(streams, partial(self._check_candidates, destination, erasures))
         if self._field is not None:
             streams = [each for each in self._rows if each not in complete]
             await for_each(streams, partial(self._check_stream, destination, erasures, self._field))
 
     async def _check_candidates(self, destination: Destination, erasures: Erasures, stream: str) -> None:
         """Reject a row that the stream has or had only under another id."""
-        # In each row, [0] is the candidate id and [1] the id that the row gets now.
-        rows = list(_CANDIDATE.iter_unpack(self._candidates.pop(stream, b"")))
-        known_candidates = await _known(destination, stream, (row[0] for row in rows))
-        rows = [row for row in rows if row[0] in known_candidates]
-        if rows and (stored := await _read(destination, stream, self._field or "")) is not None:
-            rows = [row for row in rows if not stored.has(row[1])]
-            # With `--undelete`, a deleted row may come back unless it may be erased. `--new-events` allows
-            # that too.
+        candidates = list(map(_Candidate._make, _CANDIDATE.iter_unpack(self._candidates.pop(stream, b""))))
+        known_ids = await _known(destination, stream, (each.id for each in candidates))
+        candidates = [each for each in candidates if each.id in known_ids]
+        if candidates and (stored := await _read(destination, stream, self._field or "")) is not None:
+            candidates = [each for each in candidates if not stored.has(each.present_id)]
+            # `--undelete` lets a deleted row come back. If it may be erased, it also needs `--new-events`.
             if self._undelete and (self._new_events or not await erasures.may_concern(stream)):
-                rows = [row for row in rows if stored.has(row[0])]
-        known_present_ids = await _known(destination, stream, (row[1] for row in rows))
-        for _, id_, number, *place in rows:
-            if id_ not in known_present_ids:
-                field = list(self._field_numbers)[number]
-                why = _OTHER_FORM if field in ("", self._field) else _OTHER_FIELD
-                raise at_line(
-                    Place(*place), InvalidRequest(why.format(stream=stream, field=shlex.quote(field)))
-                )
+                candidates = [each for each in candidates if stored.has(each.id)]
+        known_present_ids = await _known(destination, stream, (each.present_id for each in candidates))
+        for candidate in candidates:
+            if candidate.present_id not in known_present_ids:
+                field = list(self._field_numbers)[candidate.field_number]
+                why = _OTHER_FORM if field in (_NO_FIELD, self._field) else _OTHER_FIELD
+                message = why.format(stream=stream, field=shlex.quote(field))
+                raise at_line(Place(candidate.line, candidate.item), InvalidRequest(message))
 
     async def _check_stream(
         self, destination: Destination, erasures: Erasures, field: str, stream: str
@@ -184,18 +200,18 @@ class IdChanges:
             return
         rows = self._rows[stream]
         # If the stream already uses this `--id`, undeleted copies may come from it, and raise no doubt.
-        is_in_use = stored.has_field_ids or any(stored.has(row[0]) for row in _ROW.iter_unpack(rows))
-        until_us = stored.originals_until_us if is_in_use else stored.others_until_us
-        for id_, other, type_, whole, time_us, *place in _ROW.iter_unpack(rows):
-            is_equal, has_other = whole in stored.data, any(other) and stored.has(other)
-            # -1 is before every time: without an event of its type, a row is not in doubt.
-            is_in_doubt = not self._new_events and time_us <= until_us.get(type_, -1)
-            if (has_other or is_equal or is_in_doubt) and not stored.has(id_):
-                why = _OTHER_FORM if has_other else _OTHER_KIND
-                message = why.format(stream=stream, has="has" if is_equal else "may have")
+        is_in_use = stored.has_field_ids or any(stored.has(row_id) for row_id, *_ in _ROW.iter_unpack(rows))
+        until_us = stored.originals_until_us if is_in_use else stored.imported_until_us
+        for row_id, other_form, type_hash, data_hash, time_us, *place in _ROW.iter_unpack(rows):
+            has_data = data_hash in stored.data
+            has_other_form = other_form != NO_ID and stored.has(other_form)
+            is_in_doubt = not self._new_events and type_hash in until_us and time_us <= until_us[type_hash]
+            if (has_other_form or has_data or is_in_doubt) and not stored.has(row_id):
+                why = _OTHER_FORM if has_other_form else _OTHER_KIND
+                message = why.format(stream=stream, has="has" if has_data else "may have")
                 raise at_line(Place(*place), InvalidRequest(message))
-            if stored.has_lost and any(other) and not stored.has(id_):
-                self._add_candidate(stream, other, id_, "", Place(*place))
+            if stored.has_lost and other_form != NO_ID and not stored.has(row_id):
+                self._add_candidate(stream, other_form, row_id, _NO_FIELD, Place(*place))
         await self._check_candidates(destination, erasures, stream)
 
 
@@ -227,7 +243,7 @@ class _StoredEvents:
         self.has_field_ids = False
         self.data: set[int] = set()
         """The hashes of the data of events whose ids an import may have computed."""
-        self.others_until_us: dict[int, int] = {}
+        self.imported_until_us: dict[int, int] = {}
         """By the hash of a type, up to which time a row is in doubt: that of the last imported event
         without this field's id, plus a margin for time zones."""
         self.originals_until_us: dict[int, int] = {}
@@ -244,7 +260,7 @@ class _StoredEvents:
             return
         # If the event is an undeleted copy, this prefix is the `copy_key` of its original id.
         self._keys.add(event.id[:COPY_KEY_BYTES])
-        self.others_until_us[hash(event.type)] = event.timestamp_us + ZONE_US
+        self.imported_until_us[hash(event.type)] = event.timestamp_us + ZONE_US
         # A copy's id ends in a version that is at most its own, so a larger number shows an original.
         if int.from_bytes(event.id[COPY_KEY_BYTES:]) > event.version:
             self.originals_until_us[hash(event.type)] = event.timestamp_us + ZONE_US

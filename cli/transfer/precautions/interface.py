@@ -12,9 +12,10 @@ from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.export_format.lines import Stored
 from allsource.cli.transfer.inputs.events import EventReader
 from allsource.cli.transfer.inputs.reading import Reading
+from allsource.cli.transfer.precautions.dated_rows import OTHER_OPTIONS
 from allsource.cli.transfer.precautions.forgotten import NO_ASSUMPTIONS, Assumptions, Forgotten, Verdict
 from allsource.cli.transfer.precautions.input_mark import InputMark
-from allsource.cli.transfer.precautions.resembling import OTHER_OPTIONS, Batches, ResemblingRows
+from allsource.cli.transfer.precautions.resembling import Batches, ResemblingRows
 from allsource.client import InvalidRequest
 
 __all__ = [
@@ -88,7 +89,7 @@ class Precautions:
     def must_note(self, events: Iterable[Stored]) -> bool:
         """Whether these events of an export must go through `note`. If not, the importer may read them in
         bulk."""
-        if not (self._by_version or self._mark.has_rows):
+        if not self._by_version and not self._mark.has_rows:  # the mark needs the first event
             return True
         return bool(streams := self.forgotten.streams) and any(each.stream in streams for each in events)
 
@@ -100,7 +101,8 @@ class Precautions:
             if self._is_past_check and reader.has_computed_id and not self._has_warned:
                 self._has_warned = True
                 self._warn(f"{record.place}: {_PIPE_UNCHECKED}")
-        if (self._in_export or self._is_past_check) and event.stream in self.forgotten.streams:
+        has_skipped_check = self._in_export or self._is_past_check
+        if has_skipped_check and event.stream in self.forgotten.streams:
             time_us = 0
             with suppress(InvalidRequest):  # a row that gets a new time need not have a valid one
                 time_us = reader.time_of(record, fields, in_export=self._in_export)

@@ -2,7 +2,7 @@
 
 The derived id of a row is a hash that includes the row's parsed time. The same row therefore gets another
 id under another format, and would be stored twice. Release 0.4 did not record its options, and a hash
-cannot be reversed. So `repeats` derives the id again for each time that the row could have meant, and
+cannot be reversed. So `other_reading` derives the id again for each time that the row could have meant, and
 compares it with the stored one.
 
 A guess counts only if the hash matches, and none is stored. A wrong one costs a hash, while a missing one
