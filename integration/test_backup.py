@@ -21,7 +21,7 @@ async def test_a_backup_of_postgres_continues_when_a_leader_is_killed(
     site.old = clusters.config(3, partitions=PARTITIONS, storage=storage)
     cluster = await clusters.adopt(site.old)
     await cluster.start_all()
-    cut, cuts = copying._Nodes.cut, []
+    cut, cuts = copying.Nodes.cut, []
 
     async def followed_by_a_kill(self):
         cuts.append(await cut(self))
@@ -30,7 +30,7 @@ async def test_a_backup_of_postgres_continues_when_a_leader_is_killed(
             cluster.kill(leader)
         return cuts[-1]
 
-    monkeypatch.setattr(copying._Nodes, "cut", followed_by_a_kill)
+    monkeypatch.setattr(copying.Nodes, "cut", followed_by_a_kill)
     async with connect(load_settings(site.old)) as site.client:
         await site.fill(50)
         await site.client.delete("s-7")

@@ -263,8 +263,7 @@ class Archive:
         segments = {segment.name: segment for manifest in kept for segment in manifest.segments()}
         # Nothing is known about the segments that an unfinished backup has not listed yet.
         unlisted = any(map(_SEGMENT.fullmatch, sizes.keys() - segments.keys() - plan.files.keys()))
-        # `segment.deletion` is all zeros if the segment has no deletion record.
-        if unlisted and any(any(segment.deletion) for segment in segments.values()):
+        if unlisted and any(segment.has_deletion for segment in segments.values()):
             return Remains(may_hold_deleted=True, clean_before_us=0)
         since_us = deleted_since(kept)  # the earliest deletion whose data they may still hold
         if since_us is None:

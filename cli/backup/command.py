@@ -13,9 +13,9 @@ from typing import Any, NamedTuple
 import click
 
 from allsource.cli.backup.archive import Archive, Findings, Pruning, Remains, describe_archived
-from allsource.cli.backup.copying import take_backup
 from allsource.cli.backup.manifest import BACKUPS, Manifest, deleted_since
 from allsource.cli.backup.stores import Archival, Archived, Retained
+from allsource.cli.backup.taking import take_backup
 from allsource.cli.backup.waiting import Waiting, newest_backup_age, waiting_deletions
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.loop import run_loop

@@ -1,11 +1,8 @@
-"""Takes a backup: copies each partition's log from its leader into segment files, up to a consistent cut.
+"""Copies each partition's log from its leader into segment files, up to a consistent cut.
 
 The copy proceeds in rounds. Each round finds a cut, and extends every log to it. Another round is needed if
 a leader has failed, or if a copied entry may have been scavenged because of a record after the cut
 (rule 119).
-
-An incremental backup, and one that resumes an interrupted command, simply start with the segments of the
-newest manifest. A *chain* is a full backup and those that build on it.
 """
 
 from __future__ import annotations
@@ -13,17 +10,16 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Mapping
-from contextlib import AsyncExitStack, suppress
+from contextlib import suppress
 from http import HTTPStatus
 from typing import NamedTuple
 
-import aiohttp
 import msgspec
 
 from allsource.cli.admin import AdminClient, AdminError
-from allsource.cli.backup.archive import Archive, describe_archived, id_after
+from allsource.cli.backup.archive import Archive
 from allsource.cli.backup.manifest import (
-    BACKUPS,
+    LOG_START,
     UNFINISHED,
     LogEnd,
     Manifest,
@@ -31,7 +27,6 @@ from allsource.cli.backup.manifest import (
     encode_segment,
     may_be_rewritten,
 )
-from allsource.cli.backup.stores import Archived
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.cut import find_cut
 from allsource.cli.output import note
@@ -42,6 +37,7 @@ from allsource.storage.model.entry import GAP, Entry, decode_entry, make_gap
 from allsource.storage.model.errors import AllsourceError, Corrupt, InvalidRequest, Unavailable
 from allsource.storage.model.history import history_at, lineage_of
 from allsource.storage.model.partition import GROUPS
+from allsource.storage.model.recovery.restore_point import Moment
 from allsource.storage.model.times import rfc3339
 
 SEGMENT_BYTES = 16 << 20
@@ -52,180 +48,19 @@ STALLED_ROUNDS_MAX = 6
 """The command gives up after this many consecutive rounds that fail and copy nothing."""
 ROUNDS_MAX = 100
 PAUSE_S = 0.5
-_TAKE_FULL = "take a backup with --full"
-
-
-class Taken(NamedTuple):
-    """The result of `take_backup`."""
-
-    manifest: Manifest
-    copied_bytes: int
-    resumed: bool
+TAKE_FULL = "take a backup with --full"
 
 
 class _NodeFailed(Exception):
     """A node cannot serve a partition now. The next round reads from the leader at that time."""
 
 
-async def take_backup(
-    target: Target,
-    archive: Archive,
-    *,
-    full: bool,
-    progress: Callable[[int, float | None], None],
-    allow_archived: bool = False,
-) -> Taken:
-    """Add a backup to the archive. `progress` receives the number of positions in each page, and the
-    completed fraction. Raises `AllsourceError` or `OSError`; what was copied by then is kept for the next
-    call."""
-    async with AsyncExitStack() as stack:
-        try:
-            nodes, empty = await _connect(target, stack)
-            manifest, resumed = await asyncio.to_thread(
-                _begin, archive, empty, full=full, allow_archived=allow_archived
-            )
-        except BaseException:
-            if full:
-                note("allsource: the full backup has not begun; repeat the command with --full")
-            raise
-        copy = _Copy(nodes, archive, manifest, progress, full=full)
-        try:
-            cut_at = await copy.run()
-        except BaseException:
-            with suppress(OSError):
-                await copy.suspend()
-            raise
-        manifest = await asyncio.to_thread(_finish, archive, manifest, resumed)
-        await nodes.report(time.monotonic() - cut_at)
-        return Taken(manifest, copy.copied_bytes, bool(resumed))
+class _PartitionCut(NamedTuple):
+    last_index: int
+    leader: str
 
 
-async def _connect(target: Target, stack: AsyncExitStack) -> tuple[_Nodes, Manifest]:
-    """The nodes of the cluster, and an empty manifest that describes it."""
-    async with target.connect() as client:
-        described = await client.cluster()
-    status = ClusterStatus.read(described)
-    timeout = aiohttp.ClientTimeout(connect=target.timeout_s, sock_read=target.timeout_s)
-    admin = await stack.enter_async_context(AdminClient(target.web, timeout, status.founding_id))
-    nodes = _Nodes(admin, target, status)
-    await nodes.check_access()
-    logs: list[list[Segment]] = [[] for _ in status.partitions]
-    return nodes, Manifest(
-        id="",
-        cluster=status.cluster,
-        cluster_id=described["cluster_id"],
-        founding_id=status.founding_id,
-        chain="",
-        taken="",
-        logs=logs,
-    )
-
-
-def _begin(archive: Archive, empty: Manifest, *, full: bool, allow_archived: bool) -> tuple[Manifest, str]:
-    """Store the unfinished manifest of a new backup. It builds on the newest backup, unless `full` is set
-    or that backup is in cold storage. Returns the manifest, and the id of the unfinished backup that it
-    resumes, if any."""
-    _check_same_cluster(archive, empty, warns=True)
-    while True:
-        history = archive.history()
-        newest_id, newest_folder = history[-1] if history else ("", "")
-        backup_id = id_after(newest_id)
-        manifest = msgspec.structs.replace(empty, id=backup_id, chain=backup_id)
-        if full or not history:
-            archive.save(manifest, UNFINISHED)
-            return manifest, ""
-        try:
-            base = archive.manifest(newest_id, newest_folder)
-        except FileNotFoundError:  # another command has just completed or removed it
-            continue
-        except Corrupt as error:
-            raise Corrupt(f"{error.message}; {_TAKE_FULL}") from None
-        except Archived:
-            note("allsource: the manifest of the newest backup is archived, so this one begins a new chain")
-            full = True
-            continue
-        if not base.is_of(manifest.cluster_id, manifest.founding_id):
-            raise _another_cluster(archive, base)
-        archive.check_present(base.segments(), _TAKE_FULL)
-        if not allow_archived and (archived := archive.archived(base.segments())):
-            note(
-                f"allsource: the newest backup needs {describe_archived(archived)}, so this one begins a"
-                " new chain; --allow-archived would continue the old one"
-            )
-            full = True
-            continue
-        manifest.chain, manifest.logs = base.chain, base.logs
-        archive.save(manifest, UNFINISHED)
-        # If the base still exists, a `prune` that removes it will see the new manifest, and keep the
-        # segments.
-        if base.id in dict(archive.history()):
-            return manifest, base.id if newest_folder == UNFINISHED else ""
-        archive.discard(backup_id, UNFINISHED)
-
-
-def _finish(archive: Archive, manifest: Manifest, resumed: str) -> Manifest:
-    """Store the final manifest, and return it. If a later backup has finished first, `prune` may have
-    removed this backup's segments. This backup is then withdrawn, and the later manifest is returned."""
-    _check_same_cluster(archive, manifest)
-    # Ids sort by age. Each check lists them again, because another backup can finish at any moment.
-    if _newest(archive) < manifest.id:
-        try:
-            archive.check_present(manifest.segments(), _TAKE_FULL)
-            archive.save(manifest, BACKUPS)
-        except Corrupt:
-            if _newest(archive) < manifest.id:
-                raise
-    if _newest(archive) > manifest.id:
-        archive.discard(manifest.id, BACKUPS)
-        later = _newest_manifest(archive)
-    else:
-        later = manifest
-    for backup_id in filter(None, (manifest.id, resumed)):
-        archive.discard(backup_id, UNFINISHED)
-    if later.chain < manifest.chain:  # it continues an older chain, so it is no substitute for this backup
-        raise Unavailable(f"the incremental backup {later.id} ran at the same time; {_TAKE_FULL} again")
-    return later
-
-
-def _newest(archive: Archive) -> str:
-    return max(archive.ids(), default="")
-
-
-def _newest_manifest(archive: Archive) -> Manifest:
-    """Read the newest manifest, and retry if it is withdrawn between the listing and the read."""
-    while True:
-        newest = _newest(archive)
-        try:
-            return archive.manifest(newest)
-        except FileNotFoundError:
-            if _newest(archive) == newest:
-                raise
-
-
-def _check_same_cluster(archive: Archive, manifest: Manifest, *, warns: bool = False) -> None:
-    """Raise `InvalidRequest` if the newest readable backup at the destination is of another cluster."""
-    is_archived = False
-    for backup_id in reversed(archive.ids()):
-        try:
-            other = archive.manifest(backup_id)
-        except (Corrupt, FileNotFoundError, Archived) as error:
-            is_archived |= isinstance(error, Archived)
-            continue
-        if not other.is_of(manifest.cluster_id, manifest.founding_id):
-            raise _another_cluster(archive, other)
-        return
-    if is_archived and warns:
-        note(f"warning: the manifests in {archive.destination} are archived, and may be another cluster's")
-
-
-def _another_cluster(archive: Archive, other: Manifest) -> InvalidRequest:
-    return InvalidRequest(
-        f"{archive.destination} holds backups of another cluster ({other.cluster!r}, id {other.cluster_id},"
-        f" founding id {other.founding_id or 'unknown'}); choose another destination"
-    )
-
-
-class _Nodes:
+class Nodes:
     """The backup routes of a cluster's nodes."""
 
     def __init__(self, admin: AdminClient, target: Target, status: ClusterStatus) -> None:
@@ -248,23 +83,23 @@ class _Nodes:
         failures = []
         for node in self._addresses:
             try:
-                await self._ask(node, "/cut", {"hold": False})  # pauses no appends
+                await self._request(node, "/cut", {"hold": False})  # pauses no appends
                 return
             except _NodeFailed as error:
                 failures.append(str(error))
         raise Unavailable(f"no node serves backups ({'; '.join(failures)}); nothing was changed")
 
-    async def cut(self) -> list[tuple[int, str]]:
+    async def cut(self) -> list[_PartitionCut]:
         """For each partition, its index in a consistent cut and its leader. Raises `_NodeFailed`."""
         timeout_s = self._target.timeout_s
         cut = await find_cut(self._admin, self._addresses, "/v1/backup/cut", self._partitions, timeout_s)
         if cut.indexes is None:
             raise _NodeFailed(f"no consistent cut: {cut.failure}")
-        return list(zip(cut.indexes, cut.leaders, strict=True))
+        return [_PartitionCut(*pair) for pair in zip(cut.indexes, cut.leaders, strict=True)]
 
     async def page(self, node: str, partition: int, first: int, last: int) -> tuple[LogPage, list[Entry]]:
         """A page and its verified entries. Raises `_NodeFailed`."""
-        body = await self._ask(node, f"/logs/{partition}?from={first}&to={last}")
+        body = await self._request(node, f"/logs/{partition}?from={first}&to={last}")
         try:
             page = msgspec.msgpack.decode(body, type=LogPage)
             return page, [decode_entry(record) for record in page.records]
@@ -273,10 +108,10 @@ class _Nodes:
 
     async def report(self, age_s: float) -> None:
         """Tell the nodes that a backup is complete (rule 118). A failure is ignored."""
-        asked = [self._ask(node, "/done", {"age_s": age_s}) for node in self._addresses]
-        await asyncio.gather(*asked, return_exceptions=True)
+        requests = [self._request(node, "/done", {"age_s": age_s}) for node in self._addresses]
+        await asyncio.gather(*requests, return_exceptions=True)
 
-    async def _ask(self, node: str, path: str, body: Mapping[str, object] | None = None) -> bytes:
+    async def _request(self, node: str, path: str, body: Mapping[str, object] | None = None) -> bytes:
         method = "GET" if body is None else "POST"
         try:
             return await self._admin.request(method, self._addresses[node], f"/v1/backup{path}", body)
@@ -288,12 +123,12 @@ class _Nodes:
             raise _NodeFailed(f"{node}: {error.reason}") from None
 
 
-class _Copy:
+class LogCopier:
     """Extends the logs of an unfinished manifest."""
 
     def __init__(
         self,
-        nodes: _Nodes,
+        nodes: Nodes,
         archive: Archive,
         manifest: Manifest,
         progress: Callable[[int, float | None], None],
@@ -310,7 +145,7 @@ class _Copy:
         self._slots = asyncio.Semaphore(PARTITIONS_AT_ONCE)
         self._saved_at = time.monotonic()
         self._saving: asyncio.Future[None] | None = None
-        self._indexes_read = self._indexes_wanted = 0
+        self._indexes_read = self._indexes_wanted = 0  # for `progress`
         self._failures: dict[str, str] = {}
         """By node, why it failed in this round."""
 
@@ -318,16 +153,16 @@ class _Copy:
         """Copy until the logs end at a consistent cut. Returns its time, by `time.monotonic`."""
         stalled, failure = 0, ""
         for _ in range(ROUNDS_MAX):
-            copied, cut_at = self.copied_bytes, time.monotonic()
+            bytes_before, cut_at = self.copied_bytes, time.monotonic()
             self._manifest.taken = rfc3339(time.time_ns() // 1000)
             try:
                 if await self._round(await self._nodes.cut()):
-                    await self._saved()
+                    await self._wait_for_save()
                     return cut_at
                 failure = "scavenging keeps changing the newest records"
             except _NodeFailed as error:
                 failure = str(error)
-                stalled = stalled + 1 if self.copied_bytes == copied else 0
+                stalled = stalled + 1 if self.copied_bytes == bytes_before else 0
                 if stalled >= STALLED_ROUNDS_MAX:
                     break
                 note(f"allsource: {failure}; retrying")
@@ -339,16 +174,16 @@ class _Copy:
     async def suspend(self) -> None:
         """Store the progress for the next command, or leave no trace if there is none. The start of a
         full backup counts as progress, because the next command would otherwise continue the old chain."""
-        await self._saved()
+        await self._wait_for_save()
         if self._has_written or self._is_full:
             await asyncio.to_thread(self._archive.save, self._manifest, UNFINISHED)
         else:
             await asyncio.to_thread(self._archive.discard, self._manifest.id, UNFINISHED)
 
-    async def _round(self, cut: list[tuple[int, str]]) -> bool:
+    async def _round(self, cut: list[_PartitionCut]) -> bool:
         """Extend the logs to the cut, and return whether that completes the backup."""
         self._failures.clear()
-        missing = sum(index - self._manifest.end(p).index for p, (index, _) in enumerate(cut))
+        missing = sum(each.last_index - self._manifest.end(p).index for p, each in enumerate(cut))
         self._indexes_wanted = self._indexes_read + missing
         tasks = [asyncio.create_task(self._extend(p, last, leader)) for p, (last, leader) in enumerate(cut)]
         try:
@@ -364,8 +199,10 @@ class _Copy:
     async def _extend(self, partition: int, last: int, node: str) -> bool:
         """Run `_copy_log` once a slot is free. A failure skips the node for the rest of the round."""
         async with self._slots:
+            if node in self._failures:
+                return False
             try:
-                return node not in self._failures and await self._copy_log(partition, last, node)
+                return await self._copy_log(partition, last, node)
             except _NodeFailed as error:
                 self._failures[node] = str(error)
                 return False
@@ -377,36 +214,39 @@ class _Copy:
         Only the scavenging by `node` itself matters. It was the leader at the cut, so any entry that it
         received from a peer was scavenged before the cut.
         """
-        # `rewritten_as_of` is the highest index of a record that may have caused such scavenging.
-        end, rewritten_as_of, size = self._manifest.end(partition), last, 0
-        entries: list[Entry] = []
-        cleared: list[tuple[int, int]] = []
+        rewritten_as_of = last  # the highest index of a record that may have caused such scavenging
+        end, buffer = self._manifest.end(partition), _SegmentBuffer()
         while True:  # read a page even if there is nothing to copy, to detect a changed history
-            page, new = await self._nodes.page(node, partition, end.index + 1, last)
-            if end.index > last or not _continues(end, page, new):
+            page, received = await self._nodes.page(node, partition, end.index + 1, last)
+            new = _continuation(end, page, received) if end.index <= last else None
+            if new is None:
                 raise InvalidRequest(
                     f"partition {partition} has another history than in {self._archive.destination}, as"
-                    f" after `unsafe-recover`; {_TAKE_FULL}, or choose another destination"
+                    f" after `unsafe-recover`; {TAKE_FULL}, or choose another destination"
                 )
             if any(map(may_be_rewritten, new)):
                 rewritten_as_of = max(rewritten_as_of, page.rewritten_as_of, new[-1].index)
             if new:
                 self._indexes_read += new[-1].index - end.index
                 self._progress(sum(entry.count for entry in new), self._indexes_read / self._indexes_wanted)
-                # The page's lineage says to which history each index belongs.
-                end = LogEnd.at(new[-1], history_at(lineage_of(page.lineage), new[-1].index))
-                entries += new
-                cleared.append(_cleared_before(page, new))
-                size += sum(len(entry.record) for entry in new)
-            if entries and (size >= SEGMENT_BYTES or end.index >= last):
-                times, indexes = zip(*cleared, strict=True)
-                before, cut = (min(times), min(indexes)), (self._manifest.taken_us, last)
+                end = LogEnd.at(new[-1], _history_of(page, new[-1].index))
+                buffer.add(page, new)
+            is_at_cut = end.index >= last
+            if buffer.entries and (is_at_cut or buffer.size >= SEGMENT_BYTES):
+                cut = Moment(self._manifest.taken_us, last)
                 await self._store(
                     partition,
-                    *encode_segment(self._manifest.id, entries, end, rewritten_as_of, before, cut),
+                    *encode_segment(
+                        self._manifest.id,
+                        buffer.entries,
+                        end,
+                        rewritten_as_of,
+                        buffer.cleared_before(),
+                        cut,
+                    ),
                 )
-                entries, cleared, size = [], [], 0
-            if end.index >= last:
+                buffer = _SegmentBuffer()
+            if is_at_cut:
                 return rewritten_as_of == last
 
     async def _store(self, partition: int, segment: Segment, content: bytes) -> None:
@@ -422,38 +262,63 @@ class _Copy:
             self._saving = asyncio.ensure_future(
                 asyncio.to_thread(self._archive.save, snapshot, UNFINISHED)
             )
-            await self._saved()
+            await self._wait_for_save()
 
-    async def _saved(self) -> None:
+    async def _wait_for_save(self) -> None:
         """Wait for the manifest that is being written, so that it cannot replace a later one."""
         if self._saving is not None:
             await asyncio.shield(self._saving)
 
 
-def _cleared_before(page: LogPage, entries: list[Entry]) -> tuple[int, int]:
-    """The timestamp and index before which all deleted data is gone from these entries. Zeros if a group's
-    stored error may still quote such data (rule 107)."""
-    errors = (
+class _SegmentBuffer:
+    """The pages that will make up the next segment."""
+
+    def __init__(self) -> None:
+        self.entries: list[Entry] = []
+        self.size = 0
+        self._cleared: list[Moment] = []
+
+    def add(self, page: LogPage, entries: list[Entry]) -> None:
+        self.entries += entries
+        self.size += sum(len(entry.record) for entry in entries)
+        may_quote_deleted_data = page.keeps_errors and _has_stored_errors(entries)  # rule 107
+        self._cleared.append(LOG_START if may_quote_deleted_data else Moment(*page.cleared_before))
+
+    def cleared_before(self) -> Moment:
+        """No page holds data that was deleted before this."""
+        timestamps, indexes = zip(*self._cleared, strict=True)
+        return Moment(min(timestamps), min(indexes))
+
+
+def _has_stored_errors(entries: list[Entry]) -> bool:
+    """Whether a consumer group has stored the text of an error in these entries."""
+    return any(
         error_in(event.type, event.data)
         for entry in entries
         for located in entry.located_parts()
         if located.part.stream.startswith(GROUPS)
         for event in entry.events_of(located)
     )
-    return (0, 0) if page.keeps_errors and any(errors) else page.cleared_before
 
 
-def _continues(end: LogEnd, page: LogPage, entries: list[Entry]) -> bool:
-    """Whether the page continues a log with this end. If `entries` begins with a gap (merged, scavenged
-    entries) that overlaps the log, the gap is shortened in place."""
-    history = history_at(lineage_of(page.lineage), end.index)
+def _history_of(page: LogPage, index: int) -> int:
+    """The id of the history to which an index belongs in the node's log."""
+    return history_at(lineage_of(page.lineage), index)
+
+
+def _continuation(end: LogEnd, page: LogPage, entries: list[Entry]) -> list[Entry] | None:
+    """The page's entries as they follow a log with this end. None if the node has another history."""
+    history = _history_of(page, end.index)
     if end.index and (page.previous_term, history) != (end.term, end.history):
-        return False
-    if entries and (gap := entries[0]).kind == GAP and gap.first_index <= end.index:
+        return None
+    if entries and entries[0].kind == GAP and entries[0].first_index <= end.index:
+        # Scavenging has merged copied entries and new ones into one gap. Keep only its new part.
+        gap, *rest = entries
         if not gap.first_position <= end.next_position <= gap.next_position:
-            return False
-        entries[0] = make_gap(gap, end.index + 1, end.next_position)
-    return all(
-        before.is_followed_by(entry)
-        for before, entry in zip([end, *map(LogEnd.at, entries)], entries, strict=False)
-    )
+            return None
+        entries = [make_gap(gap, end.index + 1, end.next_position), *rest]
+    for entry in entries:
+        if not end.is_followed_by(entry):
+            return None
+        end = LogEnd.at(entry)
+    return entries

@@ -33,8 +33,7 @@ def find_deletion(archive: Archive, manifests: Sequence[Manifest], stream: str) 
     oldest_backup_with: dict[Segment, Manifest] = {}
     for manifest in manifests:
         for segment in manifest.logs[partition_of(stream, len(manifest.logs))]:
-            # `deletion` is the timestamp and index of the file's last deletion record, or zeros.
-            if any(segment.deletion):
+            if segment.has_deletion:
                 oldest_backup_with.setdefault(segment, manifest)
     backups_with: dict[UserDeletion, list[Manifest]] = {}
     # Read the files with the newest deletions first.
@@ -45,8 +44,7 @@ def find_deletion(archive: Archive, manifests: Sequence[Manifest], stream: str) 
             found = [each for entry in archive.entries(segment) for each in user_deletions(entry, stream)]
         except (Corrupt, Archived):
             # An unreadable file matters only if it may have a newer deletion than those found.
-            # A `UserDeletion`'s first two fields are its timestamp and index too.
-            if not backups_with or segment.deletion > max(backups_with)[:2]:
+            if not backups_with or segment.deletion > max(backups_with).moment:
                 raise
             continue
         for deletion in found:

@@ -20,12 +20,14 @@ from allsource.cluster.membership.replica_names import generation_of
 from allsource.storage.model.entry import CONFIG, GAP, Configuration, Entry, decode_entry
 from allsource.storage.model.errors import Corrupt, StorageFault
 from allsource.storage.model.partition import DELETION_MARKS
-from allsource.storage.model.recovery.restore_point import periods_ahead
+from allsource.storage.model.recovery.restore_point import Moment, PeriodAhead, periods_ahead
 from allsource.storage.model.times import as_microseconds, read_time
 
 FORMAT = 1
 SEGMENTS, BACKUPS, UNFINISHED = "segments", "backups", "unfinished"
 ID = r"[0-9]{8}-[0-9a-f]{8}"
+LOG_START = Moment(0, 0)
+"""Precedes every entry."""
 _LENGTH = struct.Struct(">I")
 
 
@@ -65,20 +67,32 @@ class Segment(msgspec.Struct, frozen=True, omit_defaults=True):
     highest_copy: int = 0
     """The highest replica number in its Raft configurations. That number tells a node's successive replicas
     of a partition apart (replication rule 41)."""
-    deletion: tuple[int, int] = (0, 0)
-    """The timestamp and index of its last deletion record; zeros if it has none."""
+    deletion: Moment = LOG_START
+    """Its last deletion record, if it `has_deletion`."""
     rewritten: int = 0
     """The first index that scavenging may have changed, or 0."""
     rewritten_as_of: int = 0
     """The highest index of a record that may have caused such a change (rule 119)."""
-    cleared_before: tuple[int, int] = (0, 0)
-    """A timestamp and an index. The file holds no data that was deleted before them. Zeros if unknown."""
-    cut: tuple[int, int] | None = None
+    cleared_before: Moment = LOG_START
+    """The file holds no data that was deleted before this. `LOG_START` promises nothing."""
+    cut: Moment | None = None
     """The time and this partition's index of the cut for which the file was copied. That time is by the
     clock of the machine that ran the backup. Release 0.4 does not record it."""
-    ahead: tuple[tuple[int, int], ...] = ()
-    """The periods in which the log's timestamps were ahead of the leader's clock, as `(clock's time, log's
-    time)`."""
+    ahead: tuple[PeriodAhead, ...] = ()
+    """The periods in which the log's timestamps were ahead of the leader's clock."""
+
+    @property
+    def has_deletion(self) -> bool:
+        """Whether it has a deletion record."""
+        return self.deletion != LOG_START
+
+    def deletes_after(self, end: LogEnd) -> bool:
+        """Whether it has a deletion record after `end`."""
+        return self.deletion > Moment(end.timestamp_us, end.index)
+
+    def may_lack_data_as_of(self, index: int) -> bool:
+        """Whether a record after `index` may have caused the scavenging of an entry up to `index`."""
+        return 0 < self.rewritten <= index < self.rewritten_as_of
 
 
 class Manifest(msgspec.Struct):
@@ -121,7 +135,7 @@ class Manifest(msgspec.Struct):
         )
 
 
-def periods_in(log: Iterable[Segment]) -> set[tuple[int, int]]:
+def periods_in(log: Iterable[Segment]) -> set[PeriodAhead]:
     """All `ahead` periods of a partition's segments."""
     return {period for segment in log for period in segment.ahead}
 
@@ -136,7 +150,7 @@ def deleted_since(manifests: Iterable[Manifest]) -> int | None:
     logs: dict[int, list[tuple[Segment, int]]] = {}
     for manifest in manifests:
         for partition, log in enumerate(manifest.logs):
-            cut = manifest.taken_us, manifest.end(partition).index
+            cut = Moment(manifest.taken_us, manifest.end(partition).index)
             ahead = periods_in(log)
             for segment in log:
                 # Only the files of the chain's first cut are checked for a clock that was ahead. Those were
@@ -145,43 +159,42 @@ def deleted_since(manifests: Iterable[Manifest]) -> int | None:
                 clean_us = _clean_before(segment, manifest.id, cut, periods)
                 logs.setdefault(partition, []).append((segment, clean_us))
     segments = [segment for listed in logs.values() for segment, _ in listed]
-    has_deletions = any(any(each.deletion) for each in segments)
-    if has_deletions and any(each.cleared_before == (0, 0) for each in segments):
+    has_deletions = any(each.has_deletion for each in segments)
+    if has_deletions and any(each.cleared_before == LOG_START for each in segments):
         return 0  # a group's error in such a segment can quote a deleted event of any partition (rule 107)
     times = []
     for listed in logs.values():
-        if deletions := [segment.deletion for segment, _ in listed if any(segment.deletion)]:
+        if deletions := [segment.deletion for segment, _ in listed if segment.has_deletion]:
             # Find the segments that were not cleared up to the newest deletion. Times are compared as well
             # as indexes, because a forced recovery reuses indexes.
-            newest_us, highest_index = map(max, zip(*deletions, strict=True))
+            newest_us = max(deletion.timestamp_us for deletion in deletions)
+            highest_index = max(deletion.log_index for deletion in deletions)
             for segment, clean_us in listed:
-                time_us, index = segment.cleared_before
-                if highest_index >= index or newest_us > time_us:
+                cleared = segment.cleared_before
+                if cleared.log_index <= highest_index or cleared.timestamp_us < newest_us:
                     times.append(clean_us)
     return min(times, default=None)
 
 
-def _clean_before(
-    segment: Segment, backup_id: str, cut: tuple[int, int], ahead: set[tuple[int, int]]
-) -> int:
+def _clean_before(segment: Segment, backup_id: str, backup_cut: Moment, ahead: set[PeriodAhead]) -> int:
     """The time before which a segment holds no deleted data, or 0 if a wrong clock makes it unknown.
 
     `cleared_before` is a node's timestamp, so it is trusted only up to the time at which the segment was
-    copied. `backup_id` and `cut` (a time and an index) belong to a backup that lists the segment, and
-    `ahead` has the periods in which the log's time was ahead.
+    copied. `backup_id` and `backup_cut` belong to a backup that lists the segment.
     """
-    time_us, index = segment.cleared_before
-    # The time of the copy is known if the segment records it, or if this backup wrote the segment.
-    if segment.cut or backup_id in segment.name:
-        cut_us, cut_index = segment.cut or cut
-        is_ahead = time_us > cut_us or any(low < time_us < high for low, high in ahead)
+    clean_us, uncleared_index = segment.cleared_before
+    is_written_by_backup = backup_id in segment.name
+    if segment.cut or is_written_by_backup:
+        copied = segment.cut or backup_cut
+        is_ahead = clean_us > copied.timestamp_us or any(
+            period.clock_us < clean_us < period.log_us for period in ahead
+        )
         # An uncleared deletion before the cut is dated in the future, so its real time is unknown.
-        if index <= cut_index and is_ahead:
+        if uncleared_index <= copied.log_index and is_ahead:
             return 0
-        time_us = min(time_us, cut_us)
-    taken_us, _ = cut  # 0 if the backup has no cut yet
-    is_dated_after_backup = 0 < taken_us < time_us
-    return 0 if is_dated_after_backup else time_us
+        clean_us = min(clean_us, copied.timestamp_us)
+    is_dated_after_backup = 0 < backup_cut.timestamp_us < clean_us  # an unfinished backup may have no time
+    return 0 if is_dated_after_backup else clean_us
 
 
 class _File(msgspec.Struct):
@@ -218,8 +231,8 @@ def encode_segment(
     entries: Sequence[Entry],
     end: LogEnd,
     rewritten_as_of: int,
-    cleared_before: tuple[int, int],
-    cut: tuple[int, int] | None = None,
+    cleared_before: Moment,
+    cut: Moment | None = None,
 ) -> tuple[Segment, bytes]:
     """The description and the content of a segment file."""
     content = b"".join(
@@ -238,7 +251,8 @@ def encode_segment(
             (generation_of(name) for config in configurations for name in config.members()), default=0
         ),
         deletion=max(
-            ((entry.timestamp_us, entry.index) for entry in entries if _deletes(entry)), default=(0, 0)
+            (Moment(entry.timestamp_us, entry.index) for entry in entries if _deletes(entry)),
+            default=LOG_START,
         ),
         rewritten=rewritten,
         rewritten_as_of=rewritten_as_of if rewritten else 0,
@@ -273,7 +287,7 @@ def may_be_rewritten(entry: Entry) -> bool:
     """
     return entry.needs_deletions and (
         entry.kind == GAP
-        or not all(part.marks and part.marks[0].name.startswith(DELETION_MARKS) for part in entry.appends)
+        or not all(each.marks and each.marks[0].name.startswith(DELETION_MARKS) for each in entry.appends)
     )
 
 

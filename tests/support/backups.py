@@ -9,7 +9,7 @@ from contextlib import closing
 
 from allsource.cli.app import run
 from allsource.cli.backup.archive import Archive
-from allsource.cli.backup.copying import take_backup
+from allsource.cli.backup.taking import take_backup
 from allsource.cli.targets import find_target
 from allsource.client import NewEvent
 from allsource.cluster.protocol.requests import AppendResult

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from allsource.storage.model.deletion.deletions import Deletion, DeletionState, record_in
 from allsource.storage.model.entry import EVENTS, Entry, NewAppend, make_entry
 from allsource.storage.model.partition import DELETIONS
+from allsource.storage.model.recovery.restore_point import Moment
 from allsource.storage.model.times import rfc3339
 
 
@@ -22,6 +23,11 @@ class UserDeletion(NamedTuple):
     """The stream's first remaining version after it."""
     operation: str
 
+    @property
+    def moment(self) -> Moment:
+        """Where its entry is in the log."""
+        return Moment(self.timestamp_us, self.log_index)
+
     def describe(self, stream: str) -> str:
         """What was done, and when."""
         what = "deleted" if self.operation == "delete" else f"truncated before version {self.first_version}"
@@ -34,7 +40,8 @@ def user_deletions(entry: Entry, stream: str) -> Iterator[UserDeletion]:
         # A deletion record is the first chunk of an append to a deletion stream. It holds the command, and
         # the stream's state after it. A scavenged record has no chunks.
         if append.parts and append.parts[0].stream.startswith(DELETIONS) and append.parts[0].chunks:
-            command, state = record_in(entry.content(ordinal)[0][0])
+            chunks_of_first_part = entry.content(ordinal)[0]
+            command, state = record_in(chunks_of_first_part[0])
             if command.stream == stream and _is_by_user(command, state):
                 yield UserDeletion(
                     entry.timestamp_us, entry.index, ordinal, state.first_version, command.operation

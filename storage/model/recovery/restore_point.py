@@ -33,6 +33,20 @@ a checkpoint's snapshot and its timestamp."""
 _AHEAD_MARKS = "clock:ahead/"
 
 
+class Moment(NamedTuple):
+    """A point in one partition's log. The time sorts first, because a forced recovery reuses indexes."""
+
+    timestamp_us: int
+    log_index: int
+
+
+class PeriodAhead(NamedTuple):
+    """A log's timestamps had already reached `log_us` when a clock showed `clock_us`."""
+
+    clock_us: int
+    log_us: int
+
+
 class LogSummary(NamedTuple):
     """One partition's log in one checkpoint."""
 
@@ -95,30 +109,32 @@ def choose_restore_point(
         for candidate in sources
         if candidate.cut and len(candidate.cut) == partitions
     )
-    name = cuts[-1][1] if cuts else ""  # of the backup with the newest cut
-    # A cut of that backup is usable if the longest log of every partition reaches it.
-    usable = [cut for _, of, cut in cuts if of == name and all(map(int.__le__, cut, longest))]
-    if usable and usable[-1] == longest:
-        return RestorePoint(longest)
+
+    def without_cut(reason: str) -> RestorePoint:
+        return RestorePoint(longest, reason, _horizon(sources, longest))
+
+    def unreached_partitions(cut: Sequence[int]) -> list[int]:
+        return [partition for partition, index in enumerate(cut) if index > longest[partition]]
+
     if not cuts:
-        no_cut = "the checkpoints contain no cut"
-    elif not usable:
-        _, _, newest_cut = cuts[-1]
-        short = ", ".join(str(p) for p, index in enumerate(newest_cut) if index > longest[p])
-        no_cut = f"no checkpoint reaches the cut of {name!r} in partition {short}; name one of every node"
-    elif all_events:
-        no_cut = "all events were asked for"
-    elif newer := [
-        candidate.name
-        for candidate in sources
-        if candidate.name != name and _exceeds(candidate, usable[-1])
-    ]:
-        no_cut = (
-            f"the checkpoint {min(newer)!r} has events after the cut of {name!r}; omit it to use the cut"
+        return without_cut("the checkpoints contain no cut")
+    _, backup, newest_cut = cuts[-1]
+    usable = [cut for _, name, cut in cuts if name == backup and not unreached_partitions(cut)]
+    if not usable:
+        short = ", ".join(map(str, unreached_partitions(newest_cut)))
+        return without_cut(
+            f"no checkpoint reaches the cut of {backup!r} in partition {short}; name one of every node"
         )
-    else:
-        return RestorePoint(usable[-1])
-    return RestorePoint(longest, no_cut, _horizon(sources, longest))
+    cut = usable[-1]
+    if cut == longest:
+        return RestorePoint(cut)
+    if all_events:
+        return without_cut("all events were asked for")
+    if newer := [source.name for source in sources if source.name != backup and _exceeds(source, cut)]:
+        return without_cut(
+            f"the checkpoint {min(newer)!r} has events after the cut of {backup!r}; omit it to use the cut"
+        )
+    return RestorePoint(cut)
 
 
 def _exceeds(source: RestoreSource, cut: Sequence[int]) -> bool:
@@ -139,7 +155,7 @@ def _complete_until(sources: Sequence[RestoreSource], partition: int, end: int) 
     longest = [(source, log) for source, log in copies if log.commit == end]
     quorum = max(log.voters for _, log in longest) // 2 + 1
     # No later entry was committed while a quorum of the logs ended here.
-    ended: dict[str, int] = {}
+    ended: dict[str, int] = {}  # by node, the latest time at which its log had nothing after `end`
     for source, log in copies:
         if log.last_index <= end:
             ended[source.node] = max(source.snapshot_us, ended.get(source.node, 0))
@@ -159,14 +175,14 @@ def ahead_mark(newest_us: int, now_us: int) -> Mark | None:
     return Mark(f"{_AHEAD_MARKS}{newest_us // 1_000_000}", max(now_us, 1), 0)
 
 
-def periods_ahead(entries: Iterable[Entry]) -> Iterator[tuple[int, int]]:
-    """Yield `(clock's time, log's time)` for each `ahead_mark`. There is one mark per second of the log's
-    time, so that time is rounded up."""
+def periods_ahead(entries: Iterable[Entry]) -> Iterator[PeriodAhead]:
+    """Yield a period for each `ahead_mark`. There is one mark per second of the log's time, so that time is
+    rounded up."""
     for entry in entries:
         for append in entry.appends:
             for mark in append.marks:
                 if mark.name.startswith(_AHEAD_MARKS):
-                    yield mark.position, (entry.timestamp_us // 1_000_000 + 1) * 1_000_000
+                    yield PeriodAhead(mark.position, (entry.timestamp_us // 1_000_000 + 1) * 1_000_000)
 
 
 class GroupRewind:
@@ -199,7 +215,8 @@ class GroupRewind:
             if any(other.name == deleted_mark(group) for other in marks):
                 self._groups.pop(group, None)  # the group has no position until it begins
             elif is_after_horizon and group in self._groups:
-                self._groups[group] = min(self._groups[group][0], mark.position), mark
+                lowest, _ = self._groups[group]
+                self._groups[group] = min(lowest, mark.position), mark
             elif is_after_horizon and self._is_scavenged and not sets_position(marks):
                 # The position at the horizon is lost, so the group starts over. Scavenging in release 0.3
                 # removed all earlier moves of a mark, even the one that began the group.

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from allsource import RetentionPolicy
 from allsource.cli.app import run
-from allsource.cli.backup import copying
+from allsource.cli.backup import copying, taking
 from allsource.cli.backup.archive import id_after
 from allsource.cli.backup.manifest import BACKUPS, UNFINISHED
 from allsource.cli.transfer.records import read_records
@@ -111,7 +111,7 @@ async def test_an_interrupted_backup_is_resumed(site, monkeypatch, is_killed):
     await site.fill(60)
     if is_killed:  # only what was saved meanwhile is left
         monkeypatch.setattr(copying, "SAVE_INTERVAL_S", 0)
-        monkeypatch.setattr(copying._Copy, "suspend", copying._Copy._saved)
+        monkeypatch.setattr(copying.LogCopier, "suspend", copying.LogCopier._wait_for_save)
     taking = asyncio.create_task(site.backup(progress=lambda _, share: share > 0.6 and taking.cancel()))
     with pytest.raises(asyncio.CancelledError):
         await taking
@@ -163,9 +163,9 @@ async def test_a_backup_may_be_overtaken_and_pruned_while_it_finishes(site, monk
         archive.prune(archive.plan_pruning(1))
         return act(*arguments)
 
-    monkeypatch.setattr(copying, "_check_same_cluster", lambda *_: None)  # it reads manifests too
+    monkeypatch.setattr(taking, "_check_same_cluster", lambda *_: None)  # it reads manifests too
     monkeypatch.setattr(archive, step, overtaken)
-    assert copying._finish(archive, first, "").id == third.id
+    assert taking._finish(archive, first, None).id == third.id
     assert archive.ids() == [third.id]
 
 
@@ -200,9 +200,9 @@ async def test_backups_and_pruning_at_once_leave_intact_backups(site):
 @pytest.mark.usefixtures("_small_segments")
 async def test_an_overtaken_backup_whose_files_were_pruned_does_not_become_complete(site, monkeypatch):
     await site.fill(12)
-    finish, waiting = copying._finish, []
+    finish, waiting = taking._finish, []
     with monkeypatch.context() as patch:
-        patch.setattr(copying, "_finish", lambda *arguments: waiting.append(arguments) or arguments[1])
+        patch.setattr(taking, "_finish", lambda *arguments: waiting.append(arguments) or arguments[1])
         await site.backup()
     later = await site.backup(full=True)
     assert site.command("backup", "prune", site.dest, "--yes")[1]["files"] > 0
@@ -452,9 +452,9 @@ async def test_a_full_backup_that_fails_early_is_not_resumed_as_the_old_chain(
     async def failing(*_):
         raise copying._NodeFailed("down")
 
-    for step, is_begun in (("_ask", False), ("cut", True)):
+    for step, is_begun in (("_request", False), ("cut", True)):
         with monkeypatch.context() as patch:
-            patch.setattr(copying._Nodes, step, failing)
+            patch.setattr(copying.Nodes, step, failing)
             patch.setattr(copying, "PAUSE_S", 0)
             with pytest.raises(Unavailable) as failure:
                 await site.backup(full=True)
@@ -487,7 +487,7 @@ async def test_scavenging_after_the_cut_moves_the_cut(site, monkeypatch):
     partition = (await events_of(site.client))[0][0]
     await site.client.move_marks(partition, [Mark("m", 1, 1)])
     await site.fill(1, "s")
-    cut, cuts = copying._Nodes.cut, []
+    cut, cuts = copying.Nodes.cut, []
 
     async def followed_by_scavenging(self):
         cuts.append(await cut(self))
@@ -497,7 +497,7 @@ async def test_scavenging_after_the_cut_moves_the_cut(site, monkeypatch):
             site.scavenge()
         return cuts[-1]
 
-    monkeypatch.setattr(copying._Nodes, "cut", followed_by_scavenging)
+    monkeypatch.setattr(copying.Nodes, "cut", followed_by_scavenging)
     await site.backup()
     assert await site.restored() == await events_of(site.client)
     async with running(load_settings(site.new)) as nodes, nodes.client() as client:

@@ -13,8 +13,8 @@ import structlog
 
 from allsource.cli.app import run
 from allsource.cli.backup.archive import Archive
-from allsource.cli.backup.copying import take_backup
 from allsource.cli.backup.manifest import deleted_since
+from allsource.cli.backup.taking import take_backup
 from allsource.cli.control.cluster import write_config
 from allsource.cli.control.ports import free_ports
 from allsource.cli.deletion import scavenge as command

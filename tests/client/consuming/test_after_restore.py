@@ -11,7 +11,7 @@ import pytest
 import structlog
 
 from allsource.cli.app import run
-from allsource.cli.backup import restoring
+from allsource.cli.backup import choosing
 from allsource.cli.control.ports import free_ports
 from allsource.client import (
     Backoff,
@@ -238,7 +238,7 @@ async def test_fencing_tokens_rise_across_restores_of_one_backup(cluster):
 async def restore_to_scavenged_time(cluster, projection, monkeypatch):
     """Restore to just after event 2, which the group had not handled. Its marks of then are pruned."""
     monkeypatch.setattr(restore_point, "MARGIN_US", 0)
-    monkeypatch.setattr(restoring, "MARGIN_US", 0)
+    monkeypatch.setattr(choosing, "MARGIN_US", 0)
     await cluster.append(0)
     async with running(projection.member()):
         await caught_up(cluster.client)

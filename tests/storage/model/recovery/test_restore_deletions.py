@@ -16,7 +16,7 @@ from allsource.storage.model.log import HardState, PartitionWrite
 from allsource.storage.model.reads.pages import ReadPartition, ReadStream, ReadTag
 from allsource.storage.model.recovery import restore_deletions
 from allsource.storage.model.recovery.before_deletion import user_deletions
-from allsource.storage.model.recovery.restore_deletions import LaterDeletions
+from allsource.storage.model.recovery.restore_deletions import LaterDeletions, LogRepair
 from allsource.storage.reading.entries import RecentEntries
 from allsource.storage.reading.reader import LogReader
 from tests.storage.contract import PARTITIONS, P
@@ -67,15 +67,14 @@ def readable(writer):
 
 def restore(log, point, *, undelete):
     """The writer of the restored log, and the versions that the restore names as missing."""
-    later, new = LaterDeletions(P, PARTITIONS, undelete=undelete), new_writer(0)
+    later, new = LaterDeletions(P, PARTITIONS), new_writer(0)
     kept = [entry for entry in log if entry.first_index <= point]
     for entry in log[len(kept) :]:
         later.read_later(entry, is_same_backup=True)
-    for entry in kept:
-        later.read_restored(entry)
-    kept = [decode_entry(filled.record) for entry in kept for filled in later.filled(entry)]
+    repair = LogRepair(later, kept, undelete=undelete)
+    kept = [decode_entry(filled.record) for entry in kept for filled in repair.filled(entry)]
     new.term = kept[-1].term
-    for append in later.appends(b"restored%8d" % number for number in count()):
+    for append in repair.appends(b"restored%8d" % number for number in count()):
         end = kept[-1]
         kept.append(
             make_entry(
@@ -90,7 +89,7 @@ def restore(log, point, *, undelete):
             )
         )
     new.storage.write([PartitionWrite(P, HardState(new.term, "", kept[-1].index), None, kept)])
-    spans = [(one.stream, span) for one in later.missing() for span in (one.deleted, *one.erased) if span]
+    spans = [(one.stream, span) for one in repair.missing() for span in (one.deleted, *one.erased) if span]
     return new, {(stream, version) for stream, (low, high) in spans for version in range(low, high + 1)}
 
 

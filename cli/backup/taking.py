@@ -1,0 +1,196 @@
+"""Takes a backup: stores an unfinished manifest, extends its logs (`copying`), and stores it as complete.
+
+An incremental backup, and one that resumes an interrupted command, simply start with the segments of the
+newest manifest, their *base*. A *chain* is a full backup and those that build on it. Ids sort by age.
+
+Other backups and `prune` may run at the same time, without a lock (see `archive`). So a manifest can appear
+or vanish between any two requests.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from contextlib import AsyncExitStack, suppress
+from typing import NamedTuple
+
+import aiohttp
+import msgspec
+
+from allsource.cli.admin import AdminClient
+from allsource.cli.backup.archive import Archive, describe_archived, id_after
+from allsource.cli.backup.copying import TAKE_FULL, LogCopier, Nodes
+from allsource.cli.backup.manifest import BACKUPS, UNFINISHED, Manifest, Segment
+from allsource.cli.backup.stores import Archived
+from allsource.cli.control.status import ClusterStatus
+from allsource.cli.output import note
+from allsource.cli.targets import Target
+from allsource.storage.model.errors import Corrupt, InvalidRequest, Unavailable
+
+
+class Taken(NamedTuple):
+    """The result of `take_backup`."""
+
+    manifest: Manifest
+    copied_bytes: int
+    resumed: bool
+
+
+async def take_backup(
+    target: Target,
+    archive: Archive,
+    *,
+    full: bool,
+    progress: Callable[[int, float | None], None],
+    allow_archived: bool = False,
+) -> Taken:
+    """Add a backup to the archive. `progress` receives the number of positions in each page, and the
+    completed fraction. Raises `AllsourceError` or `OSError`; what was copied by then is kept for the next
+    call."""
+    async with AsyncExitStack() as stack:
+        try:
+            nodes, empty = await _connect(target, stack)
+            manifest, resumed_id = await asyncio.to_thread(
+                _begin, archive, empty, full=full, allow_archived=allow_archived
+            )
+        except BaseException:
+            if full:
+                note("allsource: the full backup has not begun; repeat the command with --full")
+            raise
+        copier = LogCopier(nodes, archive, manifest, progress, full=full)
+        try:
+            cut_at = await copier.run()
+        except BaseException:
+            with suppress(OSError):
+                await copier.suspend()
+            raise
+        manifest = await asyncio.to_thread(_finish, archive, manifest, resumed_id)
+        await nodes.report(time.monotonic() - cut_at)
+        return Taken(manifest, copier.copied_bytes, resumed=resumed_id is not None)
+
+
+async def _connect(target: Target, stack: AsyncExitStack) -> tuple[Nodes, Manifest]:
+    """The nodes of the cluster, and an empty manifest that describes it."""
+    async with target.connect() as client:
+        described = await client.cluster()
+    status = ClusterStatus.read(described)
+    timeout = aiohttp.ClientTimeout(connect=target.timeout_s, sock_read=target.timeout_s)
+    admin = await stack.enter_async_context(AdminClient(target.web, timeout, status.founding_id))
+    nodes = Nodes(admin, target, status)
+    await nodes.check_access()
+    logs: list[list[Segment]] = [[] for _ in status.partitions]
+    return nodes, Manifest(
+        id="",
+        cluster=status.cluster,
+        cluster_id=described["cluster_id"],
+        founding_id=status.founding_id,
+        chain="",
+        taken="",
+        logs=logs,
+    )
+
+
+def _begin(
+    archive: Archive, empty: Manifest, *, full: bool, allow_archived: bool
+) -> tuple[Manifest, str | None]:
+    """Store the unfinished manifest of a new backup. It builds on the newest backup, unless `full` is set
+    or that backup is in cold storage. Returns the manifest, and the id of the unfinished backup that it
+    resumes, if any."""
+    _check_same_cluster(archive, empty, warns=True)
+    while True:
+        history = archive.history()
+        newest_id, newest_folder = history[-1] if history else ("", "")
+        backup_id = id_after(newest_id)
+        manifest = msgspec.structs.replace(empty, id=backup_id, chain=backup_id)
+        if full or not history:
+            archive.save(manifest, UNFINISHED)
+            return manifest, None
+        try:
+            base = archive.manifest(newest_id, newest_folder)
+        except FileNotFoundError:  # another command has just completed or removed it
+            continue
+        except Corrupt as error:
+            raise Corrupt(f"{error.message}; {TAKE_FULL}") from None
+        except Archived:
+            note("allsource: the manifest of the newest backup is archived, so this one begins a new chain")
+            full = True
+            continue
+        if not base.is_of(manifest.cluster_id, manifest.founding_id):
+            raise _another_cluster(archive, base)
+        archive.check_present(base.segments(), TAKE_FULL)
+        if not allow_archived and (archived := archive.archived(base.segments())):
+            note(
+                f"allsource: the newest backup needs {describe_archived(archived)}, so this one begins a"
+                " new chain; --allow-archived would continue the old one"
+            )
+            full = True
+            continue
+        manifest.chain, manifest.logs = base.chain, base.logs
+        archive.save(manifest, UNFINISHED)
+        # If the base still exists, a `prune` that removes it will see the new manifest, and keep the
+        # segments.
+        if base.id in dict(archive.history()):
+            return manifest, base.id if newest_folder == UNFINISHED else None
+        archive.discard(backup_id, UNFINISHED)
+
+
+def _finish(archive: Archive, manifest: Manifest, resumed_id: str | None) -> Manifest:
+    """Store the final manifest, and return it. If a later backup has finished first, `prune` may have
+    removed this backup's segments. This backup is then withdrawn, and the later manifest is returned."""
+    _check_same_cluster(archive, manifest)
+    if _newest_id(archive) < manifest.id:
+        try:
+            archive.check_present(manifest.segments(), TAKE_FULL)
+            archive.save(manifest, BACKUPS)
+        except Corrupt:
+            if _newest_id(archive) < manifest.id:  # no later backup explains the missing segment
+                raise
+    newest = manifest
+    if _newest_id(archive) > manifest.id:
+        archive.discard(manifest.id, BACKUPS)
+        newest = _newest_manifest(archive)
+    archive.discard(manifest.id, UNFINISHED)
+    if resumed_id:
+        archive.discard(resumed_id, UNFINISHED)
+    if newest.chain < manifest.chain:  # it continues an older chain, so it is no substitute for this backup
+        raise Unavailable(f"the incremental backup {newest.id} ran at the same time; {TAKE_FULL} again")
+    return newest
+
+
+def _newest_id(archive: Archive) -> str:
+    return max(archive.ids(), default="")
+
+
+def _newest_manifest(archive: Archive) -> Manifest:
+    """Read the newest manifest, and retry if it is withdrawn between the listing and the read."""
+    while True:
+        newest = _newest_id(archive)
+        try:
+            return archive.manifest(newest)
+        except FileNotFoundError:
+            if _newest_id(archive) == newest:
+                raise
+
+
+def _check_same_cluster(archive: Archive, manifest: Manifest, *, warns: bool = False) -> None:
+    """Raise `InvalidRequest` if the newest readable backup at the destination is of another cluster."""
+    is_archived = False
+    for backup_id in reversed(archive.ids()):
+        try:
+            other = archive.manifest(backup_id)
+        except (Corrupt, FileNotFoundError, Archived) as error:
+            is_archived |= isinstance(error, Archived)
+            continue
+        if not other.is_of(manifest.cluster_id, manifest.founding_id):
+            raise _another_cluster(archive, other)
+        return
+    if is_archived and warns:
+        note(f"warning: the manifests in {archive.destination} are archived, and may be another cluster's")
+
+
+def _another_cluster(archive: Archive, other: Manifest) -> InvalidRequest:
+    return InvalidRequest(
+        f"{archive.destination} holds backups of another cluster ({other.cluster!r}, id {other.cluster_id},"
+        f" founding id {other.founding_id or 'unknown'}); choose another destination"
+    )
