@@ -7,23 +7,26 @@ at any step. Another can continue from its `Progress`.
 
 A round postpones a small excess (rule 108), unless it is `exact`.
 
-A `bound` is the last log index to consider. A `piece` or *slice* is the index row for one append's events
-in a stream. A consumer group stores its progress in *marks*, which are named numbers in a partition. It
-*parks* an event that it cannot handle, and still needs that event for a later retry.
+For example, a stream has the versions 1-150, and its policy has `max_count=100`. The round yields an
+`Expired` that truncates before version 51. If the policy waits for consumer groups, and one has handled
+only 1-30, it truncates before 31, and 20 events are *held*. A group also holds an event that it has
+*parked*: set aside after a failure, for a later retry.
+
+A `bound` is the last log index to consider. A *slice* is the index row for one append's events in a stream.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from operator import attrgetter
 from typing import NamedTuple
 
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.cleanup.retention_sizes import PrefixSize, RetentionLog
 from allsource.storage.model.deletion.deletions import Deletion, expiry
-from allsource.storage.model.deletion.retention import Policies, StoredPolicies, policy_for
+from allsource.storage.model.deletion.retention import Policies, RetentionPolicy, StoredPolicies, policy_for
 from allsource.storage.model.deletion.views import state_at
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.log import MarkAt, StreamHead, StreamSlice
@@ -40,15 +43,7 @@ PAUSE_MIN_US = 2_000_000
 _STREAMS_AT_ONCE = 128
 
 
-class Progress(NamedTuple):
-    """How far a round has come. Resuming from any value is safe, even after the policies have changed: it
-    only skips streams, which the next complete round examines."""
-
-    policy: int
-    """An index into the policies."""
-    partition: int = 0
-    after: str = ""
-    """The last stream that was examined."""
+# -- what has expired, and what groups hold back
 
 
 class GroupPosition(NamedTuple):
@@ -75,16 +70,19 @@ def position_in(mark_named: Callable[[str], Mark | MarkAt | None], group: str) -
     mark = mark_named(mark_of_group(group))
     if mark is None:
         return GroupPosition(group, 0)
-    scope = mark_named(scope_mark(group))
-    # These marks store a scope as their position. One of another generation is outdated.
-    follows = scope.position if scope is not None and scope.generation == mark.generation else 0
+
+    def scope_in(name: str) -> int | None:
+        """A scope is stored as the position of a mark. One of another generation is outdated."""
+        stored = mark_named(name)
+        return stored.position if stored is not None and stored.generation == mark.generation else None
+
+    scope = scope_in(scope_mark(group)) or 0
     prefixes = []
     for number in range(PREFIXES_MAX):
-        prefix = mark_named(prefix_mark(group, number))
-        if prefix is None or prefix.generation != mark.generation:
+        if (prefix := scope_in(prefix_mark(group, number))) is None:
             break
-        prefixes.append(prefix.position)
-    return GroupPosition(group, mark.position, follows, mark.generation, prefixes=tuple(prefixes))
+        prefixes.append(prefix)
+    return GroupPosition(group, mark.position, scope, mark.generation, prefixes=tuple(prefixes))
 
 
 class Expired(NamedTuple):
@@ -141,26 +139,34 @@ class Effect(NamedTuple):
 
     def plus(self, other: Effect) -> Effect:
         """The sum of two effects of one policy."""
-        return Effect(self.prefix, *map(int.__add__, self[1:], other[1:]))  # all fields after `prefix`
+        return Effect(
+            self.prefix,
+            self.streams + other.streams,
+            self.events + other.events,
+            self.held + other.held,
+            self.held_by_parked + other.held_by_parked,
+        )
 
 
 class Holds:
     """Sums up what groups hold back."""
 
     def __init__(self) -> None:
-        self._counts: dict[tuple[str, str], Counter[bool]] = defaultdict(Counter)
-        """The number of held events, by group and prefix, and then by `Expired.is_parked`."""
+        self._held: Counter[tuple[str, str]] = Counter()
+        self._held_by_parked: Counter[tuple[str, str]] = Counter()
 
     def add(self, expired: Expired) -> None:
         """Count the held events of a stream."""
         if expired.held:
-            self._counts[expired.held_by, expired.prefix][expired.is_parked] += expired.held
+            self._held[expired.held_by, expired.prefix] += expired.held
+            if expired.is_parked:
+                self._held_by_parked[expired.held_by, expired.prefix] += expired.held
 
     def listed(self) -> list[Hold]:
         """The sums, by group and prefix."""
         return [
-            Hold(group, prefix, events=counts.total(), by_parked=counts[True])
-            for (group, prefix), counts in sorted(self._counts.items())
+            Hold(group, prefix, events, self._held_by_parked[group, prefix])
+            for (group, prefix), events in sorted(self._held.items())
         ]
 
 
@@ -181,15 +187,9 @@ def held_back(expired: Expired, groups: Sequence[GroupPosition], unhandled: int)
             allowed, held_by, is_parked = versions[at], group.group, True
     if unhandled < allowed and (slowest := slowest_follower(groups, expired.stream)):
         allowed, held_by, is_parked = unhandled, slowest.group, False
-    return Expired(
-        expired.partition,
-        expired.stream,
-        expired.prefix,
-        before=allowed,
-        events=allowed - first,
-        held=expired.before - allowed,
-        held_by=held_by,
-        is_parked=is_parked,
+    held = expired.before - allowed
+    return expired._replace(
+        before=allowed, events=allowed - first, held=held, held_by=held_by, is_parked=is_parked
     )
 
 
@@ -199,17 +199,30 @@ def may_need_more(stream: str, planned: Iterable[GroupPosition], current: Iterab
     return any(now.generation != generations.get(now.group) and now.may_need(stream) for now in current)
 
 
+# -- rounds
+
+
+class Progress(NamedTuple):
+    """How far a round has come. Resuming from any value is safe, even after the policies have changed: it
+    only skips streams, which the next complete round examines."""
+
+    policy: int
+    """An index into the policies."""
+    partition: int = 0
+    after: str = ""
+    """The last stream that was examined."""
+
+
 def policies_at(store: RetentionLog, bound: int = NUMBER_MAX) -> StoredPolicies:
     """The policies as of index `bound` of their partition's log."""
     partition = partition_of(POLICY_STREAM, store.partition_count)
     head = store.head(partition, POLICY_STREAM)
     version = head.version if head else 0
-    while version and (piece := _slice(store, partition, POLICY_STREAM, version)):
-        if piece.index <= bound:
-            return StoredPolicies.of(
-                store.entries_at(partition, [piece.index])[0].events(POLICY_STREAM)[-1]
-            )
-        version = piece.first_version - 1
+    while version and (row := _slice(store, partition, POLICY_STREAM, version)):
+        if row.index <= bound:
+            entry = store.entries_at(partition, [row.index])[0]
+            return StoredPolicies.of(entry.events(POLICY_STREAM)[-1])
+        version = row.first_version - 1
     return StoredPolicies()
 
 
@@ -226,7 +239,8 @@ class RetentionPlanner:
             policy.prefix: PrefixSize(store, policies, policy) for policy in policies if policy.size
         }
         self._empty_below: dict[tuple[int, str], int] = {}
-        """By partition and prefix: a stream whose head is below this log index has no events left."""
+        """By partition and prefix: a stream whose last append is below this log index had no events left
+        in an earlier round, and is skipped."""
 
     def round(
         self,
@@ -249,34 +263,45 @@ class RetentionPlanner:
         for number, policy in enumerate(self.policies):
             if start is not None and number < start.policy:
                 continue
-            is_resumed = start is not None and number == start.policy
-            self.progress = first = start if start is not None and is_resumed else Progress(number)
-            cuts: Mapping[int, int] = {}
-            if not is_resumed and (size := self._sizes.get(policy.prefix)):
-                yield from size.measure(bounds)
-                if exact or is_excess_due(size.total, policy.size, *size.times, now_us):
-                    cuts = yield from size.cuts()
+            resumed = start if start is not None and number == start.policy else None
+            self.progress = first = resumed or Progress(number)
+            size_cuts: Mapping[int, int] = {}
+            if not resumed and policy.prefix in self._sizes:
+                size_cuts = yield from self._size_cuts(policy, bounds, now_us, exact=exact)
             for partition in bounds if partitions is None else partitions:
                 waits_for = groups.get(partition, ()) if groups and policy.wait_for_groups else ()
                 limits = _Limits(
                     now_us,
-                    policy.age_us,
-                    policy.max_count or 0,
-                    cuts.get(partition, 0),
-                    sorted(waits_for, key=lambda group: group.position),
-                    exact,
+                    max_age_us=policy.age_us,
+                    max_count=policy.max_count or 0,
+                    size_cut=size_cuts.get(partition, 0),
+                    groups=sorted(waits_for, key=attrgetter("position")),
+                    exact=exact,
                 )
-                if partition >= first.partition and (limits.age_us or limits.events or limits.cut):
-                    # Only the partition in which the round resumes starts after a stream.
-                    place = max(first, Progress(number, partition))
-                    yield from self._partition(place, bounds[partition], limits)
+                if partition >= first.partition and not limits.is_unlimited:
+                    after = first.after if partition == first.partition else ""
+                    yield from self._plan_partition(
+                        Progress(number, partition, after), bounds[partition], limits
+                    )
 
-    def _partition(self, start: Progress, bound: int, limits: _Limits) -> Iterator[Expired | None]:
+    def _size_cuts(
+        self, policy: RetentionPolicy, bounds: Mapping[int, int], now_us: int, *, exact: bool
+    ) -> Generator[None, None, Mapping[int, int]]:
+        """By partition, the last position that exceeds `max_bytes`. Empty if no truncation is due."""
+        size = self._sizes[policy.prefix]
+        yield from size.measure(bounds)
+        if exact or is_excess_due(size.total, policy.size, *size.times, now_us):
+            return (yield from size.cuts())
+        return {}
+
+    def _plan_partition(self, start: Progress, bound: int, limits: _Limits) -> Iterator[Expired | None]:
         """Yield what has expired under one policy in one partition, from `start` on."""
-        number, partition, after = self.progress = start
+        self.progress = start
+        number, partition, after = start
         store, policy = self._store, self.policies[number]
         prefix = policy.prefix
-        empty_below, lowest_live_head = self._empty_below.get((partition, prefix), 0), bound + 1
+        empty_below = self._empty_below.get((partition, prefix), 0)
+        next_empty_below = bound + 1
         while heads := store.streams(partition, prefix=prefix, after=after, limit=_STREAMS_AT_ONCE):
             after, _ = heads[-1]
             for name, head in heads:
@@ -288,11 +313,11 @@ class RetentionPlanner:
                         yield None
                         continue
                     yield stream.expired(prefix, limits)
-                lowest_live_head = min(lowest_live_head, head.index)
+                next_empty_below = min(next_empty_below, head.index)
             self.progress = Progress(number, partition, after)
             yield None
         if not start.after:  # no stream was skipped
-            self._empty_below[partition, prefix] = lowest_live_head
+            self._empty_below[partition, prefix] = next_empty_below
         yield None  # a search that finds no stream takes time too
 
 
@@ -300,20 +325,23 @@ class _Limits(NamedTuple):
     """A policy as it applies to one partition in one round. 0 means no limit."""
 
     now_us: int
-    age_us: int
-    events: int
-    cut: int
+    max_age_us: int
+    max_count: int
+    size_cut: int
     """The last position that exceeds `max_bytes`."""
     groups: Sequence[GroupPosition]
     """The slowest first."""
     exact: bool
 
+    @property
+    def is_unlimited(self) -> bool:
+        return not (self.max_age_us or self.max_count or self.size_cut)
+
     def may_affect(self, head: StreamHead) -> bool:
-        """False if the head alone shows that the stream is within all limits: no size is exceeded, and the
-        stream is short and young enough."""
-        return bool(
-            self.cut or 0 < self.events < head.version or 0 < self.age_us <= self.now_us - head.created_us
-        )
+        """False if the head alone shows that the stream is within all limits."""
+        may_be_too_long = 0 < self.max_count < head.version
+        may_be_too_old = 0 < self.max_age_us <= self.now_us - head.created_us
+        return may_be_too_long or may_be_too_old or self.size_cut > 0
 
 
 def is_excess_due(amount: int, limit: int, oldest_us: int, newest_us: int, now_us: int) -> bool:
@@ -344,45 +372,53 @@ class _LiveVersions:
         self.first = deletion_state.first_version
 
     def expired(self, prefix: str, limits: _Limits) -> Expired | None:
-        """The stream's truncation under the strictest limit, less what groups still need; None if none is
-        due (rule 108)."""
-        head, first = self._head, self.first
-        oldest = _slice(self._store, self._partition, self._name, first)
-        if oldest is None:
-            return None
-        end = head.version + 1
-        if head.index > self._bound:
-            end = self._first_where(lambda piece: piece.index > self._bound, end)
-        before, is_due = first, limits.exact
-        if limits.events and end - first > limits.events:
-            before = end - limits.events
-            is_due |= is_excess_due(
-                end - first, limits.events, oldest.timestamp_us, head.updated_us, limits.now_us
-            )
-        until_us = limits.now_us - limits.age_us
-        if limits.age_us and oldest.timestamp_us <= until_us:
-            is_due |= is_age_due(limits.age_us, oldest.timestamp_us, head.updated_us, limits.now_us)
-            if is_due:
-                before = max(before, self._first_where(lambda piece: piece.timestamp_us > until_us, end))
-        if limits.cut and (beyond := self._first_after(limits.cut, end)) > first:
-            before, is_due = max(before, beyond), True
-        if before == first or not is_due:
+        """The stream's truncation, less what groups still need; None if none is due."""
+        before = self._first_to_keep(limits)
+        if before == self.first:
             return None
         slowest = slowest_follower(limits.groups, self._name)
         unhandled = self._first_after(slowest.position, before) if slowest else before
-        expired = Expired(self._partition, self._name, prefix, before, before - first)
+        expired = Expired(self._partition, self._name, prefix, before, events=before - self.first)
         return held_back(expired, limits.groups, unhandled)
 
-    def _first_where(self, holds: Callable[[StreamSlice], bool], end: int) -> int:
+    def _first_to_keep(self, limits: _Limits) -> int:
+        """The first version within the strictest limit; `self.first` unless a limit is due (rule 108)."""
+        head, first = self._head, self.first
+        oldest = _slice(self._store, self._partition, self._name, first)
+        if oldest is None:
+            return first
+        oldest_us, newest_us, now_us = oldest.timestamp_us, head.updated_us, limits.now_us
+        end = head.version + 1
+        if head.index > self._bound:  # leave out the uncommitted versions
+            end = self._first_where(lambda row: row.index > self._bound, end)
+        keep, is_due = first, limits.exact
+
+        if limits.max_count and end - first > limits.max_count:
+            keep = end - limits.max_count
+            is_due |= is_excess_due(end - first, limits.max_count, oldest_us, newest_us, now_us)
+
+        expired_until_us = now_us - limits.max_age_us
+        if limits.max_age_us and oldest_us <= expired_until_us:
+            is_due |= is_age_due(limits.max_age_us, oldest_us, newest_us, now_us)
+            if is_due:
+                keep = max(keep, self._first_where(lambda row: row.timestamp_us > expired_until_us, end))
+
+        if limits.size_cut and (after_cut := self._first_after(limits.size_cut, end)) > first:
+            return max(keep, after_cut)  # the round has a size cut only if it is due
+        return keep if is_due else first
+
+    def _first_where(self, condition: Callable[[StreamSlice], bool], end: int) -> int:
         """The first version below `end` whose slice satisfies a monotonic condition, or `end`."""
         low, high = self.first, end
         while low < high:
             middle = (low + high) // 2
-            piece = _slice(self._store, self._partition, self._name, middle)
-            if piece is None or holds(piece):
-                high = middle if piece is None else max(low, min(middle, piece.first_version))
+            row = _slice(self._store, self._partition, self._name, middle)
+            if row is None:
+                high = middle
+            elif condition(row):
+                high = max(low, min(middle, row.first_version))
             else:
-                low = min(high, piece.first_version + piece.count)
+                low = min(high, row.first_version + row.count)
         return low
 
     def _first_after(self, position: int, end: int) -> int:
@@ -391,15 +427,15 @@ class _LiveVersions:
         index = store.index_of_position(partition, position + 1)
         if index is None:
             return end
-        version = self._first_where(lambda piece: piece.index >= index, end)
-        while version < end and (piece := _slice(store, partition, self._name, version)):
-            if piece.index > index:
+        version = self._first_where(lambda row: row.index >= index, end)
+        # The entry at `index` can have events of the stream on both sides of `position`.
+        while version < end and (row := _slice(store, partition, self._name, version)):
+            if row.index > index:
                 break
-            located = store.entries_at(partition, [index])[0].located_parts()[piece.part]
-            # How many of the slice's events are at or before `position`; not limited to its count.
-            passed = position + 1 - located.first_position
-            version = max(version, piece.first_version + min(passed, piece.count))
-            if passed < piece.count:
+            located = store.entries_at(partition, [index])[0].located_parts()[row.part]
+            events_to_skip = min(position + 1 - located.first_position, row.count)
+            version = max(version, row.first_version + events_to_skip)
+            if events_to_skip < row.count:
                 break
         return min(version, end)
 

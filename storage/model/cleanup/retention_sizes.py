@@ -82,8 +82,8 @@ class PrefixSize:
     @property
     def times(self) -> tuple[int, int]:
         """The timestamps of the oldest and the newest event."""
-        every = self._all()
-        return min((s.first_us for s in every), default=0), max((s.last_us for s in every), default=0)
+        segments = self._all()
+        return min((s.first_us for s in segments), default=0), max((s.last_us for s in segments), default=0)
 
     def measure(self, bounds: Mapping[int, int]) -> Iterator[None]:
         """Update the sizes. `bounds` maps each partition to the commit index up to which it is read."""
@@ -95,7 +95,8 @@ class PrefixSize:
             for partition, segments in self._segments.items():
                 for segment in segments:
                     if segment.is_stale:
-                        segment.size, segment.is_stale = (yield from self._size_of(segment)), False
+                        segment.size = yield from self._size_of(segment)
+                        segment.is_stale = False
                 self._segments[partition] = [segment for segment in segments if segment.size]
 
     def cuts(self) -> Generator[None, None, dict[int, int]]:
@@ -130,7 +131,7 @@ class PrefixSize:
         full."""
         segments = self._segments.setdefault(partition, [])
         view = DeletionView(self._store, partition, bound)
-        full = self._limit // (_SEGMENTS * self._store.partition_count)
+        segment_bytes = self._limit // (_SEGMENTS * self._store.partition_count)
         for entries in self._pages(partition, self._measured.setdefault(partition, 0) + 1, bound):
             sizes = [0] * len(entries)
             for runs in self._steps(entries, view):
@@ -141,7 +142,7 @@ class PrefixSize:
             for entry, size in zip(entries, sizes, strict=True):
                 self._note_deletions(entry, segments)
                 if size:
-                    if not segments or segments[-1].size + size > full:
+                    if not segments or segments[-1].size + size > segment_bytes:
                         segments.append(_Segment(partition, entry.index, first_us=entry.timestamp_us))
                     last = segments[-1]
                     last.last_index, last.last_position = entry.index, entry.next_position - 1
@@ -159,10 +160,10 @@ class PrefixSize:
             command, state = record_in(entry.chunks(located)[0])
             if policy_for(self._policies, command.stream) is not self._policy:
                 continue
-            # The highest version that is deleted or erased. `erased` has ascending ranges.
-            version = max(1, state.first_version - 1, *(high for _, high in state.erased[-1:]))
+            _, last_erased = state.erased[-1] if state.erased else (0, 0)
+            last_removed = max(1, state.first_version - 1, last_erased)
             slices = self._store.slices(
-                entry.partition, command.stream, version, forward=True, slices_max=1
+                entry.partition, command.stream, last_removed, forward=True, slices_max=1
             )
             for segment in segments:
                 if slices and segment.first_index > slices[0].index:
