@@ -174,10 +174,10 @@ def list_backups(destination: str, as_json: bool) -> int:
     )
     for summary in backups:
         if manifest := manifests.get(summary["id"]):
-            own = [archived[segment.name] for segment in manifest.segments() if segment.name in archived]
-            summary["archived_files"] = len(own)
+            files = [archived[segment.name] for segment in manifest.segments() if segment.name in archived]
+            summary["archived_files"] = len(files)
             # `readable_until` is set while the bucket has a temporary copy of an archived file.
-            if summary["state"] == "complete" and not all(file.readable_until for file in own):
+            if summary["state"] == "complete" and not all(file.readable_until for file in files):
                 summary["state"] = "archived"
     _warn_of_archived("a backup", archived)
     if as_json:
@@ -211,8 +211,9 @@ def verify(destination: str, wanted: str | None, as_json: bool) -> int:
         findings = archive.verify([wanted] if wanted else ids, line.passed)
     intact = [backup_id for backup_id, result in findings.items() if not (result.faults or result.archived)]
     # Warn if the newest intact backup was readable only through temporary copies of archived files.
-    for backup_id in intact[-1:]:
-        _warn_of_archived(f"backup {backup_id}", archive.archived(archive.manifest(backup_id).segments()))
+    if intact:
+        newest = intact[-1]
+        _warn_of_archived(f"backup {newest}", archive.archived(archive.manifest(newest).segments()))
     if wanted is None:
         for backup_id in archive.lost():
             findings[backup_id] = Findings(faults=[f"{BACKUPS}/{backup_id}.json is missing"], archived=[])
@@ -296,7 +297,7 @@ def prune(
     archived = archive.archived(segment for manifest in kept for segment in manifest.segments())
     _warn_of_archived("a kept backup", archived)
     outcome = _preview(archive, plan, purge_versions=purge_versions)
-    removes_something = any(plan) or outcome.purged
+    removes_something = plan.backups or plan.unfinished or plan.files or outcome.purged
     if removes_something and not dry_run:
         if not yes:
             note(f"this removes {_removal(plan, outcome.purged)}")
@@ -331,7 +332,9 @@ class _Pruned(NamedTuple):
     def remains(self) -> Remains:
         """The deleted data anywhere in the destination. If the bucket may keep removed files, no time is
         known before which it is clean, so `clean_before_us` is 0."""
-        return Remains(may_hold_deleted=True, clean_before_us=0) if any(self.retained) else self.in_backups
+        if self.retained.versions or self.retained.uploads or self.retained.unknown:
+            return Remains(may_hold_deleted=True, clean_before_us=0)
+        return self.in_backups
 
     def as_json(self) -> dict[str, Any]:
         plan, retained, remains = self.plan, self.retained, self.remains

@@ -180,10 +180,10 @@ async def _ask(
         answers = []
         for node in nodes:  # one at a time: each node stalls briefly at the end of its copy
             if not wanted or node.id in wanted:
-                own = (
-                    request if cut is None or node.id in cut.outdated else request._replace(cut=cut.indexes)
-                )
-                answers.append(await _ask_one(admin, node.id, node.http_address, own))
+                node_request = request
+                if cut is not None and node.id not in cut.outdated:
+                    node_request = request._replace(cut=cut.indexes)
+                answers.append(await _ask_one(admin, node.id, node.http_address, node_request))
         return answers, cut
 
 

@@ -105,56 +105,60 @@ def unsafe_recover(
     try:
         # This must come first: in a store that was just migrated, it also records which replicas the node
         # has.
-        newest = _newest_map(storage, settings, node_id)
+        cluster_map = _newest_map(storage, settings, node_id)
         # By partition, the replica's number, which tells a node's successive replicas apart. The extra
         # partition is the *control* partition, which stores the cluster map.
-        copies = LocalReplicas(storage, settings.partitions + 1).kept
+        replica_numbers = LocalReplicas(storage, settings.partitions + 1).kept
         replicas = [
-            _load_replica(storage, partition, replica_name(node_id, copy))
-            for partition, copy in copies.items()
+            _load_replica(storage, partition, replica_name(node_id, number))
+            for partition, number in replica_numbers.items()
         ]
         if as_json:
             partitions = [each.as_json() for each in replicas]
-            echo_json({"node": node_id, "map_version": newest.version, "partitions": partitions})
+            echo_json({"node": node_id, "map_version": cluster_map.version, "partitions": partitions})
             return 0
-        _show(node_id, replicas, newest)
-        lost_nodes = [] if lost is None else _parse_lost(settings, newest, node_id, lost)
+        _show(node_id, replicas, cluster_map)
+        lost_nodes = [] if lost is None else _parse_lost(settings, cluster_map, node_id, lost)
         empty = _empty_replacements(
-            newest, node_id, copies, [*lost_nodes, *_declared_lost(storage, newest)]
+            cluster_map, node_id, replica_numbers, [*lost_nodes, *_declared_lost(storage, cluster_map)]
         )
         chosen = [] if dry_run and given is None else _choose_partitions(replicas, empty, given)
-        names = _listed(_numbers(chosen))
+        names = _listed(_partitions_of(chosen))
         if dry_run:
             say(f"partition {names} would be recovered; {NOTHING_CHANGED}" if chosen else NOTHING_CHANGED)
         if dry_run or not chosen:
             return 0
         if not yes:
             confirm(f"Recover partition {names} and discard the events that only other nodes stored?")
-        with_map = any(each.state.partition == newest.control for each in chosen)
-        if with_map and lost is None:
-            lost_nodes = _parse_lost(settings, newest, node_id, _ask_for_lost())
+        recovers_map = any(each.state.partition == cluster_map.control for each in chosen)
+        if recovers_map and lost is None:
+            lost_nodes = _parse_lost(settings, cluster_map, node_id, _ask_for_lost())
         storage.put_meta(
-            {_LOST + each.id: each.replica_id.encode() for each in newest.members if each.id in lost_nodes}
+            {
+                _LOST + each.id: each.replica_id.encode()
+                for each in cluster_map.members
+                if each.id in lost_nodes
+            }
         )
         term = max((each.state.hard.term for each in replicas), default=0)
         for each in chosen:
             _recover(storage, node_id, each, term)
-        if with_map:
-            _append_map(storage, recovered(newest, lost_nodes, entropy=int.from_bytes(os.urandom(8))))
-        lost_nodes = sorted({*lost_nodes, *_declared_lost(storage, newest)}, key=by_id)
+        if recovers_map:
+            _append_map(storage, recovered(cluster_map, lost_nodes, entropy=int.from_bytes(os.urandom(8))))
+        lost_nodes = sorted({*lost_nodes, *_declared_lost(storage, cluster_map)}, key=by_id)
     finally:
         storage.close()
     say(f"recovered {pluralize(len(chosen), 'partition')} with {node_id} as the only replica")
     unrecovered = [each for each in replicas if each not in chosen]
     for line in _still_unavailable(
-        file, node_id, newest, lost_nodes, unrecovered, [*copies, *_numbers(chosen)]
+        file, node_id, cluster_map, lost_nodes, unrecovered, [*replica_numbers, *_partitions_of(chosen)]
     ):
         say(line)
     say(f"start it: {to_type('node', file, '--id', node_id)}")
     # An earlier recovery of the map may already have allowed these nodes to rejoin empty.
-    awaited = {member.id for member in newest.members if is_awaited(member)}
+    awaited = {member.id for member in cluster_map.members if is_awaited(member)}
     for line in _next_steps(
-        file, node_id, chosen, lost_nodes, may_return=with_map or awaited.issuperset(lost_nodes)
+        file, node_id, chosen, lost_nodes, may_return=recovers_map or awaited.issuperset(lost_nodes)
     ):
         say(line)
     return 0
@@ -164,8 +168,7 @@ class _LocalReplica(NamedTuple):
     """The node's replica of a partition."""
 
     state: PartitionState
-    replica: str
-    """The replica's name."""
+    name: str
     damage: str
     """A description of its corruption; empty if it is intact."""
     is_new: bool = False
@@ -177,14 +180,25 @@ class _LocalReplica(NamedTuple):
         configurations = self.state.configurations
         return configurations[-1].configuration.voters if configurations else ()
 
-    def has_quorum_without(self, gone: Collection[str]) -> bool:
-        """Whether its voters still have a majority without the nodes `gone`; True if it knows no voters."""
+    def has_quorum_without(self, lost_nodes: Collection[str]) -> bool:
+        """Whether its voters still have a majority without the `lost_nodes`; True if it knows no voters."""
         if not self.voters:
             return True
         configuration = self.state.configurations[-1].configuration
         return has_majority(
-            configuration, [voter for voter in configuration.members() if node_of(voter) not in gone]
+            configuration, [voter for voter in configuration.members() if node_of(voter) not in lost_nodes]
         )
+
+    def as_row(self, control_partition: int) -> list[str]:
+        state = self.state
+        suffix = " (the cluster map)" if state.partition == control_partition else ""
+        if self.damage:
+            newest_entry = "damaged"
+        else:
+            newest_entry = rfc3339(state.last_timestamp_us) if self.voters else "empty"
+        unconfirmed = state.last_index - state.hard.commit
+        numbers = map(str, (state.last_term, state.last_index, unconfirmed))
+        return [f"{state.partition}{suffix}", " ".join(self.voters), *numbers, newest_entry]
 
     def as_json(self) -> dict[str, Any]:
         state = self.state
@@ -228,47 +242,32 @@ def _load_replica(storage: Storage, partition: int, replica: str) -> _LocalRepli
 
 
 def _empty_replacements(
-    newest: ClusterMap, node_id: str, kept: Collection[int], gone: Collection[str]
+    cluster_map: ClusterMap, node_id: str, kept: Collection[int], lost_nodes: Collection[str]
 ) -> list[_LocalReplica]:
-    """A new, empty replica for each partition that has none left, if the nodes `gone` are lost."""
+    """A new, empty replica for each partition that has none left, if the `lost_nodes` never return."""
     # No map assigns `spare_number`, so the name differs from those of all assigned replicas.
-    replica = replica_name(node_id, newest.spare_number)
-    lost = without_replica(newest, [*gone, node_id]) if gone else []
+    replica = replica_name(node_id, cluster_map.spare_number)
+    lost = without_replica(cluster_map, [*lost_nodes, node_id]) if lost_nodes else []
     return [
         _LocalReplica(PartitionState(p), replica, damage="", is_new=True) for p in lost if p not in kept
     ]
 
 
-def _numbers(some: Iterable[_LocalReplica]) -> list[int]:
-    return [replica.state.partition for replica in some]
+def _partitions_of(replicas: Iterable[_LocalReplica]) -> list[int]:
+    return [replica.state.partition for replica in replicas]
 
 
 def _listed(items: Iterable[object], between: str = ", ") -> str:
     return between.join(map(str, items))
 
 
-def _show(node_id: str, kept: Sequence[_LocalReplica], newest: ClusterMap) -> None:
+def _show(node_id: str, kept: Sequence[_LocalReplica], cluster_map: ClusterMap) -> None:
     note(_WARNING)
-    control = newest.control
-    rows = [
-        [
-            f"{control} (the cluster map)"
-            if replica.state.partition == control
-            else f"{replica.state.partition}",
-            " ".join(replica.voters),
-            f"{replica.state.last_term}",
-            f"{replica.state.last_index}",
-            f"{replica.state.last_index - replica.state.hard.commit}",
-            "damaged"
-            if replica.damage
-            else rfc3339(replica.state.last_timestamp_us)
-            if replica.voters
-            else "empty",
-        ]
-        for replica in kept
-    ]
+    rows = [replica.as_row(cluster_map.control) for replica in kept]
     columns = ("partition", "voters", "term", "index", "unconfirmed", "may be lost: all after")
-    echo_table(f"replicas on {node_id}, with version {newest.version} of the cluster map", columns, rows)
+    echo_table(
+        f"replicas on {node_id}, with version {cluster_map.version} of the cluster map", columns, rows
+    )
 
 
 def _choose_partitions(
@@ -278,9 +277,8 @@ def _choose_partitions(
     if given is None:
         require_terminal("name the partitions to recover with --partitions")
         if empty:
-            note(
-                f"No replica of partition {_listed(_numbers(empty))} is left. Name one to restart it empty."
-            )
+            numbers = _listed(_partitions_of(empty))
+            note(f"No replica of partition {numbers} is left. Name one to restart it empty.")
         given = click.prompt(
             "Partitions to recover from this node's data (numbers, or `all`; leave empty to cancel)",
             default="",
@@ -289,22 +287,20 @@ def _choose_partitions(
         )
     by_number = {replica.state.partition: replica for replica in (*kept, *empty)}
     words = given.replace(",", " ").split()
-    # A word that is not a number becomes -1, which is then rejected as an unknown partition.
-    numbers = (
-        _numbers(kept) if words == ["all"] else [int(word) if word.isdecimal() else -1 for word in words]
-    )
-    if unknown := [word for word, number in zip(words, numbers, strict=False) if number not in by_number]:
+    if words == ["all"]:
+        words = list(map(str, _partitions_of(kept)))
+    if unknown := [word for word in words if not word.isdecimal() or int(word) not in by_number]:
         raise click.UsageError(
             f"this node has no replica of partition {unknown[0]!r}; nothing was changed. To restart a"
             " partition empty, name all its nodes with --lost"
         )
-    chosen = [by_number[number] for number in dict.fromkeys(numbers)]
+    chosen = [by_number[number] for number in dict.fromkeys(map(int, words))]
     if damaged := [str(replica.state.partition) for replica in chosen if replica.damage]:
         raise click.UsageError(
             f"partition {', '.join(damaged)} is corrupt on this node; nothing was changed. Recover it on"
             " another node, or restore a checkpoint"
         )
-    if blank := _numbers(replica for replica in chosen if not replica.state.last_index):
+    if blank := _partitions_of(replica for replica in chosen if not replica.state.last_index):
         note(f"Partition {_listed(blank)} restarts EMPTY: all its events and marks are lost.")
     return chosen
 
@@ -319,24 +315,25 @@ def _ask_for_lost() -> str:
     return given
 
 
-def _parse_lost(settings: Settings, newest: ClusterMap, node_id: str, given: str) -> list[str]:
+def _parse_lost(settings: Settings, cluster_map: ClusterMap, node_id: str, given: str) -> list[str]:
     """Parse the names of the permanently lost nodes. Raises `UsageError`."""
     names = list(dict.fromkeys(given.replace(",", " ").split()))
     if names == ["none"]:
         return []
     known = dict.fromkeys(
-        [*(node.id for node in settings.nodes), *(member.id for member in newest.members)]
+        [*(node.id for node in settings.nodes), *(member.id for member in cluster_map.members)]
     )
     others = [node for node in known if node != node_id]
-    if not names or (unknown := sorted(set(names) - set(others))):
-        what = f"{unknown[0]!r} is not one of" if names else "name at least one of"
+    unknown = sorted(set(names) - set(others))
+    if unknown or not names:
+        what = f"{unknown[0]!r} is not one of" if unknown else "name at least one of"
         raise click.UsageError(f"{what} the other nodes ({', '.join(others)}); nothing was changed")
     return names
 
 
-def _declared_lost(storage: Storage, newest: ClusterMap) -> list[str]:
+def _declared_lost(storage: Storage, cluster_map: ClusterMap) -> list[str]:
     """The members that a recovery on this node has declared lost, and that have not returned since."""
-    declared = ((member, storage.get_meta(_LOST + member.id)) for member in newest.members)
+    declared = ((member, storage.get_meta(_LOST + member.id)) for member in cluster_map.members)
     # `replica_id` identifies a data directory. Until the member returns with a new one, the map has the id
     # of the lost directory, or "" while it waits for the node to join.
     return [
@@ -361,31 +358,31 @@ def _recover(storage: Storage, node_id: str, replica: _LocalReplica, highest_ter
         term, what = highest_term, "restarted the partition empty"
     why = f"unsafe-recover at {now_rfc3339()}: {node_id} {what}"
     if replica.is_new:  # record that the node now has this replica, with the number in its name
-        LocalReplicas(storage, state.partition + 1).begin({state.partition: generation_of(replica.replica)})
+        LocalReplicas(storage, state.partition + 1).begin({state.partition: generation_of(replica.name)})
     history = history_id(os.urandom(8))
     # Skip every term that the lost nodes may have reached, so that none of their entries has the new term.
     term += MISSED_TERMS_MAX
     # `CONTINUED` says that new events may reuse the positions of lost ones.
-    storage.write([forced(state, [replica.replica], why, term=term, history=history, cause=CONTINUED)])
+    storage.write([forced(state, [replica.name], why, term=term, history=history, cause=CONTINUED)])
     storage.put_meta({f"{FORCED}{state.partition}": why.encode()})  # the node logs it at its next start
 
 
 def _still_unavailable(
     file: Path,
     node_id: str,
-    newest: ClusterMap,
-    gone: Sequence[str],
-    left: Sequence[_LocalReplica],
+    cluster_map: ClusterMap,
+    lost_nodes: Sequence[str],
+    unrecovered: Sequence[_LocalReplica],
     kept: Collection[int],
 ) -> Iterator[str]:
-    """Describe the partitions that still cannot accept appends if the nodes `gone` are lost. `left`: the
-    local replicas that were not recovered. `kept`: all partitions that this node now stores."""
-    if stuck := _numbers(each for each in left if not each.has_quorum_without(gone)):
+    """Describe the partitions that still cannot accept appends without the `lost_nodes`. `kept` has all
+    partitions that this node now stores."""
+    if stuck := _partitions_of(each for each in unrecovered if not each.has_quorum_without(lost_nodes)):
         yield f"partition {_listed(stuck)} still has no quorum: recover each once, on one node"
-    if empty := _numbers(_empty_replacements(newest, node_id, kept, gone)):
+    if empty := _partitions_of(_empty_replacements(cluster_map, node_id, kept, lost_nodes)):
         # The advice names the same node wherever it is printed, so that no partition is restarted twice.
-        first = next((each.id for each in newest.members if each.id not in gone), node_id)
-        selection = ("--partitions", _listed(empty, ","), "--lost", _listed(gone, ","))
+        first = next((each.id for each in cluster_map.members if each.id not in lost_nodes), node_id)
+        selection = ("--partitions", _listed(empty, ","), "--lost", _listed(lost_nodes, ","))
         yield (
             f"no replica of partition {_listed(empty)} is left, unless another remaining node lists one."
             " To discard all its events and restart it empty, run once:"
@@ -394,15 +391,20 @@ def _still_unavailable(
 
 
 def _next_steps(
-    file: Path, node_id: str, chosen: Sequence[_LocalReplica], gone: Sequence[str], *, may_return: bool
+    file: Path,
+    node_id: str,
+    chosen: Sequence[_LocalReplica],
+    lost_nodes: Sequence[str],
+    *,
+    may_return: bool,
 ) -> Iterator[str]:
     """How the recovered partitions get their other replicas back. `may_return`: the cluster map accepts
-    empty data directories for the nodes `gone`."""
-    if may_return and gone:
-        yield f"{_listed(gone)} can rejoin with empty data directories and will fetch all data"
+    empty data directories for the `lost_nodes`."""
+    if may_return and lost_nodes:
+        yield f"{_listed(lost_nodes)} can rejoin with empty data directories and will fetch all data"
         return
     voted = {node_of(voter) for replica in chosen for voter in replica.voters}
-    others = gone or sorted(voted - {node_id}, key=by_id)
+    others = lost_nodes or sorted(voted - {node_id}, key=by_id)
     yield (
         "other nodes replace corrupt replicas automatically. For each node whose data is lost, run one of:"
     )
@@ -423,15 +425,15 @@ def _newest_map(storage: Storage, settings: Settings, node_id: str) -> ClusterMa
     return logged if logged is not None and logged.version > known.version else known
 
 
-def _append_map(storage: Storage, newest: ClusterMap) -> None:
+def _append_map(storage: Storage, cluster_map: ClusterMap) -> None:
     """Append the map to the recovered control partition. A map's version is its version in the stream,
     which has no gaps, so every missing version up to this one gets the same content."""
-    head = storage.head(newest.control, CONTROL_STREAM)
-    versions = range(head.version + 1 if head else 1, newest.version + 1)
+    head = storage.head(cluster_map.control, CONTROL_STREAM)
+    versions = range(head.version + 1 if head else 1, cluster_map.version + 1)
     for start in range(0, len(versions), _MAPS_PER_ENTRY):
-        some = versions[start : start + _MAPS_PER_ENTRY]
-        events = [NewEvent(MAP_TYPE, replace(newest, version=version).encode()) for version in some]
-        storage.write([own_events(storage.load(newest.control), CONTROL_STREAM, some[0], events)])
+        batch = versions[start : start + _MAPS_PER_ENTRY]
+        events = [NewEvent(MAP_TYPE, replace(cluster_map, version=version).encode()) for version in batch]
+        storage.write([own_events(storage.load(cluster_map.control), CONTROL_STREAM, batch[0], events)])
     storage.sync()
 
 
@@ -441,6 +443,6 @@ def _map_in(storage: Storage, control: int) -> ClusterMap | None:
     if head is None:
         return None
     (entry,) = storage.entries_at(control, [head.index])
-    placed = [located for located in entry.located_parts() if located.part.stream == CONTROL_STREAM][-1]
-    data = unpack_chunks(entry.chunks(placed))[-1][2]  # of the last event: (id, type, data, ...)
+    parts = [located for located in entry.located_parts() if located.part.stream == CONTROL_STREAM]
+    _id, _type, data, *_ = unpack_chunks(entry.chunks(parts[-1]))[-1]
     return ClusterMap.decode(data)

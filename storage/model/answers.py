@@ -1,4 +1,9 @@
-"""The argument and result types that repositories and the cluster client share."""
+"""The argument and result types that repositories and the cluster client share.
+
+Programs unpack these tuples, so a released one cannot get another field. Newer values are therefore
+attributes of a subclass, such as `AppendResult.timestamp_us`. `new_tuple(cls, fields)` builds a named tuple
+without the cost of its constructor.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +21,7 @@ from allsource.storage.model.packing import Natural, new_tuple
 from allsource.storage.model.timers import Timer
 from allsource.storage.model.times import as_datetime
 
-_TOKEN = re.compile(r"([0-9]{1,6}):([0-9]{1,19})")
+_TOKEN = re.compile(r"(?P<partition>[0-9]{1,6}):(?P<index>[0-9]{1,19})")
 _INDEX_MAX = 2**63 - 1
 _SHOWN_CHARS = 40
 
@@ -53,7 +58,8 @@ class StreamAppend(_StreamAppendFields):
         if labels == () and timers == () and cancel_timers == ():
             return append
         for name, value in (("labels", labels), ("timers", timers), ("cancel_timers", cancel_timers)):
-            if value != () and value is not None:  # an iterator would be empty in a retry
+            if value != () and value is not None:
+                # Copy an iterator, which would be empty in a retry.
                 setattr(append, name, tuple(value) if isinstance(value, Iterator) else value)
         return append
 
@@ -64,7 +70,7 @@ class StreamAppend(_StreamAppendFields):
 
     def __repr__(self) -> str:
         options = "".join(f", {name}={value!r}" for name, value in vars(self).items())
-        return f"{super().__repr__()[:-1]}{options})"
+        return super().__repr__().removesuffix(")") + f"{options})"
 
 
 class AppendedStream(NamedTuple):
@@ -130,7 +136,8 @@ class AppendResult(_AppendResultFields):
     def history(self) -> int:
         """The id of the history in which the append was committed, which a restore changes; 0 outside a
         cluster."""
-        return unstamped(self.index)[1]  # of (log index, history)
+        _, history = unstamped(self.index)
+        return history
 
     @property
     def token(self) -> str:
@@ -153,13 +160,14 @@ def parse_token(token: str, partition: int) -> int:
     if not token:
         return 0
     match = _TOKEN.fullmatch(token)
-    if match is None or int(match[2]) > _INDEX_MAX:
+    if match is None or int(match["index"]) > _INDEX_MAX:
         raise InvalidRequest(f"token {token[:_SHOWN_CHARS]!r} is not one that an append returned")
-    if int(match[1]) != partition:
+    if int(match["partition"]) != partition:
         raise InvalidRequest(
-            f"token {token!r} belongs to partition {match[1]}, but this read is for partition {partition}"
+            f"token {token!r} belongs to partition {match['partition']},"
+            f" but this read is for partition {partition}"
         )
-    return int(match[2])
+    return int(match["index"])
 
 
 class StreamInfo(NamedTuple):
@@ -197,7 +205,7 @@ class StreamInfo(NamedTuple):
 
 
 class _TruncatedStreamInfo(StreamInfo):
-    """Holds the first version outside the tuple, which programs unpack into five names."""
+    """The metadata of a stream from which events were removed. Only `with_removals` sets `_removals`."""
 
     _first_version: int
     _removals: Removals
@@ -214,7 +222,7 @@ class Removals(NamedTuple):
 
     @classmethod
     def of(cls, first_version: int, deleted_at: int, erased: Iterable[tuple[int, int]]) -> Removals:
-        """Summarize the fields of a `DeletionState`."""
+        """Summarize a `DeletionState`. `deleted_at` is the version at the stream's last deletion, or 0."""
         return cls(
             first_version,
             is_truncated=first_version > deleted_at + 1,
@@ -233,9 +241,8 @@ def with_removals(info: StreamInfo, removals: Removals) -> StreamInfo:
 
 def removals_of(info: StreamInfo) -> Removals:
     """The removals in a result of `stream_info`. Other calls report only the first version."""
-    return getattr(info, "_removals", None) or Removals(
-        info.first_version, is_truncated=info.first_version > 1
-    )
+    removals: Removals | None = getattr(info, "_removals", None)
+    return removals or Removals(info.first_version, is_truncated=info.first_version > 1)
 
 
 class PartitionStats(NamedTuple):

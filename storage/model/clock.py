@@ -34,6 +34,7 @@ _CREEP_US = 1_000_000
 """A margin above a rejected timestamp. A partition that is dated in the future advances by a microsecond
 per entry, and its next million timestamps are ignored too."""
 
+_NO_PARTITION = -1
 _AFTER_AT = AppendRequest._fields.index("after_us")
 
 
@@ -118,8 +119,8 @@ class HybridClock:
         """The highest timestamp from any source: responses, and `observe`."""
         self.observed_us = 0
         """The highest timestamp that the application has passed to `observe`, unless it was given up."""
-        self._partition = -1
-        """The only partition in which `seen_us` was seen; -1 if there are several, or it is unknown."""
+        self._partition = _NO_PARTITION
+        """The only partition in which `seen_us` was seen; `_NO_PARTITION` for several or an unknown one."""
         self._raised_by_observe_us = 0
         """The value to which `observe` last raised `seen_us`. Such a timestamp need not be in the store."""
         self._ignored_us = 0
@@ -128,14 +129,14 @@ class HybridClock:
         """Added to the monotonic clock, it gives the highest `after_us` that the rejecting leader accepts
         now."""
 
-    def advance(self, timestamp_us: int, partition: int = -1) -> None:
+    def advance(self, timestamp_us: int, partition: int = _NO_PARTITION) -> None:
         """Note a timestamp in a response."""
         if timestamp_us > self.seen_us:
             # Accept it if no leader has rejected it, or if that leader would accept it by now.
             if timestamp_us > self._ignored_us or timestamp_us <= self._limit_base_us + self._steady_us():
                 self.seen_us, self._partition = timestamp_us, partition
         elif timestamp_us == self.seen_us and partition != self._partition:
-            self._partition = -1
+            self._partition = _NO_PARTITION
 
     def observe(self, seen: object) -> None:
         """Note an event or an append's result that another writer has seen. Raises `InvalidRequest`."""
@@ -148,7 +149,7 @@ class HybridClock:
         if timestamp_us > self.seen_us:
             self.seen_us = self._raised_by_observe_us = timestamp_us
         if timestamp_us == self.seen_us:
-            self._partition = -1
+            self._partition = _NO_PARTITION
 
     def after_us(self, partition: int) -> int:
         """The least `after_us` that orders an append to this partition. Positions order the events of one
@@ -174,14 +175,15 @@ class HybridClock:
         If the store itself holds such timestamps, the next read would bring them back, and every append
         after a read would fail. So they are ignored until the leader's clock has caught up with them.
         """
+        limit_us = now_us + AHEAD_MAX_US
         if after_us != self._raised_by_observe_us:  # it came from the store
             self._ignored_us = max(self._ignored_us, after_us + _CREEP_US)
-            self._limit_base_us = now_us + AHEAD_MAX_US - self._steady_us()
+            self._limit_base_us = limit_us - self._steady_us()
         # Fall back if `seen_us` is too far ahead, unless it has since risen above what was rejected.
-        if now_us + AHEAD_MAX_US < self.seen_us <= max(after_us, self._ignored_us):
-            if self.observed_us > now_us + AHEAD_MAX_US:
+        if limit_us < self.seen_us <= max(after_us, self._ignored_us):
+            if self.observed_us > limit_us:
                 self.observed_us = 0
-            self.seen_us, self._partition = max(now_us, self.observed_us), -1
+            self.seen_us, self._partition = max(now_us, self.observed_us), _NO_PARTITION
 
     def _steady_us(self) -> int:
         return int(self._steady_s() * 1e6)

@@ -233,17 +233,17 @@ class Sums:
 
 
 def contradictions(
-    expected: Sums, right: Callable[[], Iterable[Row]], stored: Callable[[], Iterable[Row]]
+    expected: Sums, from_log: Callable[[], Iterable[Row]], stored: Callable[[], Iterable[Row]]
 ) -> Iterator[str]:
     """Yield a message for each wrong, missing or extra row.
 
-    `right` scans the rows that follow from the log, and `expected` is their digest. `stored` scans the
+    `from_log` scans the rows that follow from the log, and `expected` is their digest. `stored` scans the
     index. If the digests differ, both sides are scanned again.
     """
     kind, stored_sums = expected.kind, Sums(expected.kind)
     stored_sums.add(stored())
     if buckets := stored_sums.differ(expected):
-        yield from _compare(kind, frozenset(buckets[:BUCKETS_LISTED]), right(), stored())
+        yield from _compare(kind, frozenset(buckets[:BUCKETS_LISTED]), from_log(), stored())
     if len(buckets) > BUCKETS_LISTED:
         yield (
             f"the index of {kind.name} differs in {len(buckets)} of {BUCKETS} hash buckets; only the"
@@ -252,12 +252,12 @@ def contradictions(
 
 
 def _compare(
-    kind: Index, buckets: frozenset[int], right: Iterable[Row], stored: Iterable[Row]
+    kind: Index, buckets: frozenset[int], from_log: Iterable[Row], stored: Iterable[Row]
 ) -> Iterator[str]:
     width = len(kind.key)
     stored_values = {key: row[width:] for row in stored if hash(key := row[:width]) % BUCKETS in buckets}
     seen = set()
-    for row in right:
+    for row in from_log:
         if hash(key := row[:width]) % BUCKETS in buckets:
             seen.add(key)
             if (value := stored_values.get(key)) != row[width:]:
@@ -267,8 +267,8 @@ def _compare(
             yield _contradiction(kind, key, value, None)
 
 
-def _contradiction(kind: Index, key: Row, stored: Row | None, right: Row | None) -> str:
-    holds, says = (_describe(kind.value, value) if value else "nothing" for value in (stored, right))
+def _contradiction(kind: Index, key: Row, stored: Row | None, from_log: Row | None) -> str:
+    holds, says = (_describe(kind.value, value) if value else "nothing" for value in (stored, from_log))
     return f"{_describe(kind.key, key)}: the index of {kind.name} holds {holds}, the log says {says}"
 
 

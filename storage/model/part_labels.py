@@ -28,10 +28,10 @@ def check_labels_in_steps(streams: Sequence[str], labels: Sequence[Sequence[str]
         raise InvalidRequest(
             f"an append needs one list of labels for each of its {len(streams)} parts, not {len(labels)}"
         )
-    for stream, own in zip(streams, labels, strict=True):
-        if len(labels_of("labels", own)) != len(own):
+    for stream, part_labels in zip(streams, labels, strict=True):
+        if len(labels_of("labels", part_labels)) != len(part_labels):
             raise InvalidRequest(f"the events of stream {stream!r} can have each label only once")
-        if own and is_system_stream(stream):
+        if part_labels and is_system_stream(stream):
             raise InvalidRequest(f"{stream!r} is a system stream, whose events cannot have labels")
         yield
 
@@ -42,8 +42,8 @@ def check_not_erased(
     """Raise `InvalidRequest` if a part with labels contains an erased event, as when a program appends
     events that it has read. Reads hide the labels of erased events, so nobody could find and erase those
     labels."""
-    for (stream, _, chunks), own in zip(parts, labels, strict=True):
-        if own and any(map(has_erased_event, chunks)):
+    for (stream, _, chunks), part_labels in zip(parts, labels, strict=True):
+        if part_labels and any(map(has_erased_event, chunks)):
             raise InvalidRequest(
                 f"an event for stream {stream!r} is the copy of an erased one, which cannot have labels;"
                 " leave it out, or append it without labels"
@@ -53,8 +53,8 @@ def check_not_erased(
 def label_bytes(labels: Iterable[Iterable[str]]) -> int:
     """The size of the labels of these parts in UTF-8. They need not be valid."""
     size = 0
-    for own in labels:
-        text = "".join(own)
+    for part_labels in labels:
+        text = "".join(part_labels)
         size += len(text) if text.isascii() else len(text.encode(errors="replace"))
     return size
 
@@ -80,11 +80,11 @@ def repeats_labels(
     for stream, count, labels in wanted:
         by_event.setdefault(stream, []).extend([labels] * count)
     for part, chunks in zip(stored, content, strict=True):
-        left = by_event.get(part.stream, [])
+        unchecked = by_event.get(part.stream, [])
         # The retry's label lists for this part's events, except those that equal the stored list.
-        others = set(left[: part.count]) - {part.labels}
+        others = set(unchecked[: part.count]) - {part.labels}
         kept = unpack_chunks(chunks) if others else []
         if not all(may_have_had(part, kept, labels) for labels in others):
             return False
-        del left[: part.count]
+        del unchecked[: part.count]
     return True

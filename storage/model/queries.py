@@ -127,11 +127,11 @@ def append_request(
                 f" not {describe_value(append)}"
             )
         stream, events, expected_version = append
-        own_labels: tuple[str, ...] = ()
+        part_labels: tuple[str, ...] = ()
         has_timers = False
         if isinstance(append, StreamAppend) and vars(append):  # labels and timers are instance attributes
             check_stream_id(stream)
-            own_labels = labels_of("labels", append.labels)
+            part_labels = labels_of("labels", append.labels)
             if append.timers != () or append.cancel_timers != ():
                 before = len(timers) + len(cancelled)
                 timers += timers_of(stream, append.timers, given_timers)
@@ -145,12 +145,12 @@ def append_request(
                 if part_of is None
                 else part_of(stream, events, expected_version, compress=compress)
             )
-            labels.append(own_labels)
+            labels.append(part_labels)
             continue
         # Without events, the item must check the stream's version or change its timers.
         check_stream_id(stream)
         expected = parse_expected(expected_version)
-        if own_labels or (expected == ANY and not has_timers):
+        if part_labels or (expected == ANY and not has_timers):
             raise InvalidRequest(NO_EVENTS)
         if expected != ANY:
             checks.append(StreamCheck(stream, expected))

@@ -204,7 +204,7 @@ class MergedFind:
     ) -> None:
         self.is_restricted = False
         """Whether the user's grants have excluded streams from the search."""
-        self._left = first.limit
+        self._remaining = first.limit
         self._page = page
         self._sign = 1 if first.forward else -1
         self._has_tag = first.tag != ""
@@ -230,7 +230,7 @@ class MergedFind:
 
     def questions(self) -> list[FindEvents]:
         """The requests to send now; empty when the search is complete or has reached its limit."""
-        if not self._left:
+        if not self._remaining:
             return []
         return [read for partition, read in self._next.items() if not self._waiting_counts[partition]]
 
@@ -245,7 +245,7 @@ class MergedFind:
                 self._waiting_counts[partition] += 1
         end = self._ends.setdefault(partition, found.last_number)
         if 0 < found.next_from <= end:
-            limit = min(2 * read.limit, self._page, self._left)
+            limit = min(2 * read.limit, self._page, self._remaining)
             self._next[partition] = read._replace(from_number=found.next_from, limit=limit)
             self._bounds[partition] = self._key(found.next_us, partition, found.next_from)
         else:
@@ -258,9 +258,9 @@ class MergedFind:
         waiting.sort(key=itemgetter(0))
         bound = min(self._bounds.values(), default=None)
         count = len(waiting) if bound is None else bisect_left(waiting, bound, key=itemgetter(0))
-        events = [event for _, event in waiting[: min(count, self._left)]]
+        events = [event for _, event in waiting[: min(count, self._remaining)]]
         del waiting[: len(events)]
-        self._left -= len(events)
+        self._remaining -= len(events)
         for event in events:
             self._waiting_counts[event.partition] -= 1
         return events
@@ -270,8 +270,11 @@ class MergedFind:
         """Where another search continues after the last `take`. None if no event is left."""
         keys: Iterable[_Key] = [*self._bounds.values(), *(key for key, _ in self._waiting[:1])]
         key = min(keys, default=None)
-        # Never go back before this search's own start. Applying `_key` again undoes its negation.
-        return None if key is None else FindCursor(*self._key(*max(key, self._start or key)))
+        if key is None:
+            return None
+        if self._start is not None:
+            key = max(key, self._start)
+        return FindCursor(*self._key(*key))  # applying `_key` again undoes its negation
 
     def _number_of(self, event: Event) -> int:
         return event.tag_number if self._has_tag else event.position

@@ -113,7 +113,8 @@ def _intersection(
                 return
             current.append(row)
         lowest, highest = min(current), max(current)
-        row, is_common = highest if forward else lowest, lowest == highest
+        row = highest if forward else lowest
+        is_common = lowest == highest
         yield row, is_common
         if not is_common:
             number = row.first_number

@@ -10,6 +10,9 @@ partition can hold an undelivered cause, which is so if that partition's next ev
 - does not sort before it by (timestamp, partition), or
 - did not exist yet in a round after `r`.
 
+For example, round 5 finds nothing new in partition 0, and then an event in partition 1. Its cause may have
+reached partition 0 between the two reads. If round 6 finds nothing there either, the event is delivered.
+
 So a live event waits for one more round. A replay needs none, because the first round reveals where each
 partition ends. The second condition also lets an event pass those that a slower clock stamps later, so no
 clock can delay it for long. Events that existed before the reader began are delivered by (timestamp,
@@ -33,11 +36,13 @@ from allsource.storage.model.reads.subscriptions import EVENT_BYTES, Delivery, S
 
 _NEVER = 1 << 64
 """Later than every timestamp and every round."""
+_ALL_READ = 1
+"""A backward read that has reached this position has nothing left."""
 _EVENT_BYTES_AT_FIRST = 512
 """The size that is assumed of a partition's events before the first have arrived."""
 
 _timestamp_of = attrgetter("timestamp_us")
-_place_of = attrgetter("timestamp_us", "partition", "position")
+_sort_key = attrgetter("timestamp_us", "partition", "position")
 
 
 class Fetch(NamedTuple):
@@ -90,7 +95,7 @@ class _Partition:
         self.floor_us = 0
         """No position from `next` on has a lower timestamp."""
         self.has_more = True
-        self.asked_in = 0
+        self.reading_in = 0
         """The round of the read in flight, or 0."""
         self.drained_in = 0
         """The last round whose read reached the partition's end."""
@@ -162,22 +167,22 @@ class OrderedMerge:
         none of them has a read in flight.
         """
         partitions = self._all
-        if self._round == 1 and any(each.asked_in for each in partitions):
+        if self._round == 1 and any(each.reading_in for each in partitions):
             return []  # so that all stored events are known in the same round
-        # The round of the newest held page. -1 means that no drained partition is read again now.
-        newest = max([each.pages[-1].known_in for each in partitions if each.pages], default=-1)
-        if any(each.asked_in and not each.has_more for each in partitions):
-            newest = -1
+        # A held page needs a read of every drained partition in a later round than its own.
+        needed_round = max([each.pages[-1].known_in + 1 for each in partitions if each.pages], default=0)
+        is_rereading = any(each.reading_in and not each.has_more for each in partitions)
         due = [
             each
             for each in partitions
-            if not each.asked_in
+            if not each.reading_in
             and each.size <= self._page_bytes
-            and (each.has_more or each.drained_in <= newest)
+            and (each.has_more or (not is_rereading and each.drained_in < needed_round))
         ]
-        self._round += bool(due)
+        if due:
+            self._round += 1
         for partition in due:
-            partition.asked_in = self._round
+            partition.reading_in = self._round
         return [self._fetch_of(partition) for partition in due]
 
     def polls(self) -> list[Fetch]:
@@ -192,20 +197,20 @@ class OrderedMerge:
     def add(self, number: int, *spans: Span) -> None:
         """Buffer the response to a read of `begin_round`: one span, or several consecutive ones."""
         partition = self._partitions[number]
-        assert partition.asked_in
+        assert partition.reading_in
         assert spans[0].first == partition.next
         if partition.first_end is None:
             partition.first_end = spans[-1].newest
         self._hold(partition, spans)
         if not partition.has_more:
-            partition.drained_in = partition.asked_in
-        partition.asked_in = 0
+            partition.drained_in = partition.reading_in
+        partition.reading_in = 0
 
     def add_polled(self, number: int, *spans: Span) -> None:
         """Buffer the response to a long poll, unless a round has overtaken it. It may come from a lagging
         replica, so it does not show where the partition ends."""
         partition = self._partitions[number]
-        if not partition.asked_in and spans[0].first == partition.next:
+        if not partition.reading_in and spans[0].first == partition.next:
             self._hold(partition, spans)
 
     def _hold(self, partition: _Partition, spans: tuple[Span, ...]) -> None:
@@ -277,7 +282,7 @@ class OrderedMerge:
     @property
     def is_idle(self) -> bool:
         """Whether every event that the reader knows of is released, and no read is in flight."""
-        return not any(each.pages or each.has_more or each.asked_in for each in self._all)
+        return not any(each.pages or each.has_more or each.reading_in for each in self._all)
 
     @property
     def is_complete(self) -> bool:
@@ -288,10 +293,10 @@ class OrderedMerge:
         """The last events of a finite read: those up to the last one that existed when the reader began.
         Any newer event before that one stays, because it may be a cause."""
         count = len(events)
-        # Drop events from the end while they lie beyond where their partition ended at the start.
-        while count and (last := events[count - 1]).position > (
-            self._partitions[last.partition].first_end or 0
-        ):
+        while count:
+            last = events[count - 1]
+            if last.position <= (self._partitions[last.partition].first_end or 0):
+                break
             count -= 1
         return events[:count]
 
@@ -318,9 +323,8 @@ class BackwardMerge:
         self.events: list[Event] = []
         """The result so far, newest first."""
         self._limit, self._bytes_left = limit, bytes_max
-        self._unread = dict(befores)
-        """By partition, the lowest position that has been read: 0 before the first page, and 1 when nothing
-        is left."""
+        self._lowest_read = dict(befores)
+        """By partition, the lowest position that has been read: 0 before the first page."""
         self._held: list[Event] = []
 
     @property
@@ -332,34 +336,36 @@ class BackwardMerge:
         holding = {event.partition for event in self._held}
         return [
             (partition, max(0, before - 1))
-            for partition, before in self._unread.items()
-            if before != 1 and partition not in holding and self._has_room
+            for partition, before in self._lowest_read.items()
+            if before != _ALL_READ and partition not in holding and self._has_room
         ]
 
     def add(self, partition: int, events: list[Event], next_from: int) -> None:
         """Buffer a backward page. `next_from` is where the next page starts, or 0 if there is none."""
         self._held += events
-        self._unread[partition] = next_from + 1
+        self._lowest_read[partition] = next_from + 1
 
     def release(self) -> None:
         """Move the newest held events to the result, until a partition has none held and must be read
         further."""
-        self._held.sort(key=_place_of)
+        self._held.sort(key=_sort_key)
         counts = Counter(event.partition for event in self._held)
-        # A partition with unread events (`before != 1`) and none held may have the newest event.
-        if any(before != 1 and not counts[partition] for partition, before in self._unread.items()):
+        # A partition with unread events and none held may have the newest event.
+        if any(
+            before != _ALL_READ and not counts[partition] for partition, before in self._lowest_read.items()
+        ):
             return
         while self._held and self._has_room:
             self.events.append(event := self._held.pop())
             self._bytes_left -= len(event.data) + len(event.metadata)
             counts[event.partition] -= 1
-            if not counts[event.partition] and self._unread[event.partition] != 1:
+            if not counts[event.partition] and self._lowest_read[event.partition] != _ALL_READ:
                 return
 
     @property
     def positions(self) -> dict[int, int]:
         """The `befores` of a merge that continues after the result."""
-        return self._unread | {event.partition: event.position + 1 for event in self._held}
+        return self._lowest_read | {event.partition: event.position + 1 for event in self._held}
 
 
 def _cut(span: Span, size: int) -> Span:

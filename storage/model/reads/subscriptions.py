@@ -227,7 +227,8 @@ class Span(NamedTuple):
             raise Corrupt(f"{source}: a span up to {self.next} ends with event {numbers[-1]}")
         absent = self.next - first - len(self.events) - self.omitted
         # Without a filter, every absent event must be deleted. With one, any number of them may be.
-        if not (absent if selection.matches_all else 0) <= self.deleted <= absent:
+        deleted_min = absent if selection.matches_all else 0
+        if not deleted_min <= self.deleted <= absent:
             raise Corrupt(
                 f"{source}: a span from {first} to before {self.next} lacks {pluralize(absent, 'event')},"
                 f" and reports {self.deleted} as deleted"
@@ -235,20 +236,23 @@ class Span(NamedTuple):
 
     def split_at_deleted(self, source: EventSource, selection: Selection) -> list[Span]:
         """Consecutive spans that each have either events or deleted events. A filter hides where the
-        deleted events are, so all of them are then attributed to the first absent numbers."""
+        deleted events are, so all of them are then attributed to the first absent numbers.
+
+        For example, 1-6 with the events 1, 2 and 6 becomes 1-2, 3-5 with three deleted events, and 6.
+        """
         if not self.deleted:
             return [self]
         pieces: list[Span] = []
         first = number = self.first
         events: list[Event] = []
-        left = self.deleted
-        for event in (*self.events, None):
+        unassigned = self.deleted
+        for event in (*self.events, None):  # None stands for the end of the span
             at = self.next if event is None else source.number_of(event)
-            if left and at > number:
-                deleted = at - number if selection.matches_all else left
+            if unassigned and at > number:
+                deleted = at - number if selection.matches_all else unassigned
                 pieces += [Span(first, number, self.newest, events)]
                 pieces += [Span(number, at, self.newest, [], deleted)]
-                first, events, left = at, [], left - deleted
+                first, events, unassigned = at, [], unassigned - deleted
             if event is not None:
                 events.append(event)
             number = at + 1
@@ -312,22 +316,24 @@ def write_cursors(
     if not events:
         return [], cursor
     sources, numbers = list(cursor), list(cursor.values())
-    place_of = {source.partition: at for at, source in enumerate(sources)}
+    offset_of = {source.partition: at for at, source in enumerate(sources)}
     # A system stream from an old store (log format 1) can lie in another partition than its source says. It
-    # is then the only source, at place 0.
-    places = [place_of.get(event.partition, 0) for event in events]
-    followings = [number + 1 for number in map(_NUMBER_OF[sources[0].kind], events)]
-    version, histories = _histories({**cursor, sources[places[0]]: followings[0]}, lineages)
+    # is then the only source, at offset 0.
+    offsets = [offset_of.get(event.partition, 0) for event in events]
+    next_numbers = [number + 1 for number in map(_NUMBER_OF[sources[0].kind], events)]
+    version, histories = _histories({**cursor, sources[offsets[0]]: next_numbers[0]}, lineages)
     fields, lines = [version, *_scope(sources), *numbers, *histories], []
-    for at, following in zip(places, followings, strict=True):
+    for at, next_number in zip(offsets, next_numbers, strict=True):
         # The numbers follow three fields: version, kind and scope.
-        fields[3 + at] = numbers[at] = following
+        fields[3 + at] = numbers[at] = next_number
         lines.append(b2a_base64(pack(fields)))
     last = dict(zip(sources, numbers, strict=True))
     if _histories(last, lineages) == (version, histories):
         return b"".join(lines).translate(_URL_SAFE, b"=").decode().split(), last
-    earlier, middle = write_cursors(cursor, lineages, events[: len(events) // 2])
-    return earlier + write_cursors(middle, lineages, events[len(events) // 2 :])[0], last
+    half = len(events) // 2
+    earlier, middle = write_cursors(cursor, lineages, events[:half])
+    later, _ = write_cursors(middle, lineages, events[half:])
+    return earlier + later, last
 
 
 def _histories(
@@ -340,11 +346,12 @@ def _histories(
         return _IN_ORIGIN, []
     if len(cursor) > 1:
         # The short form applies if all sources that have passed an event share one fork: the founding one.
-        distinct = {lineages.get(source, ()) for source, following in cursor.items() if following > 1}
-        if len(distinct) == 1 and len(shared := distinct.pop()) == 1 and shared[0].cause == FOUNDED:
+        distinct = {lineages.get(source, ()) for source, next_number in cursor.items() if next_number > 1}
+        shared = distinct.pop() if len(distinct) == 1 else ()
+        if len(shared) == 1 and shared[0].cause == FOUNDED:
             return _FOUNDING_HISTORY, [shared[0].history]
     histories = [
-        history_at(lineages.get(source, ()), following - 1) for source, following in cursor.items()
+        history_at(lineages.get(source, ()), next_number - 1) for source, next_number in cursor.items()
     ]
     return (_HISTORY_PER_SOURCE, histories) if any(histories) else (_IN_ORIGIN, [])
 
@@ -393,7 +400,7 @@ def _fields(text: str) -> tuple[object, object, object, list[int], list[int]]:
         numbers, histories = numbers[: len(numbers) // 2], numbers[len(numbers) // 2 :]
     elif version == _FOUNDING_HISTORY and numbers:
         *numbers, shared = numbers
-        histories = [ORIGIN if following == 1 else shared for following in numbers]
+        histories = [ORIGIN if next_number == 1 else shared for next_number in numbers]
     if (
         version not in (_NO_HISTORY, _HISTORY_PER_SOURCE, _FOUNDING_HISTORY)
         or len(histories) != len(numbers)

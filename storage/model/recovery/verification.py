@@ -74,7 +74,7 @@ def _faults(state: PartitionState, records: RecordSource, indexed: Indexed) -> I
             yield from _check_index(number, expected, replay, records, indexed)
         except Corrupt as error:  # the other indexes can still be checked
             yield f"the index of {expected.kind.name} cannot be read: {error.message}"
-    if not replay.skipped:
+    if not replay.unreadable:
         # The contents of an unreadable record are unknown, so these checks would report false errors.
         yield from _check_state(replay.state, state)
         yield from _check_heads(replay, indexed)  # last: a backend may raise if a stream's rows are missing
@@ -88,7 +88,7 @@ class _Replay:
     state: PartitionState
     faults: list[str] = field(default_factory=list)
     """The problems that have not been reported yet."""
-    skipped: set[int] = field(default_factory=set)
+    unreadable: set[int] = field(default_factory=set)
     """The indexes of the records that cannot be read."""
     has_holes: bool = False
     """Whether scavenging has removed parts so far. Versions and tag numbers may then skip ahead."""
@@ -97,7 +97,7 @@ class _Replay:
     heads: dict[str, StreamHead] = field(default_factory=dict)
     tags: dict[str, int] = field(default_factory=dict)
     """The newest number of each tag."""
-    moved: dict[str, MarkAt] = field(default_factory=dict)
+    marks: dict[str, MarkAt] = field(default_factory=dict)
     rows: list[Sums] = field(default_factory=lambda: [Sums(kind) for kind in INDEXES])
     """For each index, a checksum of the rows that it must hold."""
 
@@ -106,7 +106,7 @@ class _Replay:
         try:
             entry = decode_entry(record)
         except Corrupt as error:
-            self.skipped.add(index)
+            self.unreadable.add(index)
             self.faults.append(f"index {index}: {error.message}")
             return
         if entry.index != index or entry.partition != self.partition:
@@ -118,7 +118,7 @@ class _Replay:
 
     def _check_entry(self, entry: Entry) -> None:
         say, at, state = self.faults.append, f"index {entry.index}", self.state
-        if not self.skipped:
+        if not self.unreadable:
             if entry.first_index != state.last_index + 1:
                 say(f"{at} follows {state.last_index}: entries are missing")
             if entry.first_position != state.next_position:
@@ -173,13 +173,13 @@ class _Replay:
 
     def _continues(self, number: int, newest: int) -> bool:
         """Whether `number` may follow `newest`. After an unreadable record, any number may."""
-        return number == newest + 1 or bool(self.skipped) or (self.has_holes and number > newest)
+        return number == newest + 1 or bool(self.unreadable) or (self.has_holes and number > newest)
 
     def _check_mark(self, entry: Entry, ordinal: int, mark: Mark) -> None:
-        before = self.moved.get(mark.name)
+        before = self.marks.get(mark.name)
         if before is not None and not moves(before, mark.position, mark.generation):
             self.faults.append(f"index {entry.index}: {mark} moves back what was {before}")
-        self.moved[mark.name] = MarkAt(mark.position, mark.generation, entry.index, ordinal)
+        self.marks[mark.name] = MarkAt(mark.position, mark.generation, entry.index, ordinal)
 
 
 def _fault_of_chunks(entry: Entry, located: LocatedPart) -> str:
@@ -214,28 +214,28 @@ def _check_heads(replay: _Replay, indexed: Indexed) -> Iterator[str]:
     expected, after = replay.heads, ""
     while heads := indexed.streams(replay.partition, after=after, limit=_STREAMS):
         for stream, head in heads:
-            if (right := expected.pop(stream, None)) != head:
-                yield f"stream {stream!r}: its head is stored as {head}, the log says {right}"
-        after = heads[-1][0]
-    for stream, right in expected.items():
-        yield f"stream {stream!r}: its head is not stored, the log says {right}"
+            if (replayed := expected.pop(stream, None)) != head:
+                yield f"stream {stream!r}: its head is stored as {head}, the log says {replayed}"
+        after, _ = heads[-1]
+    for stream, replayed in expected.items():
+        yield f"stream {stream!r}: its head is not stored, the log says {replayed}"
 
 
 def _check_index(
     number: int, expected: Sums, replay: _Replay, records: RecordSource, indexed: Indexed
 ) -> Iterator[str]:
     """Compare the stored rows of `INDEXES[number]` with those that the log implies."""
-    kind, skipped = expected.kind, replay.skipped
+    kind, unreadable = expected.kind, replay.unreadable
 
-    def right() -> Iterator[Row]:
+    def expected_rows() -> Iterator[Row]:
         for index, record in records():
-            if index not in skipped:
+            if index not in unreadable:
                 yield from rows_of(decode_entry(record, whole=False))[number]
 
-    def right_ids() -> Iterator[Row]:
+    def expected_ids() -> Iterator[Row]:
         """The expected rows of the id index, without deleted parts whose ids a later append has reused."""
         for index, record in records():
-            appends = () if index in skipped else decode_entry(record, whole=False).appends
+            appends = () if index in unreadable else decode_entry(record, whole=False).appends
             for ordinal, append in enumerate(appends):
                 for part in append.parts:
                     if not is_filler(part) and (
@@ -247,17 +247,20 @@ def _check_index(
     def stored() -> Iterable[Row]:
         rows = indexed.index_rows(replay.partition, kind)
         # `row[kind.at]` is the log index of the entry that the row points to.
-        return (row for row in rows if row[kind.at] not in skipped) if skipped else rows
+        return (row for row in rows if row[kind.at] not in unreadable) if unreadable else rows
 
-    faults = list(contradictions(expected, right, stored))
-    # The ids of deleted events can be reused, so compare again with the slower `right_ids`.
+    faults = list(contradictions(expected, expected_rows, stored))
+    # The ids of deleted events can be reused, so compare again with the slower `expected_ids`.
     if faults and kind is IDS and replay.has_deletions:
         expected = Sums(kind)
-        expected.add(right_ids())
-        return contradictions(expected, right_ids, stored)
+        expected.add(expected_ids())
+        return contradictions(expected, expected_ids, stored)
     return iter(faults)
 
 
 def _is_deleted(part: Part, partition: int, indexed: Indexed) -> bool:
     """Whether the part's data is scavenged, or its stream now begins after it."""
-    return not part.chunks or part.last_version < state_at(indexed, partition, part.stream)[0].first_version
+    if not part.chunks:
+        return True
+    state, _ = state_at(indexed, partition, part.stream)
+    return part.last_version < state.first_version
