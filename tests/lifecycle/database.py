@@ -87,6 +87,7 @@ async def restore_dump(world: World) -> None:
     await asyncio.to_thread(database.restore_dump)
     await database.start()
     world.model.suspended |= bool(world.model.policies)
+    world.model.is_restored = True
     world.client = database.client()
     await world.client.open()
     await steps.start_members(world, running)
