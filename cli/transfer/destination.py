@@ -62,7 +62,7 @@ _IDS_NOT_KEPT = (
     " of these events once they are deleted and the deduplication window has passed"
 )
 
-_Answer = TypeVar("_Answer")
+_Result = TypeVar("_Result")
 _Arguments = ParamSpec("_Arguments")
 
 
@@ -186,19 +186,18 @@ class Destination:
         if not may_be_timer_id(event_id):
             return False
         with suppress(AccessDenied, UpgradeRequired):
-            return bool(
-                (await self.retrying(read_timer_record, self.client, stream, self.partitions)).fired
-            )
+            record = await self.retrying(read_timer_record, self.client, stream, self.partitions)
+            return bool(record.fired)
         return False
 
     async def _look_up(self, stream: str, ids: Sequence[bytes]) -> dict[bytes, stored_ids.StoredPart]:
         """By id, the parts in the stream's partition that begin with these ids, including deleted parts. A
         part of another stream has 0 as its versions, or makes a node before 0.5 raise `EventIdConflict`."""
         found: dict[bytes, stored_ids.StoredPart] = {}
-        while asked := tuple(ids[: stored_ids.IDS_MAX]):
-            request = stored_ids.LookupIds(stream, asked, self.finds_kept_ids)
+        while batch := tuple(ids[: stored_ids.IDS_MAX]):
+            request = stored_ids.LookupIds(stream, batch, self.finds_kept_ids)
             page = await self.retrying(self.client._ids_page, request, CALL_S, needs_results=False)
-            found.update((asked[at], part) for at, part in stored_ids.parts_in(page))
+            found.update((batch[at], part) for at, part in stored_ids.parts_in(page))
             if page.began_kept:
                 self.with_kept_ids.add(stream)
             ids = ids[page.answered :]  # a page may cover only the first ids
@@ -206,7 +205,7 @@ class Destination:
 
     async def parts_from(self, items: Sequence[Stored]) -> dict[bytes, StoredPart]:
         """By id, the stored or deleted parts that begin with one of these events of one stream."""
-        ids = list({item.event.id: None for item in items})
+        ids = list(dict.fromkeys(item.event.id for item in items))
         try:
             found = await self._look_up(items[0].stream, ids) if ids else {}
         except EventIdConflict:
@@ -225,11 +224,11 @@ class Destination:
         while at < len(items):
             item = items[at]
             calls = self.client._calls(partition_of(item.stream, self.partitions), CALL_S)
-            # The first version, last version and time of the append that begins with this event.
             if begun := await self.retrying(begun_before_0_5, item.stream, item.event, item.labels, calls):
                 has_version = bool(item.version)  # without one, each row may begin a part
                 found[item.event.id] = part = StoredPart(*begun, is_exact=has_version)
-                at += part.last - part.first if has_version else 0
+                if has_version:
+                    at += part.last - part.first  # skips the part's other events
             at += 1
         return found
 
@@ -299,17 +298,18 @@ class Destination:
     async def first_known(self, stream: str, ids: Sequence[bytes]) -> int | None:
         """The index of the first of these distinct ids that began an append, even a deleted one."""
         start, size = 0, _FIRST_LOOKUP_IDS
-        while asked := ids[start : start + size]:
+        while batch := ids[start : start + size]:
             try:
-                found = await self._look_up(stream, asked)
+                found = await self._look_up(stream, batch)
             except EventIdConflict:  # one of the ids is known, but the error does not say which: bisect
-                if (size := len(asked) // 2) == 0:
+                if len(batch) == 1:
                     return start
+                size = len(batch) // 2
                 continue
             except InvalidRequest:
                 return None
             if found:
-                return start + min(map(asked.index, found))
+                return start + min(map(batch.index, found))
             start, size = start + size, min(8 * size, _PAGE)
         return None
 
@@ -344,14 +344,14 @@ class Destination:
 
     async def retrying(
         self,
-        call: Callable[_Arguments, Awaitable[_Answer]],
-        *given: _Arguments.args,
-        **named: _Arguments.kwargs,
-    ) -> _Answer:
+        call: Callable[_Arguments, Awaitable[_Result]],
+        *args: _Arguments.args,
+        **kwargs: _Arguments.kwargs,
+    ) -> _Result:
         """Retry until the cluster responds. An append with an unknown outcome is sent again."""
         while True:
             try:
-                answer = await call(*given, **named)
+                result = await call(*args, **kwargs)
             except (Unavailable, OutcomeUnknown) as error:
                 if not self._has_reported_outage:
                     self._has_reported_outage = True
@@ -359,4 +359,8 @@ class Destination:
                 await asyncio.sleep(_PAUSE_S)
                 continue
             self._has_reported_outage = False
-            return answer
+            return result
+
+
+async def destination_of(client: Client) -> Destination:
+    return Destination(client, len((await client.cluster())["partitions"]))

@@ -78,26 +78,26 @@ async def read_records(
                 timer_removals.setdefault(command.stream, record)
             if not (is_superseded or state.is_barrier):
                 seen_streams.add(command.stream)
-                # `last` is the last deleted version. An erasure without `versions` covers all versions.
-                if command.operation == "erase" and (last := state.first_version - 1):
-                    erased_after_deletion.setdefault(command.stream, []).extend(
-                        (low, min(high, last))
-                        for low, high in command.versions or [(1, last)]
-                        if low <= last
-                    )
+                if command.operation == "erase" and state.first_version > 1:
+                    erased = _deleted_among(command.versions, state)
+                    erased_after_deletion.setdefault(command.stream, []).extend(erased)
                 records.append(record)
+    # `pop` gives the ranges only to each stream's newest record.
     records = [
         each._replace(erased_deleted=merged(erased_after_deletion.pop(each.stream, ()))) for each in records
     ]
     return DeletionRecords(_with_archives(records[::-1]), newest, list(timer_removals.values()))
 
 
+def _deleted_among(erased: Ranges | None, state: DeletionState) -> list[tuple[int, int]]:
+    """The deleted versions that an erasure covers. An erasure without ranges covers all versions."""
+    last = state.first_version - 1
+    return [(low, min(high, last)) for low, high in erased or [(1, last)] if low <= last]
+
+
 def _with_archives(records: list[DeletionRecord]) -> list[DeletionRecord]:
     """Merge each stream's archived ranges (rule 104) into its newest record, and drop the earlier records
-    that this makes redundant. A record before a truncation is never redundant.
-
-    A record *archives* erased ranges if there are too many, and later records then omit them.
-    """
+    that this makes redundant. A record before a truncation is never redundant."""
     archived: dict[str, list[tuple[int, int]]] = {}
     for record in records:
         if record.state.archived:

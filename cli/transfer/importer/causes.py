@@ -15,8 +15,8 @@ from itertools import groupby
 
 from allsource.cli.event_text.records import Place
 from allsource.cli.transfer.export_format.lines import Stored
+from allsource.cli.transfer.importer.batching import APPEND_BYTES_MAX, APPEND_EVENTS_MAX, weight_of
 from allsource.cli.transfer.importer.reused_ids import ReusedIds
-from allsource.cli.transfer.importer.storing import APPEND_BYTES_MAX, APPEND_EVENTS_MAX, weight_of
 from allsource.cli.transfer.stream_state.deletions import Removal
 from allsource.cli.transfer.temporary import explaining_disk_errors
 from allsource.storage.model.events import NewEvent
@@ -26,8 +26,7 @@ from allsource.storage.model.partition import is_reserved, partition_of
 BATCH_BYTES = 4 << 20
 
 Step = list[Stored | Removal]
-"""Items that can be stored together: they have one original time, or go to one partition. A `Stored`
-is an event of the input, and a `Removal` is a deletion."""
+"""Items that can be stored together: they have one original time, or go to one partition."""
 
 
 class CausalOrder:
@@ -43,16 +42,15 @@ class CausalOrder:
         """Collects the event ids, to find those that the input uses more than once."""
         self._sources = max(sources, 1)
         self._partitions = partitions
-        self._reached: dict[int, int] = {}
-        """The time that each partition of the source has reached."""
+        self._latest_by_source: dict[int, int] = {}
         self._database = sqlite3.connect("")  # deleted when it is closed, or the process ends
         self._database.execute("CREATE TABLE runs (time, items)")
         self._database.execute("CREATE INDEX by_time ON runs (time)")
 
     def add(self, items: Step) -> None:
-        """Queue items by their original times. `batches` returns them without times, so that they get new
-        ones."""
-        self.reused.add(events := [item for item in items if isinstance(item, Stored)])
+        """Queue items by their original times. `batches` drops the times, so that they get new ones."""
+        events = [item for item in items if isinstance(item, Stored)]
+        self.reused.add(events)
         self.events += len(events)
         with explaining_disk_errors():
             for time_us, run in groupby(items, self._time_of):
@@ -63,22 +61,22 @@ class CausalOrder:
         """The sort key: the item's time, but not less than that of the previous item of its source
         partition. A deletion, or an event whose time was edited, thus keeps its place."""
         source = partition_of(item.stream, self._sources)
-        own_us = item.timestamp_us if isinstance(item, Stored) else 0
-        self._reached[source] = time_us = max(own_us, self._reached.get(source, 0))
+        item_us = item.timestamp_us if isinstance(item, Stored) else 0
+        self._latest_by_source[source] = time_us = max(item_us, self._latest_by_source.get(source, 0))
         return time_us
 
     def batches(self) -> Iterator[list[Step]]:
         """Remove all items, and yield them as consecutive steps."""
         with explaining_disk_errors():
             runs: list[tuple[int, Step]] = []
-            size = 0
+            size = previous_us = 0
             for time_us, packed in self._database.execute("SELECT * FROM runs ORDER BY time, rowid"):
                 # A full batch ends between two times, unless it has grown to twice its size.
-                if size >= BATCH_BYTES and (time_us != runs[-1][0] or size >= 2 * BATCH_BYTES):
+                if size >= BATCH_BYTES and (time_us != previous_us or size >= 2 * BATCH_BYTES):
                     yield steps_of(runs, self._sources, self._partitions)
                     runs, size = [], 0
                 runs.append((time_us, _unpacked(packed)))
-                size += len(packed)
+                size, previous_us = size + len(packed), time_us
             if runs:
                 yield steps_of(runs, self._sources, self._partitions)
             self._database.execute("DELETE FROM runs")
@@ -90,8 +88,7 @@ class CausalOrder:
 
 
 def _packed(items: Iterable[Stored | Removal]) -> bytes:
-    """Serialize items. Events become plain tuples, because the constructor of `NewEvent` rejects an erased
-    one."""
+    """Events become plain tuples, because the constructor of `NewEvent` rejects an erased one."""
     return pickle.dumps(
         [
             (item.stream, item.version, tuple(item.event), tuple(item.place), item.labels)
@@ -121,7 +118,7 @@ def steps_of(runs: Iterable[tuple[int, Step]], sources: int, partitions: int) ->
     their common timestamp (`stream_state.deleted_copies`).
     """
     steps: list[Step] = []
-    room = 0  # the bytes that still fit into the last step
+    free_bytes = 0  # in the last step
     previous: set[int | str] = set()
     for items in _simultaneous(runs, sources, partitions):
         # A stream with a reserved name may be renamed, so its partition is not known yet.
@@ -131,12 +128,12 @@ def steps_of(runs: Iterable[tuple[int, Step]], sources: int, partitions: int) ->
         }
         size = sum(weight_of(item) for item in items if isinstance(item, Stored))
         is_same_partition = len(targets) == 1 and targets == previous
-        if is_same_partition and size <= room and len(steps[-1]) + len(items) <= APPEND_EVENTS_MAX:
+        if is_same_partition and size <= free_bytes and len(steps[-1]) + len(items) <= APPEND_EVENTS_MAX:
             steps[-1] += items
-            room -= size
+            free_bytes -= size
         else:
             steps.append(items)
-            room = APPEND_BYTES_MAX - size
+            free_bytes = APPEND_BYTES_MAX - size
         previous = targets
     return steps
 
@@ -144,10 +141,9 @@ def steps_of(runs: Iterable[tuple[int, Step]], sources: int, partitions: int) ->
 def _simultaneous(runs: Iterable[tuple[int, Step]], sources: int, partitions: int) -> Iterator[Step]:
     """Yield the items of each original time.
 
-    The items of one source partition may go to several partitions here. The partition that gets the last
-    event is then yielded separately, after the others. An export may say that a group has handled
-    everything up to that event (`ExportedReach`). Events of different partitions are compared by their
-    timestamps, so that event must get the latest timestamp.
+    Suppose that one append has stored A and B, which go to different partitions here. The export may say
+    that a consumer group has handled everything up to B. Across partitions, "up to" compares timestamps,
+    so A must not get a later one than B. B's partition is therefore yielded separately, after the others.
     """
     for _, same_time in groupby(runs, lambda run: run[0]):
         items = [item for _, run in same_time for item in run]
@@ -159,9 +155,11 @@ def _simultaneous(runs: Iterable[tuple[int, Step]], sources: int, partitions: in
             by_source.setdefault(partition_of(item.stream, sources), []).append(item)
         first: Step = []
         last: Step = []
-        for own in by_source.values():
-            targets = [partition_of(item.stream, partitions) for item in own if isinstance(item, Stored)]
+        for appended in by_source.values():
+            targets = [
+                partition_of(item.stream, partitions) for item in appended if isinstance(item, Stored)
+            ]
             last_partition = targets[-1] if len(set(targets)) > 1 else None
-            for item in own:
+            for item in appended:
                 (last if partition_of(item.stream, partitions) == last_partition else first).append(item)
         yield from filter(None, (first, last))

@@ -25,9 +25,8 @@ class CheckedRows:
 
     def __init__(self, *, keep_times: bool) -> None:
         self.first: Record | None = None
-        """The first row; None if the rows are not available."""
         self.count = 0
-        self.has_own_ids = False
+        self.has_given_ids = False
         """Whether any row has an id that is not derived."""
         self._keep_times = keep_times
         self._is_discarded = False
@@ -36,6 +35,10 @@ class CheckedRows:
         self._file: IO[bytes] | None = None
         self._sizes: list[int] = []
 
+    @property
+    def is_available(self) -> bool:
+        return self.first is not None
+
     def add(self, item: Stored, record: Record, *, is_derived: bool) -> None:
         """Cache a row as a plain tuple, which `marshal` can write. Its time is dropped without
         `keep_times`."""
@@ -43,7 +46,7 @@ class CheckedRows:
             return
         self.first = self.first or record
         self.count += 1
-        self.has_own_ids |= not is_derived
+        self.has_given_ids |= not is_derived
         stream, version, event, place, time_us, _, labels = item
         self._batch.append(
             (stream, version, tuple(event), tuple(place), time_us if self._keep_times else 0, labels)

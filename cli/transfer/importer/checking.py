@@ -3,9 +3,9 @@
 An import that stops midway may be impossible to complete. A partition accepts no time before that of its
 newest event, and correcting a row can change the derived ids of rows that are already stored.
 
-With `--keep-times`, an event is *passed* if its partition already has an event of that time or later. It
-may be too old to append, which is harmless if an earlier import has stored it. So the check looks for each
-passed event in its stream.
+With `--keep-times`, an event is *old* if its partition already has an event of that time or later. The
+cluster may reject it, which is harmless if an earlier import has stored it. So the check looks for each
+old event in its stream.
 
 A pipe can be read only once. Without `--sort`, only the ids at its beginning are checked (`piped`).
 """
@@ -88,10 +88,8 @@ async def newest_of(destination: Destination) -> Newest:
             return (page.events[0].timestamp_us if page.events else 0), is_unused
         return 0, False
 
-    times_us, are_unused = zip(
-        *await asyncio.gather(*map(read, range(destination.partitions))), strict=True
-    )
-    return Newest(list(times_us), all(are_unused))
+    results = await asyncio.gather(*map(read, range(destination.partitions)))
+    return Newest([time_us for time_us, _ in results], all(is_unused for _, is_unused in results))
 
 
 class InputCheck:
@@ -113,8 +111,8 @@ class InputCheck:
         is_partial: bool,
         rows: CheckedRows | None = None,
     ) -> None:
-        self.is_done = False
-        """Whether the rest needs no check. An export with new times is checked while it is put in order."""
+        self.stopped_at_export = False
+        """Whether `add` has reached an export with new times, which is checked while it is put in order."""
         self.unindexed: set[Place] = set()
         """After `end`, the lines whose ids must not be indexed, because other events have the same ids."""
         self.stored = StoredRows()
@@ -123,10 +121,11 @@ class InputCheck:
         self.events = 0
         self._reused: ReusedIds | None = None
         self._reader, self._rows, self._resembling = reader, rows, resembling
-        self._newest, self._partitions = newest.times_us, partitions
-        self._may_be_imported = not newest.is_unused
+        self._newest_us, self._partitions = newest.times_us, partitions
+        self._keeps_times = bool(newest.times_us)
+        self._is_cluster_used = not newest.is_unused
         self._bytes_max = event_bytes_max
-        self._latest_us = time.time_ns() // 1000 + CLOCK_TOLERANCE_US
+        self._time_max_us = time.time_ns() // 1000 + CLOCK_TOLERANCE_US
         self._is_partial = is_partial
         self._completeness = Completeness()
         self._in_export = False
@@ -137,15 +136,15 @@ class InputCheck:
         """By partition, the input's latest event so far."""
         self._first_new_us: dict[int, int] = {}
         """By partition, the input's earliest time after the newest event."""
-        self._is_overtaken = False
-        """Whether an event is older than the newest of its partition."""
-        self._decrease: Rejected | None = None
+        self._is_too_old = False
+        """Whether an event is older than its partition's newest, so that sorting would not help."""
+        self._order_error: Rejected | None = None
         """The error for the first event that is older than the input's previous one in its partition."""
 
     @property
     def can_sort(self) -> bool:
         """Whether the cluster would take the sorted input."""
-        return not (self._is_overtaken or self._has_several_parts)
+        return not (self._is_too_old or self._has_several_parts)
 
     def add(self, records: Iterable[Record]) -> int:
         """Check the next records, and return their number."""
@@ -155,9 +154,10 @@ class InputCheck:
             try:
                 if self._reader.is_event(fields, record, in_export=self._in_export):
                     self._add_event(record, fields)
-                elif not self._add_other(record, fields):
-                    self.is_done = True
-                    break
+                else:
+                    self._add_other(record, fields)
+                    if self.stopped_at_export:
+                        break
             except InvalidRequest as error:
                 raise InvalidRequest(f"{record.place}: {error.message}") from None
             self.records += 1
@@ -169,15 +169,15 @@ class InputCheck:
         if problem := self._reader.schema_versions.problem:
             raise InvalidRequest(f"{problem}: correct the option, or drop it")
 
-    def _add_other(self, record: Record, fields: Fields) -> bool:
-        """Check a line that is not an event. Returns False at the header of an export that gets new times
-        (`is_done`)."""
+    def _add_other(self, record: Record, fields: Fields) -> None:
+        """Check a line that is not an event."""
         reader, completeness = self._reader, self._completeness
         if self._rows is not None:
             self._rows.discard()
         if "allsource_export" in fields:
-            if not self._newest:  # the events get new times
-                return False
+            if not self._keeps_times:
+                self.stopped_at_export = True
+                return
             header_in(record.text)  # only to validate it
             self._end_export()
             self._in_export, self._has_several_parts, self._last = True, self.records > 0, {}
@@ -192,11 +192,9 @@ class InputCheck:
         else:
             reader.read_deletion(record, fields)
             completeness.deletion()
-        return True
 
     def _end_export(self) -> None:
-        """Add the reused ids of the input so far to `unindexed`. Each export is checked for them on its
-        own."""
+        """Add the reused ids of the input so far to `unindexed`. Each export is checked separately."""
         if self._reused is not None:
             self.unindexed |= self._reused.take()
         self.close()
@@ -209,7 +207,7 @@ class InputCheck:
 
     def _add_event(self, record: Record, fields: Fields) -> None:
         """Check an event's size and time, and hand it to the checks that `end` completes."""
-        reader, is_passed = self._reader, None
+        reader, is_old = self._reader, None  # None if the time is not checked
         item = reader.read(record, fields, in_export=self._in_export)
         self._completeness.event()
         self.events += 1
@@ -222,32 +220,33 @@ class InputCheck:
             if reader.derivation is None:  # the id is not derived, so it may occur twice
                 self._reused = self._reused or ReusedIds(self._partitions)
                 self._reused.add([item])
-            if self._newest:
-                is_passed = self._add_time(item)
-            if is_passed or (self._may_be_imported and not self._in_export):
-                self.stored.add(item, is_passed=bool(is_passed))
+            if self._keeps_times:
+                is_old = self._add_time(item)
+            if is_old or (self._is_cluster_used and not self._in_export):
+                self.stored.add(item, is_old=bool(is_old))
         if not self._in_export:
-            self._resembling.add(item, reader, record, fields, is_passed=is_passed)
+            self._resembling.add(item, reader, record, fields, is_passed=is_old)
         if self._rows is not None:
             self._rows.add(item, record, is_derived=reader.derivation is not None)
 
     def _add_time(self, item: Stored) -> bool:
-        """Check the event's time, and return whether the event is passed."""
-        if item.timestamp_us > self._latest_us:
+        """Check the event's time, and return whether the event is old."""
+        if item.timestamp_us > self._time_max_us:
             raise InvalidRequest(
                 f"its time {rfc3339(item.timestamp_us)} is in the future. Correct it, or the clock of this"
                 " machine"
             )
         partition = partition_of(item.stream, self._partitions)
-        before, self._last[partition] = self._last.get(partition, item), item
-        if item.timestamp_us < before.timestamp_us and self._decrease is None:
-            self._decrease = time_decreases(partition, before, item)
-        if item.timestamp_us <= self._newest[partition]:
-            self._is_overtaken |= item.timestamp_us < self._newest[partition]
+        before = self._last.get(partition, item)
+        self._last[partition] = item
+        if item.timestamp_us < before.timestamp_us and self._order_error is None:
+            self._order_error = time_decreases(partition, before, item)
+        if item.timestamp_us <= self._newest_us[partition]:
+            self._is_too_old |= item.timestamp_us < self._newest_us[partition]
             return True
-        if self._may_be_imported:
+        if self._is_cluster_used:
             self._first_new_us[partition] = min(
-                item.timestamp_us, self._first_new_us.get(partition, self._latest_us)
+                item.timestamp_us, self._first_new_us.get(partition, self._time_max_us)
             )
         return False
 
@@ -265,32 +264,30 @@ class InputCheck:
             raise InvalidRequest(f"line {self._last_line}: {error.message}") from None
         await self.stored.read(destination)
         await self._resembling.check_options(destination, again, self.stored.complete, is_whole=is_whole)
-        if self._decrease is not None:
+        if self._order_error is not None:
             if self._reader.id_field:  # sorting changes no id, so only the missing rows count
-                # A `late` row is passed but missing. In a stream that `has_lost` events, it may be a
-                # deleted one.
-                self._is_overtaken = any(
-                    not late.has_lost and late.earliest_us < self._newest[late.partition]
+                # A `late` row is old but missing. In a stream with deletions, it may be a deleted one.
+                self._is_too_old = any(
+                    not late.has_deletions and late.earliest_us < self._newest_us[late.partition]
                     for late in self.stored.late
                 )
             await for_each(self._first_new_us, partial(self._note_later_deletion, destination))
-            raise self._decrease
+            raise self._order_error
         warnings = await self._resembling.check_rows(destination, again, has_export=self._in_export)
-        # A passed event that is missing gets the error that the leader would raise.
+        # An old event that is missing gets the error that the leader would raise.
         for late in sorted(self.stored.late):
-            if not late.may_be_lost:
+            if not late.may_be_deleted:
                 try:
                     time_of_append(
-                        late.partition, late.time_us, self._newest[late.partition], self._latest_us
+                        late.partition, late.time_us, self._newest_us[late.partition], self._time_max_us
                     )
                 except InvalidRequest as error:
                     raise at_line(late.place, error) from None
         return warnings
 
     async def _note_later_deletion(self, destination: Destination, partition: int) -> None:
-        """Set `_is_overtaken` if a deletion has advanced the partition's time beyond a new event of the
-        input."""
+        """Note if a deletion has advanced the partition's time beyond a new event of the input."""
         with suppress(AccessDenied):
             records = (await destination.records(partition)).records
             if records and records[-1].timestamp_us > self._first_new_us[partition]:
-                self._is_overtaken = True
+                self._is_too_old = True

@@ -1,8 +1,4 @@
-"""The mark in which a cluster records how far an export is imported (rule 136).
-
-A *mark* is a named pair of numbers in a partition: a generation and a position. An export consists of
-*sections*, each of which ends in a line with counts and a cursor.
-"""
+"""The mark in which a cluster records how far an export is imported (rule 136)."""
 
 from __future__ import annotations
 
@@ -21,12 +17,10 @@ _OFFSET_LIMIT = 1 << 44
 
 
 class Section(NamedTuple):
-    """The end of a section."""
+    """The end of a section: the uncompressed `size` up to there, and a hash of its last line."""
 
     size: int
-    """Its offset in the uncompressed text."""
-    check: int
-    """A checksum of its last line."""
+    checksum: int
 
     @classmethod
     def ending(cls, size: int, line: bytes) -> Section:
@@ -74,4 +68,4 @@ class ExportMark:
         """Record that the export is imported up to the end of this section."""
         generation = self._restarts * _OFFSET_LIMIT + section.size
         with suppress(MarkRefused):  # another import is further ahead
-            await self._client.move_marks(self._partition, [Mark(self._name, section.check, generation)])
+            await self._client.move_marks(self._partition, [Mark(self._name, section.checksum, generation)])

@@ -8,11 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from allsource.cli.transfer.export_format.lines import (
-    Header,
-    SectionEnd,
-    Stored,
-)
+from allsource.cli.transfer.export_format.lines import Header, SectionEnd, Stored
 from allsource.cli.transfer.importer.causes import CausalOrder
 from allsource.cli.transfer.importer.export_mark import ExportMark, Section
 from allsource.cli.transfer.importer.storing import Storing
@@ -33,26 +29,32 @@ class InputPart:
     whole: bool
     """Whether the export has whole streams, so that a gap in the versions implies a truncation."""
     timers: InputTimers
+    is_own_export: bool = False
+    """Whether the export comes from the cluster that imports it."""
     order: CausalOrder | None = None
     """The queue that sorts the items by their original times, if they get new times (rule 135)."""
     is_finished: bool = False
     """Whether a run of `export` has ended since the last event."""
     mark: ExportMark | None = None
     """Records the progress in the cluster, if this export can be resumed (rule 136)."""
-    imported: Section | None = None
+    resumes_after: Section | None = None
     """The last section that an earlier import stored. None once the reader is past that section."""
-    passed: int = 0
+    skipped_events: int = 0
     """The number of events that the reader has skipped because the earlier import stored them."""
     size: int = 0
     """The bytes that were read, counting one line break per record."""
     items: list[Stored | Removal] = field(default_factory=list)
     """The buffered events and deletions."""
-    ended: Section | None = None
+    last_section: Section | None = None
     """The last section that ends within `items`."""
     held_from: int | None = None
     """The index in `items` of the first unconfirmed gap."""
     held_at: int = 0
     """The value of `size` when that gap was read."""
+
+    @property
+    def held_bytes(self) -> int:
+        return 0 if self.held_from is None else self.size - self.held_at
 
     def add(self, item: Stored) -> None:
         """Buffer an event. If versions are missing before it, first buffer the truncation that they
@@ -81,3 +83,15 @@ class InputPart:
             self.items.append(self.streams.remove(line))
         else:
             self.streams.add_deleted(line)
+
+    def take_confirmed(self) -> list[Stored | Removal]:
+        """Remove and return the items before the first unconfirmed gap."""
+        count = len(self.items)
+        if self.held_from is not None:
+            count, self.held_from = self.held_from, 0
+        confirmed, self.items = self.items[:count], self.items[count:]
+        return confirmed
+
+    def close(self) -> None:
+        if self.order is not None:
+            self.order.close()

@@ -16,7 +16,7 @@ from allsource.cli.loop import run_loop
 from allsource.cli.output import say
 from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.importer.importing import Import
-from allsource.cli.transfer.importer.storing import Index
+from allsource.cli.transfer.importer.options import Index
 from allsource.cli.transfer.inputs.reading import FieldOptions, Reading
 from allsource.cli.transfer.precautions.interface import Assumptions
 from allsource.client import InvalidRequest

@@ -10,6 +10,7 @@ After any other fault, the import still stores the lines before the faulty one.
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Iterator
 from contextlib import suppress
@@ -30,8 +31,7 @@ _EXPORT = b'{"allsource_export"'
 
 
 class HeldPipe:
-    """The buffer. It reads from `source`, whose thread sets `readable`. `bytes_max` is the size limit of
-    one record."""
+    """Reads from `source`, whose thread sets `readable`. `bytes_max` is the size limit of one record."""
 
     def __init__(self, source: ReadAhead, readable: asyncio.Event, bytes_max: int) -> None:
         self._source, self._readable, self._bytes_max = source, readable, bytes_max
@@ -48,28 +48,29 @@ class HeldPipe:
         """Buffer text until the pipe ends or pauses, or a limit is reached. `holds_rows` and `holds_export`
         say whether rows and exports need buffering. For an input that needs none, this returns after the
         first block."""
-        deadline, size, needs_buffer = 0.0, 0, holds_rows  # the first text sets the deadline
+        deadline, size, needs_buffer = math.inf, 0, holds_rows
         with suppress(TimeoutError, InvalidRequest):  # the source raises its error again after the text
-            while not deadline or (time.monotonic() < deadline and size < HELD_BYTES_MAX):
+            while time.monotonic() < deadline and size < HELD_BYTES_MAX:
                 self._readable.clear()
                 if (text := self._source.take()) is None:
                     self.has_ended = True
                     return
                 if text:
                     self.texts.append(text)
-                    deadline, size = deadline or time.monotonic() + HOLD_S, size + len(text)
+                    size += len(text)
+                    deadline = min(deadline, time.monotonic() + HOLD_S)
                     needs_buffer = holds_export if text.startswith(_EXPORT) else needs_buffer
                 if self._is_stopped or (text and not needs_buffer):
                     return
                 if not text:
-                    await asyncio.wait_for(self._readable.wait(), PAUSE_S if deadline else None)
+                    await asyncio.wait_for(self._readable.wait(), PAUSE_S if self.texts else None)
 
     async def check(self, check: InputCheck, destination: Destination) -> list[str]:
         """Raise `InvalidRequest` if the cluster has a held event under another id. Returns warnings."""
         with suppress(InvalidRequest):  # the import reports an invalid line when it gets there
             for batch in self.batches():
                 check.add(batch)
-                if check.is_done:
+                if check.stopped_at_export:
                     break
                 await asyncio.sleep(0)  # for signals and the client's connections
         return await check.end(

@@ -1,7 +1,5 @@
 """Finds the ids that an input has more than once in a partition.
 
-A *part* is the events that one append adds to one stream.
-
 A cluster indexes only the first id of each part, so it does not notice if an event inside a part reuses an
 id. An import usually begins a part with each event, and the second use would then be rejected. So of the
 events with one id, only one may begin a part. A temporary SQLite database holds the ids.
@@ -19,7 +17,7 @@ from allsource.storage.model.partition import partition_of
 
 _BATCH = 1000
 _REUSED = """
-SELECT id, follows, line, item FROM ids
+SELECT id, may_continue_part, line, item FROM ids
 WHERE id IN (SELECT id FROM ids GROUP BY id HAVING count(*) > 1) ORDER BY rowid"""
 
 
@@ -30,18 +28,17 @@ class ReusedIds:
     def __init__(self, partitions: int) -> None:
         self._partitions = partitions
         self._database = sqlite3.connect("")  # deleted when it is closed, or the process ends
-        self._database.execute("CREATE TABLE ids (id, follows, line, item)")
+        self._database.execute("CREATE TABLE ids (id, may_continue_part, line, item)")
         self._rows: list[tuple[bytes, bool, int, int]] = []
-        self._previous: tuple[str, int] = ("", 0)
+        self._previous_stream_and_time: tuple[str, int] = ("", 0)
 
     def add(self, events: Iterable[Stored]) -> None:
         """Remember the ids of the next events. The events must still have their original times."""
         for each in events:
             key = each.event.id + partition_of(each.stream, self._partitions).to_bytes(2)
-            # With the stream and time of the previous event, this one may have been in the same part.
-            follows = self._previous == (each.stream, each.timestamp_us)
-            self._rows.append((key, follows, *each.place))
-            self._previous = each.stream, each.timestamp_us
+            may_continue_part = self._previous_stream_and_time == (each.stream, each.timestamp_us)
+            self._rows.append((key, may_continue_part, *each.place))
+            self._previous_stream_and_time = each.stream, each.timestamp_us
         if len(self._rows) >= _BATCH:
             self._write()
 
@@ -57,9 +54,9 @@ class ReusedIds:
         reused: set[Place] = set()
         indexed: dict[bytes, Place] = {}
         with explaining_disk_errors():
-            for key, follows, *place in self._database.execute(_REUSED):
+            for key, may_continue_part, *place in self._database.execute(_REUSED):
                 reused.add(Place(*place))
-                if not follows:
+                if not may_continue_part:
                     indexed[key] = Place(*place)
             self._database.execute("DELETE FROM ids")
         return reused.difference(indexed.values())

@@ -19,11 +19,9 @@ from allsource.cli.transfer.temporary import explaining_disk_errors
 from allsource.storage.model.errors import InvalidRequest
 
 BATCH_BYTES = 4 << 20
-_LAST = (1 << 63) - 1
-"""The sort key of deletions."""
-_FIRST = -_LAST
-"""The sort key of the lines with the ids of deleted events, which the import needs before it skips their
-versions."""
+_DELETION_KEY = (1 << 63) - 1
+_DELETED_IDS_KEY = -_DELETION_KEY
+"""The ids of deleted events come first, because the import needs them when it skips their versions."""
 
 
 class SortedInput:
@@ -39,7 +37,7 @@ class SortedInput:
         self.timers = InputTimers(None, partial=partial)
         """The input's timers. They are not sorted, because they are set after all events."""
         self._header: Record | None = None
-        self._last: Place | None = None
+        self._last_place: Place | None = None
         self._database = sqlite3.connect("")  # deleted when it is closed, or the process ends
         self._database.execute("CREATE TABLE records (time, line, item, text)")
 
@@ -51,7 +49,7 @@ class SortedInput:
                     key = self._key_of(record, fields)
                 except InvalidRequest as error:
                     raise InvalidRequest(f"{record.place}: {error.message}") from None
-                self._last = record.place
+                self._last_place = record.place
                 if key is not None:
                     row = (key, *record.place, record.text)
                     self._database.execute("INSERT INTO records VALUES (?, ?, ?, ?)", row)
@@ -61,7 +59,7 @@ class SortedInput:
         """The sort key; None for an export's header, section ends and timers."""
         in_export = self._header is not None
         if "allsource_export" in fields:
-            if self._last is not None:  # a record precedes this header
+            if self._last_place is not None:  # a record precedes this header
                 raise InvalidRequest("--sort reads only one export, and nothing before it")
             self._header, self.timers = record, InputTimers(header_in(record.text), partial=self._partial)
             self._completeness.header()
@@ -77,7 +75,7 @@ class SortedInput:
             return None
         if self._reader.is_deletion(fields, in_export=in_export):
             self._completeness.deletion()
-            return _LAST if "deletion" in fields else _FIRST
+            return _DELETION_KEY if "deletion" in fields else _DELETED_IDS_KEY
         self._completeness.event()
         return self._reader.time_of(record, fields, in_export=in_export)
 
@@ -87,13 +85,14 @@ class SortedInput:
                 self._completeness.end()
             batch = [self._header] if self._header else []
             size = events = deletions = 0
-            for key, line, item, text in self._database.execute(
-                "SELECT * FROM records ORDER BY time, rowid"
-            ):
+            rows = self._database.execute("SELECT * FROM records ORDER BY time, rowid")
+            for key, line, item, text in rows:
                 batch.append(Record(text, Place(line, item)))
                 size += len(text)
-                is_deletion = key in (_FIRST, _LAST)
-                events, deletions = events + (not is_deletion), deletions + is_deletion
+                if key in (_DELETED_IDS_KEY, _DELETION_KEY):
+                    deletions += 1
+                else:
+                    events += 1
                 if size >= BATCH_BYTES:
                     yield self._section(batch, events, deletions)
                     batch, size = [], 0
@@ -101,10 +100,10 @@ class SortedInput:
 
     def _section(self, batch: list[Record], events: int, deletions: int) -> list[Record]:
         """The batch, followed by a section end with these counts if the input is an export."""
-        if self._header is None or self._last is None:
+        if self._header is None or self._last_place is None:
             return batch
         end = SectionEnd(cursor="", count=events, deletions=deletions)
-        return [*batch, Record(other_bytes(end).rstrip(), self._last)]
+        return [*batch, Record(other_bytes(end).rstrip(), self._last_place)]
 
     def close(self) -> None:
         self._database.close()

@@ -1,8 +1,8 @@
 """Finds out, before an import's first write, which rows of the input their streams already have.
 
-Times never decrease in a partition, so an import with `--keep-times` could fail midway at an old row. A row
-is *passed* if its partition already has an event of that time or later. That is harmless if the row is
-stored. Otherwise the row is *late*, and `checking` can reject the input in advance.
+Times never decrease in a partition, so an import with `--keep-times` could fail midway. A row is
+*old* if its partition already has an event of that time or later. That is harmless if the row is stored.
+Otherwise the row is *late*, and `checking` can reject the input in advance.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from allsource.storage.concurrency.tasks import for_each
 from allsource.storage.model.partition import partition_of
 
 _ID_BYTES = 16
-_PASSED = struct.Struct("<16s3q")
-"""A passed row: its id, its time, and the two numbers of its `Place` in the input."""
+_OLD_ROW = struct.Struct("<16s3q")
+"""An old row: its id, its time, and the two numbers of its `Place` in the input."""
 
 
 class LateRow(NamedTuple):
@@ -36,9 +36,9 @@ class LateRow(NamedTuple):
     partition: int
     earliest_us: int
     """The earliest time of the stream's late rows."""
-    has_lost: bool
+    has_deletions: bool
     """Whether the stream's first events are deleted."""
-    may_be_lost: bool
+    may_be_deleted: bool
     """Whether the row may be missing only because it was deleted."""
 
 
@@ -55,16 +55,16 @@ class StoredRows:
         count."""
         self.late: list[LateRow] = []
         self._ids: dict[str, bytearray] = {}
-        self._passed: dict[str, bytearray] = {}
+        self._old: dict[str, bytearray] = {}
         self._types: set[str] = set()
 
-    def add(self, item: Stored, *, is_passed: bool) -> None:
-        """Remember a row's id, and also its time and line if it is passed."""
+    def add(self, item: Stored, *, is_old: bool) -> None:
+        """Remember a row's id, and also its time and line if it is old."""
         self._ids.setdefault(item.stream, bytearray()).extend(item.event.id)
         self._types.add(item.event.type)
-        if is_passed:
-            packed = _PASSED.pack(item.event.id, item.timestamp_us, *item.place)
-            self._passed.setdefault(item.stream, bytearray()).extend(packed)
+        if is_old:
+            packed = _OLD_ROW.pack(item.event.id, item.timestamp_us, *item.place)
+            self._old.setdefault(item.stream, bytearray()).extend(packed)
 
     async def read(self, destination: Destination) -> None:
         await for_each(list(self._ids), partial(self._read_stream, destination))
@@ -72,13 +72,13 @@ class StoredRows:
     async def _read_stream(self, destination: Destination, stream: str) -> None:
         """Read a stream, and match its events with the rows by id. An undeleted event has a new id,
         which begins with the `copy_key` of the row's id."""
-        ids, passed = set(_split(self._ids.pop(stream))), self._passed.pop(stream, b"")
+        ids, old = set(_split(self._ids.pop(stream))), self._old.pop(stream, b"")
         found, copied, is_shared = set[bytes](), set[bytes](), False
         with suppress(AccessDenied):
             if (head := await destination.head(stream)) is None:
                 return
-            has_lost = head.first_version > 1
-            copies = {copy_key(stream, each): each for each in ids} if has_lost else {}
+            has_deletions = head.first_version > 1
+            copies = {copy_key(stream, each): each for each in ids} if has_deletions else {}
             async with aclosing(destination.events(stream, head.first_version, head.version)) as events:
                 async for event in events:
                     if event.id in ids:
@@ -87,16 +87,16 @@ class StoredRows:
                         copied.add(original)
                     elif is_derived(event.id) and event.type in self._types:
                         is_shared = True
-                    # Without passed rows, none can be late, so it is enough to know that the stream is
-                    # shared.
-                    if len(found) == len(ids) or (is_shared and not passed):
+                    # Without old rows, none can be late, so the rest of a shared stream does not matter.
+                    if len(found) == len(ids) or (is_shared and not old):
                         break
             if len(found) == len(ids):
                 self.complete.add(stream)
             elif is_shared:
                 self.shared.add(stream)
             partition = partition_of(stream, destination.partitions)
-            self.late += _late_row(passed, found | copied, partition, has_lost=has_lost)
+            if late := _late_row(old, found | copied, partition, has_deletions=has_deletions):
+                self.late.append(late)
 
 
 def _split(ids: bytearray) -> Iterator[bytes]:
@@ -105,16 +105,16 @@ def _split(ids: bytearray) -> Iterator[bytes]:
 
 
 def _late_row(
-    passed: bytes | bytearray, found: set[bytes], partition: int, *, has_lost: bool
-) -> list[LateRow]:
-    """The stream's first late row, as a list of at most one. If the stream's first events are deleted
-    (`has_lost`), a missing row before a stored one counts as deleted and not as late."""
-    rows = list(_PASSED.iter_unpack(passed))  # each is (id, time, line, item)
+    old: bytes | bytearray, found: set[bytes], partition: int, *, has_deletions: bool
+) -> LateRow | None:
+    """The stream's first late row. With deletions, a missing row before a stored one is not late."""
+    rows = list(_OLD_ROW.iter_unpack(old))  # each is (id, time, line, item)
     present = [at for at, (id_, _, _, _) in enumerate(rows) if id_ in found]
-    start = max(present, default=0) if has_lost else 0
-    if not (missing := [row for row in rows[start:] if row[0] not in found]):
-        return []
-    _, time_us, *place = missing[0]
-    earliest_us = min(row[1] for row in missing)
-    may_be_lost = has_lost and not present
-    return [LateRow(Place(*place), time_us, partition, earliest_us, has_lost, may_be_lost)]
+    start = max(present, default=0) if has_deletions else 0
+    missing = [(time_us, place) for id_, time_us, *place in rows[start:] if id_ not in found]
+    if not missing:
+        return None
+    first_us, place = missing[0]
+    earliest_us = min(time_us for time_us, _ in missing)
+    may_be_deleted = has_deletions and not present
+    return LateRow(Place(*place), first_us, partition, earliest_us, has_deletions, may_be_deleted)

@@ -277,7 +277,7 @@ class Forgotten:
                     )
                     self.streams[name] = _Evidence(loss, lost_until_us=record.timestamp_us)
 
-        with suppress(AccessDenied):  # `DeletedEvents` reports that
+        with suppress(AccessDenied):  # `KnownDeletions` reports that
             await for_each(partitions, read)
 
     def add(self, item: Stored, number: int, time_us: int, *, is_derived: bool) -> None:

@@ -102,7 +102,7 @@ def test_nesting_is_limited_in_a_skipped_key():
 @pytest.mark.parametrize("options", [(), ("--sort",)])
 def test_the_progress_counts_stored_rows_and_names_the_phase(cli, monkeypatch, options):
     monkeypatch.setattr(progress, "_ELSEWHERE_S", 0)
-    monkeypatch.setattr("allsource.cli.transfer.importer.storing.APPEND_EVENTS_MAX", 10)
+    monkeypatch.setattr("allsource.cli.transfer.importer.batching.APPEND_EVENTS_MAX", 10)
     status, printed = cli.load(lines(*(event(n, timestamp="2024-03-01") for n in range(100))), *options)
     shown = re.findall(r"imported (\d+) events, [\d,]+/s, (\d+)%", printed)
     assert (status, shown[0], shown[-1]) == (0, ("10", "10"), ("100", "100"))

@@ -5,7 +5,7 @@ from uuid import UUID
 import pytest
 
 from allsource.cli.transfer.destination import Destination
-from allsource.cli.transfer.importer import storing
+from allsource.cli.transfer.importer import batching, placement
 from allsource.client import NewEvent, WrongExpectedVersion
 from allsource.storage.model.expected import EXISTS
 from allsource.testing.node import MemoryNode
@@ -14,7 +14,8 @@ from tests.support.imports import Commands, event, lines, remove
 
 @pytest.fixture
 def cli(tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr(storing, "APPEND_EVENTS_MAX", 2)
+    monkeypatch.setattr(batching, "APPEND_EVENTS_MAX", 2)
+    monkeypatch.setattr(placement, "APPEND_EVENTS_MAX", 2)
     with MemoryNode(partitions=1) as node:
         yield Commands(node, tmp_path, capsys)
 

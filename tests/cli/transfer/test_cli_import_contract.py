@@ -71,7 +71,7 @@ def test_3_a_repeated_import_stores_only_what_is_missing(cli, monkeypatch, optio
 
     sent, append = [], Destination.append
     with monkeypatch.context() as interrupted:
-        interrupted.setattr("allsource.cli.transfer.importer.storing.APPEND_EVENTS_MAX", 2)
+        interrupted.setattr("allsource.cli.transfer.importer.batching.APPEND_EVENTS_MAX", 2)
         interrupted.setattr(Destination, "append", fail_from_the_second)
         assert cli.load(days(1, 2, 3, 4), *options)[0] == 1
     assert 0 < len(cli.events()) < 4

@@ -19,7 +19,9 @@ AS_IN_0_4 = "--index=first"
 @pytest.fixture(autouse=True)
 def no_kept_ids(monkeypatch):
     """Imports keep no ids, like those of release 0.4. See also `test_cli_import_kept_ids.py`."""
-    monkeypatch.setattr("allsource.cli.transfer.importer.storing.Storing.expect_own_ids", lambda self: None)
+    monkeypatch.setattr(
+        "allsource.cli.transfer.importer.storing.Storing.expect_given_ids", lambda self: None
+    )
 
 
 @pytest.fixture

@@ -9,10 +9,14 @@ from pathlib import Path
 import pytest
 import structlog
 
+from allsource.cli.transfer.destination import Destination, StreamMismatch
 from allsource.cli.transfer.export_format.lines import Stored
 from allsource.cli.transfer.exporter.newest import newest_events
 from allsource.cli.transfer.exporter.selection import EndPositions
-from allsource.cli.transfer.importer.storing import Storing, StreamMismatch, appends_of
+from allsource.cli.transfer.importer.batching import appends_of
+from allsource.cli.transfer.importer.options import Options
+from allsource.cli.transfer.importer.storing import Storing
+from allsource.cli.transfer.stream_state.later_lines import LaterLines
 from allsource.client import Client, EventIdConflict, NewEvent
 from allsource.storage.model.reads.subscriptions import selection_of
 from tests.support.nodes import Nodes, settings_in
@@ -47,10 +51,11 @@ async def store(
     client: Client, given: Sequence[Stored], *, whole: bool = True, behind: bool = False, cut: int = 7
 ) -> tuple[int, int]:
     """Import these events in batches of the given size. Return the counts of new and existing events."""
-    storing = Storing(client, 32, whole=whole, behind=behind)
+    later = LaterLines(notes_events=False)
+    storing = Storing(Destination(client, 32), Options(behind=behind), later, whole=whole)
     for at in range(0, len(given), cut):
         await storing.store(given[at : at + cut])
-    return storing.new, storing.known
+    return storing.counts.new, storing.counts.known
 
 
 async def ids(client: Client, stream: str) -> list[bytes]:

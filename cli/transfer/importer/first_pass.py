@@ -1,0 +1,157 @@
+"""Reads the input of `import` once before the first write: runs `InputCheck` on it, and shows it to
+`LaterLines`, which finds the lines that erase earlier events."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Iterator, Set
+from contextlib import suppress
+from functools import partial
+from io import BufferedReader
+
+from allsource.cli.event_text.records import Place, Record, Splitter
+from allsource.cli.transfer.destination import destination_of
+from allsource.cli.transfer.importer.checked_rows import CheckedRows
+from allsource.cli.transfer.importer.checking import InputCheck, Newest, newest_of
+from allsource.cli.transfer.importer.options import Options
+from allsource.cli.transfer.importer.piped import HeldPipe
+from allsource.cli.transfer.importer.report import warn
+from allsource.cli.transfer.inputs.events import EventReader
+from allsource.cli.transfer.inputs.reading import Reading
+from allsource.cli.transfer.precautions.interface import Batches, Precautions
+from allsource.cli.transfer.progress import ProgressLine
+from allsource.cli.transfer.stream_state.later_lines import LaterLines
+from allsource.client import Client, InvalidRequest
+from allsource.client.client import limits_of
+
+
+class FirstPass:
+    """Call `check_input` or `check_pipe`, which fill in the public attributes. The pass parses with readers
+    of its own, because a reader has state. `reader` is the one that the import then uses for storing."""
+
+    def __init__(
+        self,
+        options: Options,
+        reading: Reading,
+        reader: EventReader,
+        precautions: Precautions,
+        later: LaterLines,
+    ) -> None:
+        self.rows = CheckedRows(keep_times=options.keep_times)
+        self.was_empty = False
+        """Whether the cluster has never had an event."""
+        self.shared: Set[str] = frozenset()
+        """The streams that already have rows of another input."""
+        self.unindexed: Set[Place] = frozenset()
+        """The lines whose ids must not be indexed, because other events have the same ids."""
+        self._options, self._reading, self._reader = options, reading, reader
+        self._precautions, self._later = precautions, later
+        self._check: InputCheck | None = None
+        self._skipped_text: list[str] = []
+        """The warnings about text that the check has ignored, such as titles above a CSV header."""
+
+    def close(self) -> None:
+        self.rows.discard()
+        if self._check is not None:
+            self._check.close()
+
+    async def can_sort(self, client: Client) -> bool:
+        """Whether to recommend `--sort` for times that are out of order."""
+        if self._check is not None:
+            return self._check.can_sort
+        return not any((await newest_of(await destination_of(client))).times_us)
+
+    async def check_input(self, client: Client, batches: Batches, share: Callable[[int], float]) -> int:
+        """Check the whole input without storing it. `share` converts a number of records to a fraction of
+        the input. Returns about how many events it has; 0 if that is unknown."""
+        destination, warnings = await destination_of(client), list[str]()
+        newest, is_sorted = await newest_of(destination), self._options.sort
+        self.was_empty = newest.is_unused
+        reads_times = self._options.keep_times or is_sorted
+        new_reader = partial(
+            self._reading.reader, keep_times=reads_times, new_times=self._options.new_times
+        )
+        reader = new_reader(warnings.append)
+        reader.beginning = self._reader.beginning
+        self._check = check = InputCheck(
+            reader,
+            newest if self._options.keep_times else newest._replace(times_us=[]),
+            (await limits_of(client)).event_bytes_max,
+            self._precautions.resembling_rows(new_reader, is_unused=newest.is_unused, is_sorted=is_sorted),
+            partitions=destination.partitions,
+            is_partial=self._options.partial,
+            rows=self.rows,
+        )
+        await self._check_all(check, batches, share)
+        check.check_version_field()
+        for warning in await check.end(destination, batches):
+            warn(warning)
+        self.shared, self.unindexed = check.stored.shared, check.unindexed
+        if self.rows.is_available:  # so the import's reader will not see them
+            self._reader.repeated = reader.repeated
+            for warning in dict.fromkeys(self._skipped_text + warnings):
+                warn(warning)
+        if not check.stopped_at_export:
+            return check.events
+        # Causal order reads the whole export before storing it, and so needs no look ahead.
+        return 0 if self._options.orders_causally else await self._look_ahead(batches())
+
+    async def check_pipe(self, client: Client, held: HeldPipe) -> bool:
+        """Buffer the beginning of a pipe in `held`, and compare it with the cluster. Returns whether more
+        text may follow that would need the comparison too."""
+        destination = await destination_of(client)
+        is_used = not (await newest_of(destination)).is_unused
+        # An empty cluster has no rows to compare, and causal order sees an export's erasures in time.
+        if self._options.orders_causally and not is_used:
+            return False
+        check = InputCheck(
+            self._reading.reader(),
+            Newest(times_us=[], is_unused=False),
+            (await limits_of(client)).event_bytes_max,
+            self._precautions.resembling_rows(self._reading.reader, is_unused=False, is_sorted=False),
+            partitions=destination.partitions,
+            is_partial=True,
+        )
+        await held.fill(holds_rows=is_used, holds_export=not self._options.orders_causally)
+        if is_used:
+            for warning in await held.check(check, destination):
+                warn(warning)
+            self.shared = check.stored.shared
+        await self._look_ahead(held.batches())
+        return is_used and not held.has_ended
+
+    async def _check_all(self, check: InputCheck, batches: Batches, share: Callable[[int], float]) -> None:
+        progress = ProgressLine("checked", "records")
+        try:
+            for batch in batches():
+                progress.passed(check.add(self._later.noting(batch)), share(check.records))
+                if check.stopped_at_export:
+                    break
+                await asyncio.sleep(0)  # for signals and the client's connections
+        except InvalidRequest:
+            if not check.records:  # the skipped text may explain why the first record fails
+                for warning in self._skipped_text:
+                    warn(warning)
+            raise
+        finally:
+            progress.end()
+
+    async def _look_ahead(self, batches: Iterable[Iterable[Record]]) -> int:
+        """Read ahead only for `LaterLines`. Returns the number of records."""
+        count = 0
+        with suppress(InvalidRequest):  # the import stops when it reaches that line
+            for batch in batches:
+                count += sum(1 for _ in self._later.noting(batch))
+                await asyncio.sleep(0)  # for signals and the client's connections
+        return count
+
+    def file_batches(self, file: BufferedReader, start: int, bytes_max: int) -> Iterator[Iterable[Record]]:
+        """Read the file's records from the offset `start`."""
+        file.seek(start)
+        splitter = Splitter(bytes_max)
+        texts = self._reading.texts(file, bytes_max, self._skipped_text.append)
+        try:
+            yield from map(splitter.feed, filter(None, texts))
+        except InvalidRequest as error:
+            raise InvalidRequest(f"line {splitter.line}: {error.message}") from None
+        yield splitter.feed(b"", last=True)

@@ -1,0 +1,41 @@
+"""The options of one run of `import`."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+Index = Literal["auto", "all", "first"]
+"""Which ids begin a part: those that may be derived, all, or as few as possible."""
+
+
+@dataclass(frozen=True)
+class Options:
+    """Each field is a flag of the command, and has its help text in `load`."""
+
+    again: bool = False
+    behind: bool = False
+    partial: bool = False
+    undelete: bool = False
+    unverified: bool = False
+    skip_deleted: bool = False
+    skip_timers: bool = False
+    keep_times: bool = False
+    new_times: bool = False
+    unordered: bool = False
+    sort: bool = False
+    index: Index = "auto"
+    keep_ids: bool | None = None
+    """True for `--keep-ids`, False for `--forget-ids`, and None without either."""
+
+    @property
+    def orders_causally(self) -> bool:
+        """Whether an export is sorted by its original times, and then stored with new ones (rule 135)."""
+        return not (self.keep_times or self.unordered)
+
+    @property
+    def uses_marks(self) -> bool:
+        """Whether a mark records the progress. With `keep_times`, moving the mark would advance its
+        partition's time. With `undelete`, the mark would claim that skipped deletions are applied. Partial
+        or sorted input lacks the export's sections."""
+        return not (self.partial or self.keep_times or self.sort or self.undelete)
