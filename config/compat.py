@@ -87,7 +87,8 @@ MODULES: dict[str, str] = {
     "cli.transfer.deleted": "cli.transfer.importer.deleted",
     "cli.transfer.deleted_copies": "cli.transfer.stream_state.deleted_copies",
     "cli.transfer.deleted_ids": "cli.transfer.exporter.deleted_ids",
-    "cli.transfer.deletions": "cli.transfer.stream_state.deletions",
+    "cli.transfer.deletions": "cli.transfer.stream_state.deletions cli.transfer.stream_state.removing"
+    " cli.transfer.stream_state.stream_marks",
     "cli.transfer.erased_timers": "cli.transfer.stream_state.erased_timers",
     "cli.transfer.events": "cli.transfer.inputs.events",
     "cli.transfer.export": "cli.transfer.exporter.export",
@@ -122,7 +123,7 @@ MODULES: dict[str, str] = {
     "cli.transfer.suggestions": "cli.transfer.inputs.suggestions",
     "cli.transfer.tail": "cli.transfer.exporter.tail",
     "cli.transfer.text_encodings": "cli.transfer.precautions.text_encodings",
-    "cli.transfer.timers": "cli.transfer.stream_state.timers",
+    "cli.transfer.timers": "cli.transfer.stream_state.timers cli.transfer.stream_state.exported_timers",
     "cli.transfer.wrapped": "cli.transfer.inputs.wrapped",
     "cli.trust": "cli.web",
     "cli.users.grant_options": "cli.users.edit",

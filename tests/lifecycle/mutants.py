@@ -61,7 +61,7 @@ MUTANTS = {
         "log-1 version 1 is gone",
     ),
     "import-ignores-deletions": Mutant(
-        "cli.transfer.stream_state.deletions.Removing.apply",
+        "cli.transfer.stream_state.removing.Removing.apply",
         AsyncMock(return_value=False),
         "append('log-1', 3); export(); truncate('log-1', 1); migrate()",
         "log-1 differs",

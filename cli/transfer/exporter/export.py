@@ -57,7 +57,7 @@ from allsource.cli.transfer.records import (
     read_records,
     with_erasures_merged,
 )
-from allsource.cli.transfer.stream_state.timers import (
+from allsource.cli.transfer.stream_state.exported_timers import (
     ExportedTimers,
     digest_of,
     has_stream,

@@ -42,8 +42,9 @@ from allsource.cli.transfer.importer.deleted import DeletedEvents
 from allsource.cli.transfer.importer.options import Index, Options
 from allsource.cli.transfer.importer.placement import Placement
 from allsource.cli.transfer.inputs.events import is_derived
-from allsource.cli.transfer.stream_state.deletions import Removal, Removing
+from allsource.cli.transfer.stream_state.deletions import Removal
 from allsource.cli.transfer.stream_state.later_lines import LaterLines
+from allsource.cli.transfer.stream_state.removing import Removing
 from allsource.client import (
     AccessDenied,
     AppendResult,

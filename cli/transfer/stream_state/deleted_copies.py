@@ -1,19 +1,17 @@
 """Decides which events of a destination stream are *copies*: imported from the source (rule 138). Pure.
 
-An event is a copy if the input has its id. But an export names a deleted append only by its first id, its
-count and its types. An earlier import may have stored all events of that append or only some, and the
-destination's own events may follow them. So an event after the append's first is a copy only if all of
-these hold:
+An event is a copy if the input has its id. But an export names a deleted append (a *part*) only by its
+first id, its count and its types. Suppose that the part was A B C, and the destination has A X. X may be B.
+It may also be the destination's own event, if an earlier import stored only A. So an event after the part's
+first is a copy only if all of these hold:
 
-1. It directly follows a copy from that append, and fits the append's count and types.
+1. It directly follows a copy from that part, and fits the part's count and types.
 2. It was written with that copy: they share a timestamp, or their ids were generated consecutively.
 3. The source has deleted it. That is certain if the input would otherwise list it, if the source has
    deleted the whole stream since, or if a later copy is itself deleted, or is the source's first remaining
    event.
 
-If only condition 3 is unknown, the event is *in doubt*. Any other event stays.
-
-A *part* is the events that one append has added to the stream.
+If only condition 3 is unknown, the event is *unsure*, and is reported as a `Doubt`. Any other event stays.
 """
 
 from __future__ import annotations
@@ -39,36 +37,38 @@ class Doubt(NamedTuple):
 
 
 class _PartMatch(NamedTuple):
-    """The consecutive events that match a deleted `part` so far. `id` and `timestamp_us` are those of the
-    last one whose id is known."""
+    """The consecutive events that match a deleted `part` so far."""
 
     part: DeletedPart
-    events: int
-    id: bytes
+    matched_events: int
+    known_id: bytes
+    """The id of the last of them that was read. If all are truncated, the part's first id."""
     timestamp_us: int
-    steps: int = 1
-    """The distance, in events, from the event with `id` to the next one to match."""
-    first: int = 0
-    """The destination's version of the first event; 0 if it is deleted or erased, and so raises no
-    doubt."""
+    """The time of the event with `known_id`."""
+    first_version: int | None
+    """The destination's version of the part's first event. None if it is deleted or erased there, and so
+    raises no doubt."""
+    distance: int = 1
+    """The number of versions from the event with `known_id` to the next one to match."""
 
     def continues_with(self, event: Event) -> bool:
         """Whether the event meets conditions 1 and 2."""
-        if self.events >= self.part.events or event.type not in self.part.types:
+        if self.matched_events >= self.part.events or event.type not in self.part.types:
             return False
         return event.timestamp_us == self.timestamp_us or self._is_next_generated_id(event.id)
 
     def _is_next_generated_id(self, later: bytes) -> bool:
         """Whether `new_event_id` can have returned `later` for the next event. It makes UUIDs of version 7,
         counts in their eighth byte, and takes a new time when that byte overflows."""
-        overflows, counter = divmod(self.id[7] + self.steps, 256)
-        are_both_uuid7 = self.id[6] >> 4 == later[6] >> 4 == 7
+        overflows, counter = divmod(self.known_id[7] + self.distance, 256)
+        are_both_uuid7 = self.known_id[6] >> 4 == later[6] >> 4 == 7
         if not (are_both_uuid7 and later[7] == counter):
             return False
         # The first 7 bytes hold the id's time, and the first 6 of them are its milliseconds.
         if overflows:
-            return self.id[:7] <= later[:7] and int.from_bytes(later[:6]) * 1000 <= self.timestamp_us
-        return self.id[:7] == later[:7]
+            generated_us = int.from_bytes(later[:6]) * 1000
+            return self.known_id[:7] <= later[:7] and generated_us <= self.timestamp_us
+        return self.known_id[:7] == later[:7]
 
 
 class DeletedCopies:
@@ -76,7 +76,7 @@ class DeletedCopies:
 
     `state` and `parts` say what the source has deleted. `versions` maps the id or copy key of each input
     event to its version in the source. For the `complete_types`, the input lists every event that is not
-    deleted. Earlier deletion lines have covered the versions below `since`.
+    deleted. Earlier deletion lines have covered the versions below `previous_first_version`.
     """
 
     def __init__(
@@ -85,15 +85,16 @@ class DeletedCopies:
         versions: Mapping[bytes, int],
         parts: Sequence[DeletedPart],
         complete_types: Container[str],
-        since: int,
+        previous_first_version: int,
     ) -> None:
         self.originals: dict[int, int] = {}
         """Maps each copy's version in the destination to its version in the source. If an earlier filter
         has dropped events of a deleted append, that can be a lower version of the same append."""
         self.doubt: Doubt | None = None
         """The first events that may or may not be deleted ones."""
-        self._state, self._versions, self._since = state, versions, since
-        self._parts = {part.first_id: part for part in parts}
+        self._state, self._versions_by_id = state, versions
+        self._newly_deleted = range(previous_first_version, state.first_version)
+        self._parts_by_id = {part.first_id: part for part in parts}
         self._complete_types = complete_types
         self._match: _PartMatch | None = None
         self._unsure: dict[int, int] = {}
@@ -109,32 +110,31 @@ class DeletedCopies:
         `timestamp_us` is when it stored the part's first event, or 0."""
         truncated = version - part.first_version
         self._match = _PartMatch(
-            part, events=truncated, id=part.first_id, timestamp_us=timestamp_us, steps=truncated
+            part, truncated, part.first_id, timestamp_us, first_version=None, distance=truncated
         )
 
     def add(self, event: Event) -> None:
         """Classify the destination stream's next event as a copy, as unsure, or as another event."""
-        match, part = self._match, self._parts.get(event.id)
-        original = self._versions.get(event.id) or self._versions.get(event.id[:COPY_KEY_BYTES])
-        self._match = None
-        if part is not None:
-            first = 0 if event.erased else event.version
-            self._match = _PartMatch(
-                part, events=1, id=event.id, timestamp_us=event.timestamp_us, first=first
-            )
-            self._identify(event.version, original or part.first_version)
+        match, self._match = self._match, None
+        versions = self._versions_by_id
+        original = versions.get(event.id) or versions.get(event.id[:COPY_KEY_BYTES])
+        if (part := self._parts_by_id.get(event.id)) is not None:
+            first_version = None if event.erased else event.version
+            self._match = _PartMatch(part, 1, event.id, event.timestamp_us, first_version)
+            self._add_copy(event.version, original or part.first_version)
         elif original:
-            self._identify(event.version, original)
+            self._add_copy(event.version, original)
         elif match is not None and match.continues_with(event):
             self._match = _PartMatch(
-                match.part, match.events + 1, event.id, event.timestamp_us, first=match.first
+                match.part, match.matched_events + 1, event.id, event.timestamp_us, match.first_version
             )
-            self._follow(match, event)
+            self._add_continuation(match, event)
         elif not event.erased:
             self._other_types.add(event.type)
 
-    def _identify(self, version: int, original: int) -> None:
-        """Record a certain copy. This can prove condition 3 for the unsure events before it."""
+    def _add_copy(self, version: int, original: int) -> None:
+        """Record a certain copy. If the source has deleted everything before its original, that proves
+        condition 3 for the unsure events."""
         # A copy that `--undelete` has appended is out of order, and proves nothing about earlier events.
         last_unsure = next(reversed(self._unsure.values()), None)
         follows_unsure = last_unsure is not None and original > last_unsure
@@ -145,43 +145,48 @@ class DeletedCopies:
         self.originals[version] = original
         self._are_all_deleted &= original < self._state.first_version
 
-    def _follow(self, match: _PartMatch, event: Event) -> None:
+    def _add_continuation(self, match: _PartMatch, event: Event) -> None:
         """Record an event that meets conditions 1 and 2, as a copy or as unsure."""
-        original, state = match.part.first_version + match.events, self._state
+        original, state = match.part.first_version + match.matched_events, self._state
         is_stream_deleted_since = match.part.last_version <= state.deleted_at
         if event.type in self._complete_types or is_stream_deleted_since:
-            self._identify(event.version, original)
+            self._add_copy(event.version, original)
             return
         self._unsure[event.version] = original
         if event.erased:
             return
         self._unsure_types.add(event.type)
         # Only the first part in doubt is reported. Each further event of that part extends the doubt.
-        if match.first and (self.doubt is None or self.doubt.first == match.first):
-            self.doubt = Doubt(match.first, event.version)
+        if match.first_version and (self.doubt is None or self.doubt.first == match.first_version):
+            self.doubt = Doubt(match.first_version, event.version)
 
     @property
     def may_keep_erased(self) -> bool:
         """Whether an unidentified event can be the copy of an erased one that the input does not name."""
         state = self._state
-        # The erased versions whose ids the input has. `blanks` tests a range for deleted or erased ones.
-        named = {at for at in self._versions.values() if at >= state.first_version and state.blanks(at, at)}
+        remaining = {at for at in self._versions_by_id.values() if at >= state.first_version}
+        erased_with_id = sum(state.blanks(version, version) for version in remaining)
         erased = sum(high + 1 - low for low, high in state.erased)
-        return bool(self._other_types or self._unsure_types) and len(named) < erased
+        return bool(self._unidentified_types) and erased_with_id < erased
 
     @property
     def may_keep_deleted(self) -> bool:
         """Whether an unidentified event can be the copy of a deleted one that the input does not name."""
-        deleted = range(self._since, self._state.first_version)
-        named = {*self._versions.values(), *self.originals.values()}
-        unidentified_types = self._other_types | self._unsure_types
-        events_in_parts = 0
-        for part in self._parts.values():
-            following = range(part.first_version + 1, part.last_version + 1)
-            # A part names only its first event. An unidentified event may be one of the following ones.
-            if not (unidentified_types.isdisjoint(part.types) or named.issuperset(following)):
+        types, parts = self._unidentified_types, self._parts_by_id.values()
+        if not types:
+            return False
+        identified = {*self._versions_by_id.values(), *self.originals.values()}  # the source's versions
+        # It may belong to a part, which names only its first event.
+        for part in parts:
+            versions = range(part.first_version, part.last_version + 1)
+            if types.intersection(part.types) and not identified.issuperset(versions[1:]):
                 return True
-            named.difference_update(range(part.first_version, part.last_version + 1))
-            events_in_parts += part.events
-        named_outside_parts = sum(map(deleted.__contains__, named))
-        return bool(unidentified_types) and events_in_parts + named_outside_parts < len(deleted)
+            identified.difference_update(versions)
+        # Or the source has deleted versions for which the input has neither a part nor an id.
+        in_parts = sum(part.events for part in parts)
+        outside_parts = sum(version in self._newly_deleted for version in identified)
+        return in_parts + outside_parts < len(self._newly_deleted)
+
+    @property
+    def _unidentified_types(self) -> set[str]:
+        return self._other_types | self._unsure_types

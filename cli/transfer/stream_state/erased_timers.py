@@ -11,7 +11,7 @@ barrier that an interrupted one has missed, but does not write the same barrier 
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
 
 from allsource.cli.output import note
@@ -46,10 +46,9 @@ async def erasing_ended(
     input may leave some copies pending, so its barriers are not recorded as applied."""
     count = destination.partitions
     marks = await _new_marks(destination, header, barriers) if header else {}
-    # With another number of partitions, the streams of a source partition can be anywhere.
-    affected = (
-        range(count) if marks and header and header.partitions != count else {at % count for at in marks}
-    )
+    affected: Iterable[int] = {source % count for source in marks}
+    if marks and header and header.partitions != count:
+        affected = range(count)  # the streams of a source partition can be anywhere
     needed = [partition for partition in affected if await _has_had_timers(destination, partition)]
     yield
     try:
@@ -62,8 +61,10 @@ async def erasing_ended(
     except (AccessDenied, InvalidRequest, UpgradeRequired) as error:
         note(_NO_BARRIER.format(error.message))
         return
+    if partial:
+        return
     with suppress(AccessDenied, InvalidRequest):  # the next import then applies them again
-        for source, mark in () if partial else marks.items():
+        for source, mark in marks.items():
             await destination.move_marks(source % count, (mark,), keep_times=keep_times)
 
 
@@ -76,9 +77,8 @@ async def _new_marks(
     marks = {}
     for source, (timestamp_us, version, is_settled) in barriers.items():
         # A barrier counts as newer once it is settled: the export has then read the timers after it.
-        new = Mark(
-            f"import:barrier/{key}/{source}", position=2 * version + is_settled, generation=timestamp_us
-        )
+        position = 2 * version + (1 if is_settled else 0)
+        new = Mark(f"import:barrier/{key}/{source}", position=position, generation=timestamp_us)
         with suppress(AccessDenied):
             old = await destination.mark(source % destination.partitions, new.name)
             if (old.generation, old.position) >= (new.generation, new.position):

@@ -9,7 +9,7 @@ from __future__ import annotations
 from contextlib import suppress
 
 from allsource.cli.transfer.destination import Destination
-from allsource.cli.transfer.stream_state.deletions import stream_mark
+from allsource.cli.transfer.stream_state.stream_marks import stream_mark
 from allsource.client import AccessDenied
 from allsource.storage.model.deletion.deletions import LABEL_ERASURE_MARK
 from allsource.storage.model.partition import partition_of
@@ -28,10 +28,9 @@ class Erasures:
 
     async def may_concern(self, stream: str) -> bool:
         """Whether any erasure may cover an event of the stream. True if the user may not find out."""
+        partition = partition_of(stream, self._destination.partitions)
         with suppress(AccessDenied):
-            if (
-                partition := partition_of(stream, self._destination.partitions)
-            ) not in self._erased_streams:
+            if partition not in self._erased_streams:
                 records = (await self._destination.records(partition)).records
                 self._erased_streams[partition] = {
                     each.stream for each in records if each.state.erased or each.erased_deleted
@@ -43,16 +42,15 @@ class Erasures:
     async def is_imported(self, stream: str) -> bool:
         """Whether an import has applied an erasure that may concern the stream's deleted events."""
         if stream not in self._has_imported_erasure:
-            # The mark's position is the last deleted version that such an erasure may cover, or 0.
-            self._has_imported_erasure[stream] = bool(
-                (await stream_mark(self._destination, "erased", stream)).position
-            )
+            mark = await stream_mark(self._destination, "erased", stream)
+            self._has_imported_erasure[stream] = mark.position > 0
         return self._has_imported_erasure[stream]
 
     async def missed_by_label(self, stream: str) -> int:
         """An upper bound for how many of the stream's first events were already deleted at the last erasure
         by label."""
-        if (partition := partition_of(stream, self._destination.partitions)) not in self._deleted_counts:
+        partition = partition_of(stream, self._destination.partitions)
+        if partition not in self._deleted_counts:
             self._deleted_counts[partition] = {}
             with suppress(AccessDenied):  # the report warns of undeleted labels
                 if erased_us := await self._last_by_label_us():

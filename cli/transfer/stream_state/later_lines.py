@@ -23,6 +23,8 @@ from allsource.storage.model.errors import InvalidRequest
 
 _KEY_WITHIN = 128
 """The key that shows a line's kind, such as "deletion", lies within this many bytes, even after `jq`."""
+_StreamKey = tuple[int, str]
+"""The number of an export within the input, and a stream."""
 
 
 class LaterLines:
@@ -35,13 +37,13 @@ class LaterLines:
 
     def __init__(self, *, notes_events: bool) -> None:
         self._notes_events = notes_events
-        self._last_versions: dict[tuple[int, str], int] = {}
-        self._copies: dict[tuple[int, str], dict[bytes, set[tuple[int, bytes]]]] = {}
+        self._last_versions: dict[_StreamKey, int] = {}
+        self._copies: dict[_StreamKey, dict[bytes, set[tuple[int, bytes]]]] = {}
         """By export, stream and `copy_key`: the version and id of each undeleted copy."""
         self._headers: list[Place] = []
-        self._erased: dict[tuple[int, str], tuple[Place, DeletionState]] = {}
+        self._erased: dict[_StreamKey, tuple[Place, DeletionState]] = {}
         """By export and stream: the last deletion line, and what all of them erase."""
-        self._timers: dict[tuple[int, str], dict[bytes, Place]] = {}
+        self._timers: dict[_StreamKey, dict[bytes, Place]] = {}
         """For the same streams, the last line of each timer, by the id of its event."""
 
     def noting(self, records: Iterable[Record]) -> Iterator[Record]:
@@ -60,9 +62,8 @@ class LaterLines:
         # The id of an undeleted copy is a UUID of version 8: a hash of the original id (the copy key),
         # followed by a stream version that is at most the copy's own.
         if event_id[6] >> 4 == 8 and int.from_bytes(event_id[COPY_KEY_BYTES:]) <= version:
-            self._copies.setdefault(key, {}).setdefault(event_id[:COPY_KEY_BYTES], set()).add(
-                (version, event_id)
-            )
+            copies = self._copies.setdefault(key, {})
+            copies.setdefault(event_id[:COPY_KEY_BYTES], set()).add((version, event_id))
 
     def has_erased_copy(self, item: Stored, erased: DeletionState) -> bool:
         """Whether the export has an undeleted copy of this event, or a copy of a copy, at an `erased`
@@ -70,8 +71,8 @@ class LaterLines:
         copies = self._copies.get(self._key(item.stream, item.place))
         pending = {(item.version, item.event.id)}
         while copies and pending:
-            pending.remove(oldest := min(pending))
-            oldest_version, oldest_id = oldest
+            oldest_version, oldest_id = min(pending)
+            pending.remove((oldest_version, oldest_id))
             # Follow the later copies of this event and, if it is a copy itself, those of its original.
             for key in (copy_key(item.stream, oldest_id), oldest_id[:COPY_KEY_BYTES]):
                 pending.update((at, id_) for at, id_ in copies.get(key, ()) if at > oldest_version)
@@ -93,16 +94,15 @@ class LaterLines:
         elif b'"deletion":' in start:
             line = deletion_in_line(text)
             key = self._key(line.stream, place)
-            last, state = self._erased.get(key, (place, INTACT))
-            self._erased[key] = max(last, place), state.with_erased(line.erased)
+            last_deletion, erased = self._erased.get(key, (place, INTACT))
+            self._erased[key] = max(last_deletion, place), erased.with_erased(line.erased)
         elif b'"timer":' in start and self._erased:
             timer = timer_in(record)
             if (key := self._key(timer.stream, place)) in self._erased:
                 places = self._timers.setdefault(key, {})
                 places[timer.event.id] = max(place, places.get(timer.event.id, place))
 
-    def _key(self, stream: str, place: Place) -> tuple[int, str]:
-        """The number of the export that contains this line, and the stream."""
+    def _key(self, stream: str, place: Place) -> _StreamKey:
         return bisect_right(self._headers, place), stream
 
     def applied(self, items: list[Stored | Removal]) -> list[Stored | Removal]:
@@ -115,8 +115,8 @@ class LaterLines:
         if isinstance(item, Removal):
             timers = self._timers.get(key, {})
             return item._replace(later_timers=frozenset(id_ for id_ in timers if timers[id_] > item.place))
-        last, state = self._erased.get(key, (item.place, INTACT))
+        last_deletion, erased = self._erased.get(key, (item.place, INTACT))
         # Does a later line erase the event? Its version is 0 if its own line has none.
-        if item.version and item.place < last and state.blanks(item.version, item.version):
+        if item.version and item.place < last_deletion and erased.blanks(item.version, item.version):
             return item.erased()
-        return item.erased() if self.has_erased_copy(item, state) else item
+        return item.erased() if self.has_erased_copy(item, erased) else item

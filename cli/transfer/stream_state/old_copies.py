@@ -72,12 +72,12 @@ async def end_fired(client: Client, source: FiredTimers, pending: Sequence[Pendi
     listed, new = {setting[:KEY_BYTES] for setting in source.ended}, []
     for timer in pending:
         key = key_of(timer.name)
-        original = await _fired_original(client, timer) if key in source.keys else b""
-        if original and timer in await client.timers(timer.stream):
+        original_id = await _fired_original(client, timer) if key in source.keys else None
+        if original_id and timer in await client.timers(timer.stream):
             with suppress(TimerFired):
                 await client.append(timer.stream, [], cancel_timers=[timer.name])
             if key not in listed:
-                new.append(setting_of_copy(key, original, timer.due_us))
+                new.append(setting_of_copy(key, original_id, timer.due_us))
     return source._replace(ended=(*new, *source.ended)[-HISTORY_MAX:])  # as many as a history holds
 
 
@@ -88,22 +88,22 @@ async def possible_copies(client: Client, partitions: int, timers: Sequence[Pend
     stream = timers[0].stream
     with suppress(UpgradeRequired):
         page = await read_timer_record(client, stream, partitions)
-        own = {setting[:KEY_BYTES] for row in page.fired for setting in row.ended}
+        set_here = {setting[:KEY_BYTES] for row in page.fired for setting in row.ended}
         ids = {timer.event.id for timer in timers}
         return [
-            each.name for each in page.timers() if each.event.id in ids and key_of(each.name) not in own
+            each.name
+            for each in page.timers()
+            if each.event.id in ids and key_of(each.name) not in set_here
         ]
     return []
 
 
-async def _fired_original(client: Client, copy: PendingTimer) -> bytes:
-    """The id of the event that the timer's original appended when it fired; empty if the stream has
-    none."""
+async def _fired_original(client: Client, copy: PendingTimer) -> bytes | None:
+    """The id of the event that the timer's original appended when it fired; None if there is none."""
     with suppress(NotFound, StreamDeleted):
         async for event in client.stream(copy.stream, types=[copy.event.type]):
             # Copy and original share the first 6 bytes of their ids, which are cheap to compare.
-            if event.id[:6] == copy.event.id[:6] and Original(
-                copy.name, copy.due_us, event.id
-            ).is_original_of(copy):
+            may_match = event.id[:6] == copy.event.id[:6]
+            if may_match and Original(copy.name, copy.due_us, event.id).is_original_of(copy):
                 return event.id
-    return b""
+    return None

@@ -1,8 +1,12 @@
 """Carries *reaches* through an export, so that a group repeats no change of a timer after the import
 (rule 124).
 
-A reach is the last event up to which a consumer group has cancelled or replaced the timers of one name. A
-timer record identifies that event by its time and position, and an import changes both. So:
+Suppose that a group cancelled the timer "remind" when it handled event E, and the timer was set again
+later. After an import, the group handles E again, and must not cancel the new timer. So a stream remembers,
+for each group and timer name, the last event for which the group has made a change: its *reach*. A reach
+covers the earlier events of that event's partition, or those of all partitions.
+
+A timer record identifies the event by its time and position, and an import changes both. So:
 
 1. `ExportedEvents` converts each reach to the stream, version and id of the last exported event up to its
    time. That may be an earlier event, which is safe because a group handles a partition in order.
@@ -18,7 +22,7 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import aclosing, suppress
-from dataclasses import dataclass, field
+from typing import NamedTuple
 from uuid import UUID
 
 from allsource.cli.transfer.destination import Destination
@@ -35,13 +39,11 @@ from allsource.storage.model.times import as_datetime
 _PAGE_MAX = 1000
 
 
-@dataclass(slots=True)
-class _Search:
-    """The times for which a partition was searched, in order, and the last event up to each."""
+class _Search(NamedTuple):
+    """A finished search of a partition for its last exported event up to a time."""
 
-    times: list[int] = field(default_factory=list)
-    events: list[Event | None] = field(default_factory=list)
-    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    until_us: int
+    event: Event | None
 
 
 class ExportedEvents:
@@ -56,13 +58,16 @@ class ExportedEvents:
     ) -> None:
         self._client, self._selection, self._has_stream = client, selection, has_stream
         self._positions = positions
-        self._searches: defaultdict[int, _Search] = defaultdict(_Search)
+        self._searches: defaultdict[int, list[_Search]] = defaultdict(list)
+        """By partition, sorted by time."""
+        self._locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     def lacks_event_of(self, reaches: bytes) -> bool:
         """Whether one of these packed reaches refers to an event after the export's end."""
         return any(
-            each.position > self._positions.get(each.event_partition, each.position)
-            for each in reaches_in(reaches)
+            reach.position > self._positions[reach.event_partition]
+            for reach in reaches_in(reaches)
+            if reach.event_partition in self._positions
         )
 
     async def exported(self, reaches: bytes) -> tuple[ExportedReach, ...]:
@@ -74,25 +79,30 @@ class ExportedEvents:
             last = await self._last_until(reach.event_partition, reach.timestamp_us)
             # If the reach's own event is not exported, its nearest predecessor may be in any partition.
             if is_for_all and (last is None or last.timestamp_us < reach.timestamp_us):
-                every = [await self._last_until(each, reach.timestamp_us) for each in self._positions]
-                last = max(filter(None, every), key=_point_of, default=None)
+                candidates = [await self._last_until(each, reach.timestamp_us) for each in self._positions]
+                last = max(filter(None, candidates), key=_point_of, default=None)
             if last is not None:
                 found.append(ExportedReach(reach.key, last.stream, last.version, last.uuid, is_for_all))
         return tuple(found)
 
     async def _last_until(self, partition: int, timestamp_us: int) -> Event | None:
         """The last exported event up to this time. No part of the partition is searched twice."""
-        search = self._searches[partition]
-        async with search.lock:
-            times, events = search.times, search.events
-            at = bisect_left(times, timestamp_us)
+        async with self._locks[partition]:
+            searches = self._searches[partition]
+            at = bisect_left(searches, timestamp_us, key=lambda search: search.until_us)
             # The result for a later time also holds for this one, unless its event lies between the two.
-            if at < len(times) and ((later := events[at]) is None or later.timestamp_us <= timestamp_us):
-                return later
-            found = await self._last_between(partition, times[at - 1] + 1 if at else 0, timestamp_us)
-            times.insert(at, timestamp_us)
-            events.insert(at, found or (events[at - 1] if at else None))
-            return events[at]
+            if at < len(searches):
+                event = searches[at].event
+                if event is None or event.timestamp_us <= timestamp_us:
+                    return event
+            if at == 0:
+                event = await self._last_between(partition, 0, timestamp_us)
+            else:
+                earlier = searches[at - 1]
+                newer_event = await self._last_between(partition, earlier.until_us + 1, timestamp_us)
+                event = newer_event or earlier.event
+            searches.insert(at, _Search(timestamp_us, event))
+            return event
 
     async def _last_between(self, partition: int, since_us: int, timestamp_us: int) -> Event | None:
         """Search a partition backward for its last exported event between two times."""
@@ -143,24 +153,30 @@ class ImportedEvents:
 
     async def _find_in(self, stream: str, versions: dict[UUID, int]) -> None:
         """Look for each id at its original version. After the first miss, scan the whole stream once."""
+        missing = set(versions)
 
-        def take(events: Iterable[Event]) -> None:
-            for event in events:
-                if versions.pop(event.uuid, None) is not None:
-                    self._found[stream, event.uuid] = event.partition, _point_of(event)
+        def examine(event: Event) -> None:
+            if event.uuid in missing:
+                missing.remove(event.uuid)
+                self._found[stream, event.uuid] = event.partition, _point_of(event)
 
-        head = 0  # the stream's newest version
-        for event_id, version in list(versions.items()):
-            page, head = await self._destination.read(stream, version, 1)
-            take(page)
-            if event_id in versions:
+        for event_id, version in versions.items():
+            page, newest_version = await self._destination.read(stream, version, 1)
+            for event in page:
+                examine(event)
+            if event_id in missing:
                 break
-        # `take` has removed the ids that were found. If none is left, the range to scan is empty.
-        async with aclosing(self._destination.events(stream, 1, head if versions else 0)) as events:
+        if not missing:
+            return
+        async with aclosing(self._destination.events(stream, 1, newest_version)) as events:
             async for event in events:
-                take([event])
-                if not versions:
+                examine(event)
+                if not missing:
                     return
+
+    def spans_partitions(self, reach: ExportedReach) -> bool:
+        """Whether the reach covers all partitions here, and so relies on the order of times across them."""
+        return reach.all_partitions or not self._has_same_partitions
 
     def has(self, exported: Collection[ExportedReach]) -> bool:
         """Whether `find` has found the events of all these reaches."""
@@ -171,7 +187,7 @@ class ImportedEvents:
         reaches = []
         for each in exported:
             if found := self._found.get((each.stream, each.id)):
-                is_for_one = self._has_same_partitions and not each.all_partitions
                 partition, point = found
-                reaches.append(Reach(each.key, partition if is_for_one else ALL_PARTITIONS, point))
+                scope = ALL_PARTITIONS if self.spans_partitions(each) else partition
+                reaches.append(Reach(each.key, scope, point))
         return packed_reaches(reaches)

@@ -1,4 +1,4 @@
-"""Carries timers through `export` and `import` (rules 133 and 139).
+"""Imports timers (rule 139).
 
 Each run of `export` ends with two kinds of line:
 
@@ -13,24 +13,16 @@ A repeated import sets nothing twice, because a stream remembers its imported ti
 0.4 does not, and only recognizes the retry of a whole append. So each timer gets an append of its own,
 which stays the same when the export grows.
 
-A stream's history is an `EndedTimers` in a file, a `FiredTimers` in a request, and a row of `page.fired` in
-a response. Despite these names, each covers fired, cancelled and pending timers. It holds *keys*, which are
-short hashes (`key_of`). The main fields of a request are:
-
-- `keys`: the keys of the names whose newest timer has fired.
-- `ended`: a *setting* for the newest timer of each name. Its first `KEY_BYTES` are the key of the name.
-- `edition`: the time and the *revision* (a counter) of the last change of the stream's timers.
-- `cleared`: the revision at which a deletion last removed all the stream's timers.
+A stream's history is an `EndedTimers` in a file, and a `FiredTimers` in a request. Despite these names,
+both cover fired, cancelled and pending timers. They hold a timer's name as a short hash, its *key*.
 """
 
 from __future__ import annotations
 
 import time
-from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Collection
 from contextlib import suppress
-from functools import partial
-from hashlib import blake2b
+from itertools import chain
 from typing import NamedTuple
 
 import msgspec
@@ -52,18 +44,17 @@ from allsource.cli.transfer.export_format.lines import (
     founding_digest,
 )
 from allsource.cli.transfer.progress import ProgressLine
-from allsource.cli.transfer.records import read_timer_record
 from allsource.cli.transfer.stream_state.erased_timers import erasing_ended
+from allsource.cli.transfer.stream_state.exported_timers import ENDED_LEFT_OUT
 from allsource.cli.transfer.stream_state.old_copies import (
     Original,
     cancel_copies,
     end_fired,
     possible_copies,
 )
-from allsource.cli.transfer.stream_state.reaches import ExportedEvents, ImportedEvents
+from allsource.cli.transfer.stream_state.reaches import ImportedEvents
 from allsource.client import AppendResult, Client, NotFound, PendingTimer, Timer
-from allsource.client.client import timer_pages
-from allsource.cluster.protocol.requests import AppendRequest, ReadTimers, TimersPage
+from allsource.cluster.protocol.requests import AppendRequest
 from allsource.storage.concurrency.tasks import for_each
 from allsource.storage.model.appends.append_fields import UNDATED_US
 from allsource.storage.model.errors import (
@@ -76,9 +67,8 @@ from allsource.storage.model.errors import (
     UpgradeRequired,
 )
 from allsource.storage.model.labels import labels_of
-from allsource.storage.model.partition import check_name, check_stream_id, tag_of
+from allsource.storage.model.partition import check_name, check_stream_id
 from allsource.storage.model.printable import pluralize
-from allsource.storage.model.reads.subscriptions import Cursor, EventSource, Selection
 from allsource.storage.model.timer_rules.timer_imports import OLDER_EXPORT
 from allsource.storage.model.timer_state.timer_records import REQUESTS_MAX, key_of, may_be_timer_id
 from allsource.storage.model.timers import (
@@ -91,14 +81,6 @@ from allsource.storage.model.timers import (
 )
 from allsource.storage.model.times import as_microseconds, read_time
 
-_ENDED_LEFT_OUT = (
-    "allsource: fired and cancelled timers are left out, because a node runs a release before 0.5. To"
-    " include them, upgrade all nodes and repeat the {}"
-)
-_CANCELLATIONS_DENIED = (
-    "allsource: the cancellations of timers that consumer groups have made are left out, because this user"
-    " may not read all streams with the export's prefix. After an import, start those groups at the end"
-)
 _UNKNOWN_ORIGIN = (
     "allsource: the store keeps {} that the export lacks, such as {!r} of stream {!r}. If an older"
     " export of this source has set such a timer, its original may have ended. Look it up in the source,"
@@ -108,168 +90,6 @@ _MAY_CANCEL_AGAIN = (
     "allsource: a consumer group that handles the imported events again may cancel or set"
     " timers of {}, such as {!r}, because {}. Start such a group at the end"
 )
-
-# -- export
-
-
-class ExportedTimers(NamedTuple):
-    """The selected timers that were pending at a cursor."""
-
-    timers: list[PendingTimer]
-    positions: dict[int, int]
-    """By partition, the position at which they were pending."""
-    unfinished: list[EventSource]
-    """The partitions or tags whose cursor lies inside an append that changed timers. The export must first
-    write the rest of that append."""
-    ended: list[EndedTimers]
-    """The histories that have changed since the previous run."""
-    indexes: dict[int, int]
-    """By partition, the log index up to which `ended` is complete. The next run continues there."""
-    changed: dict[int, set[str]]
-    """By partition, the streams that occur in `ended`."""
-
-
-async def pending_at(
-    client: Client, selection: Selection, cursor: Cursor, ended_after: Mapping[int, int] | None = None
-) -> ExportedTimers:
-    """Read the timers as they were at the cursor, even if they have fired since. To get the ended timers
-    too, pass the `indexes` of the earlier runs as `ended_after`."""
-    found = ExportedTimers(timers=[], positions={}, unfinished=[], ended=[], indexes={}, changed={})
-    reaches: dict[str, tuple[int, bytes]] = {}
-
-    async def read(source: EventSource) -> None:
-        position = found.positions[source.partition] = await _position_before(
-            client, source, cursor[source]
-        )
-        # Ask for the histories that have changed after this log index: 0 means all, and None means none.
-        after = None if ended_after is None else ended_after.get(source.partition, 0)
-        request, index = ReadTimers(source.partition, at_position=position, fired_after=after), None
-        async for page in timer_pages(client, request):
-            if page.last_position > position:
-                found.unfinished.append(source)
-                return
-            found.timers.extend(timer for timer in page.timers() if _is_selected(timer, selection))
-            index = page.index if index is None else min(index, page.index)
-            if ended := _ended_of(page, selection):
-                found.ended.extend(ended)
-                found.changed.setdefault(source.partition, set()).update(each.stream for each in ended)
-                found.indexes[source.partition] = index
-                reaches.update(
-                    {row.stream: (source.partition, row.reaches) for row in page.fired if row.reaches}
-                )
-
-    try:
-        await for_each(cursor, read)
-    except UpgradeRequired:
-        if ended_after is None:  # a cluster has no timers until every member runs 0.4
-            return ExportedTimers(timers=[], positions={}, unfinished=[], ended=[], indexes={}, changed={})
-        if (await client.cluster()).get("has_format_4"):  # the log format that can hold timers
-            note(_ENDED_LEFT_OUT.format("export"))
-        return await pending_at(client, selection, cursor)
-    found.timers.sort(key=lambda timer: timer.stream)
-    found.ended.sort(key=lambda ended: ended.stream)
-    if not found.unfinished:
-        events = ExportedEvents(client, selection, partial(has_stream, selection), found.positions)
-        await _add_reaches(found, reaches, events)
-    return found
-
-
-async def _add_reaches(
-    found: ExportedTimers, reaches: Mapping[str, tuple[int, bytes]], events: ExportedEvents
-) -> None:
-    """Fill in the reaches of `found.ended`. `reaches` maps each stream to its partition and its packed
-    reaches."""
-
-    async def add(at: int) -> None:
-        ended = found.ended[at]
-        partition, packed = reaches[ended.stream]
-        found.ended[at] = msgspec.structs.replace(ended, reaches=await events.exported(packed))
-        if events.lacks_event_of(packed):  # the next run has the event, and must write the line again
-            found.indexes.pop(partition, None)
-
-    try:
-        await for_each([at for at, ended in enumerate(found.ended) if ended.stream in reaches], add)
-    except AccessDenied:
-        note(_CANCELLATIONS_DENIED)
-
-
-def _ended_of(page: TimersPage, selection: Selection) -> list[EndedTimers]:
-    """What the selected streams remember, except the pending timers that the selection leaves out."""
-    omitted: defaultdict[str, dict[bytes, bytes]] = defaultdict(dict)
-    for timer in page.timers():
-        if not _is_selected(timer, selection):
-            omitted[timer.stream][key_of(timer.name)] = key_of(timer.event.id)
-    return [
-        EndedTimers(
-            row.stream,
-            row.keys,
-            tuple(setting for setting in row.ended if setting[:KEY_BYTES] not in omitted[row.stream]),
-            row.earlier,
-            row.cleared,
-            edition=row.edition,
-            retired=row.retired,
-            omitted=b"".join(map(b"".join, omitted[row.stream].items())),
-        )
-        for row in page.fired
-        if has_stream(selection, row.stream)
-    ]
-
-
-async def _position_before(client: Client, source: EventSource, number: int) -> int:
-    """The last position of the partition before a source's event with this number."""
-    if source.kind == "partition":
-        return number - 1
-    newest = await anext(timer_pages(client, ReadTimers(source.partition)))
-    following = (await client.read_tag(source.name, from_number=number, limit=1)).events
-    return following[0].position - 1 if following else newest.last_position
-
-
-def has_stream(selection: Selection, stream: str) -> bool:
-    """Whether the export selects the stream. An empty `selection.tag` allows any tag."""
-    return stream.startswith(selection.prefix) and selection.tag in ("", tag_of(stream))
-
-
-def _is_selected(timer: PendingTimer, selection: Selection) -> bool:
-    return (
-        has_stream(selection, timer.stream)
-        and (not selection.types or timer.event.type in selection.types)
-        and timer.event.type not in selection.not_types
-    )
-
-
-async def without_removed(
-    client: Client, found: ExportedTimers, streams: set[str], partitions: int
-) -> ExportedTimers:
-    """Update `found` for these streams, in which a deletion may have removed timers after they were
-    read."""
-
-    async def remaining(ended: EndedTimers) -> EndedTimers:
-        page = await read_timer_record(client, ended.stream, partitions)
-        now = {key for row in page.fired for key in row.keys}
-        cleared = max([ended.cleared, *(row.cleared for row in page.fired)])
-        fired = tuple(filter(now.__contains__, ended.fired))
-        # The updated history must count as newer than the one that was read.
-        edition = ended.edition and ended.edition._replace(revision=ended.edition.revision + 1)
-        return msgspec.structs.replace(ended, fired=fired, cleared=cleared, edition=edition)
-
-    ended = [await remaining(each) if each.stream in streams else each for each in found.ended]
-    # Read the pending timers after the histories. Otherwise the export could list a timer as pending,
-    # together with a history that already includes the deletion of that timer.
-    with_pending = streams.intersection(timer.stream for timer in found.timers)
-    ids = {timer.event.id for stream in with_pending for timer in await client.timers(stream)}
-    return found._replace(
-        timers=[timer for timer in found.timers if timer.stream not in streams or timer.event.id in ids],
-        ended=ended,
-    )
-
-
-def digest_of(lines: bytes) -> str:
-    """Identifies timer lines, so that a run need not repeat those of the run before. Empty for none."""
-    return blake2b(lines, digest_size=8).hexdigest() if lines else ""
-
-
-# -- import
-
 TIMER_LINES = (b'{"timer":', b'{"ended_timers":')
 """How the lines for `InputTimers.add` begin in an export."""
 _decode = msgspec.json.Decoder(TimerLine).decode
@@ -289,10 +109,18 @@ def _ended_in(record: Record) -> EndedTimers:
     return ended
 
 
-def _replacing(earlier: FiredTimers | None, ended: EndedTimers) -> FiredTimers:
-    """Convert a line of ended timers to a request. `earlier` is the result for the stream's previous line.
-    An unchanged state gives an equal request, which the cluster recognizes as a retry."""
-    new = FiredTimers(
+class _History(NamedTuple):
+    """A stream's line of ended timers."""
+
+    request: FiredTimers
+    reaches: tuple[ExportedReach, ...]
+    place: Place
+
+
+def _request_for(ended: EndedTimers, previous_line: _History | None) -> FiredTimers:
+    """Convert a stream's line of ended timers to a request. An unchanged state gives an equal request,
+    which the cluster recognizes as a retry."""
+    request = FiredTimers(
         ended.stream,
         keys=ended.fired,
         former_keys=(),
@@ -300,17 +128,19 @@ def _replacing(earlier: FiredTimers | None, ended: EndedTimers) -> FiredTimers:
         ended=ended.history,
         earlier=ended.earlier,
         cleared=ended.cleared,
+        edition=ended.edition,
+        omitted=ended.omitted,
+        retired=ended.retired,
     )
-    new = new._replace(edition=ended.edition, omitted=ended.omitted, retired=ended.retired)
-    if earlier is None:
-        return new
-    if earlier._replace(former_keys=(), number=0) == new:
-        return earlier
-    # `former_keys` are the names that only earlier lines list as fired, up to as many as a stream
-    # remembers. `number` counts the changes, so that a return to an earlier state is not taken for a retry.
+    if previous_line is None:
+        return request
+    previous = previous_line.request
+    if previous._replace(former_keys=(), number=0) == request:
+        return previous
     fired = set(ended.fired)
-    former = tuple(key for key in (*earlier.former_keys, *earlier.keys) if key not in fired)
-    return new._replace(former_keys=former[-FIRED_MAX:], number=earlier.number + 1)
+    no_longer_fired = tuple(key for key in (*previous.former_keys, *previous.keys) if key not in fired)
+    # `number` counts the changes, so that a return to an earlier state is not taken for a retry.
+    return request._replace(former_keys=no_longer_fired[-FIRED_MAX:], number=previous.number + 1)
 
 
 def timer_in(record: Record) -> PendingTimer:
@@ -334,7 +164,49 @@ def timer_in(record: Record) -> PendingTimer:
 
 def check_timer_line(record: Record) -> None:
     """Raise `InvalidRequest` if `InputTimers.add` cannot read the line."""
-    (_ended_in if "ended_timers" in fields_of(record) else timer_in)(record)
+    parse = _ended_in if "ended_timers" in fields_of(record) else timer_in
+    parse(record)
+
+
+class _TimerLists:
+    """Compares the lists of pending timers with which an export's runs end. If one run lists A and B, and
+    the next lists B and C, then B and C are `pending`, and A is `gone`. Other input is a single list."""
+
+    def __init__(self, *, is_export: bool) -> None:
+        self.pending: dict[str, dict[str, tuple[PendingTimer, Place]]] = {}
+        """By stream and name."""
+        self.gone: dict[str, set[Original]] = {}
+        """By stream."""
+        self._superseded: dict[str, set[Original]] = {}
+        """By stream, the timers of earlier lists that no complete list has followed yet."""
+        self._is_export = is_export
+
+    def add(self, timer: PendingTimer, place: Place) -> None:
+        self.pending.setdefault(timer.stream, {})[timer.name] = timer, place
+
+    def begin_list(self) -> None:
+        if self._is_export:
+            for stream in self.pending:
+                self._superseded.setdefault(stream, set()).update(self._originals(stream))
+            self.pending = {}
+
+    def complete_list(self) -> None:
+        for stream, superseded in self._superseded.items():
+            if gone := superseded - self._originals(stream):
+                self.gone.setdefault(stream, set()).update(gone)
+        self._superseded = {}
+
+    def pending_names(self, stream: str) -> Collection[str]:
+        return self.pending.get(stream, {}).keys()
+
+    def gone_without_successor(self, stream: str) -> set[Original]:
+        return {
+            timer for timer in self.gone.get(stream, ()) if timer.name not in self.pending_names(stream)
+        }
+
+    def _originals(self, stream: str) -> set[Original]:
+        timers = self.pending.get(stream, {}).values()
+        return {Original(timer.name, timer.due_us, timer.event.id) for timer, _ in timers}
 
 
 class InputTimers:
@@ -351,29 +223,19 @@ class InputTimers:
         self._source = key_of(header.cluster_id, founding_digest(header.export)) if header else b""
         """Identifies the exporting cluster; empty if the input is not an export."""
         self._partial = partial
-        self._newest: dict[str, dict[str, tuple[PendingTimer, Place]]] = {}
-        """The timers of the latest run, by stream and name."""
-        self._streams: dict[bytes, str] = {}
+        self._header = header
+        self._lists = _TimerLists(is_export=self._in_export)
+        self._events_before_list = 0
+        self._histories: dict[str, _History] = {}
+        """By stream, the latest one."""
+        self._streams_by_id: dict[bytes, str] = {}
         """The stream of each timer, by the id of its event. Two timers with one id would count as fired
         together."""
-        self._listed: dict[str, set[Original]] = {}
-        """By stream, the timers of earlier runs that have not been compared with a later run yet."""
-        self._gone: dict[str, set[Original]] = {}
-        """By stream, the timers of earlier runs that a later run no longer lists."""
-        self._events = 0
-        """The number of events before the newest lines."""
-        self._lines = 0
-        """The number of timer lines in the current section."""
-        self._ended: dict[str, tuple[FiredTimers, Place]] = {}
-        """By stream, its latest line of ended timers."""
-        self._reaches: dict[str, tuple[ExportedReach, ...]] = {}
-        """By stream, the reaches in that line."""
-        self._partitions = header.partitions if header else 0
-        self._header = header
         self._barriers: dict[int, Barrier] = {}
         """By source partition, its newest deletion record that may have erased timers."""
-        self._ended_lines = 0
-        self._is_too_old = False
+        self._timer_lines = self._history_lines = 0
+        """The numbers of lines in the current section."""
+        self._is_cluster_too_old = False
         """Whether the cluster cannot take the ended timers."""
 
     def add(self, record: Record, events: int) -> None:
@@ -381,32 +243,32 @@ class InputTimers:
         `InvalidRequest`."""
         if "ended_timers" in fields_of(record):
             ended = _ended_in(record)
-            earlier, _ = self._ended.get(ended.stream, (None, None))
-            self._ended[ended.stream] = _replacing(earlier, ended), record.place
-            self._reaches[ended.stream] = ended.reaches
-            self._ended_lines += 1
+            request = _request_for(ended, self._histories.get(ended.stream))
+            self._histories[ended.stream] = _History(request, ended.reaches, record.place)
+            self._history_lines += 1
             return
         timer = timer_in(record)
         # A copy keeps its original's event id, if that has the form which a cluster gives to timers.
-        keeps_id = self._in_export and may_be_timer_id(timer.event.id)
-        if keeps_id and (other := self._streams.setdefault(timer.event.id, timer.stream)) != timer.stream:
-            raise InvalidRequest(
-                f"a timer of stream {other!r} has the same event id; give this one a new id"
-            )
-        # A new list of timers begins with a section's first timer line, or after further events.
-        if not self._lines or events != self._events:
-            self._supersede()
-        self._events, self._lines = events, self._lines + 1
-        self._newest.setdefault(timer.stream, {})[timer.name] = timer, record.place
+        if self._in_export and may_be_timer_id(timer.event.id):
+            stream = self._streams_by_id.setdefault(timer.event.id, timer.stream)
+            if stream != timer.stream:
+                raise InvalidRequest(
+                    f"a timer of stream {stream!r} has the same event id; give this one a new id"
+                )
+        if not self._timer_lines or events != self._events_before_list:
+            self._lists.begin_list()
+        self._events_before_list = events
+        self._timer_lines += 1
+        self._lists.add(timer, record.place)
 
     def section_end(self, end: SectionEnd) -> None:
         """Check a section's line counts, and note which timers its run no longer lists. Raises
         `LinesMissing`."""
-        lines, self._lines = self._lines, 0
-        ended_lines, self._ended_lines = self._ended_lines, 0
+        lines, self._timer_lines = self._timer_lines, 0
+        history_lines, self._history_lines = self._history_lines, 0
         for expected, actual, what in (
             (end.timers, lines, ("timer", "timers")),
-            (end.ended_timers_count, ended_lines, ("line of ended timers", "lines of ended timers")),
+            (end.ended_timers_count, history_lines, ("line of ended timers", "lines of ended timers")),
         ):
             if expected != actual and not self._partial:
                 raise LinesMissing(
@@ -415,33 +277,19 @@ class InputTimers:
                 )
         self._barriers = end.timer_barriers
         if not lines:
-            self._supersede()
-        if lines == end.timers and not end.continues:  # the run has ended, and its list is complete
-            for stream, listed in self._listed.items():
-                if gone := listed - self._originals(stream):
-                    self._gone.setdefault(stream, set()).update(gone)
-            self._listed = {}
-
-    def _originals(self, stream: str) -> set[Original]:
-        timers = self._newest.get(stream, {}).values()
-        return {Original(timer.name, timer.due_us, timer.event.id) for timer, _ in timers}
-
-    def _supersede(self) -> None:
-        """A later run has begun, so move the timers from `_newest` to `_listed`."""
-        if self._in_export:
-            for stream in self._newest:
-                self._listed.setdefault(stream, set()).update(self._originals(stream))
-            self._newest = {}
+            self._lists.begin_list()
+        if lines == end.timers and not end.continues:
+            self._lists.complete_list()
 
     def streams(self) -> list[str]:
         """The streams in which the input leaves timers pending."""
-        return list(self._newest)
+        return list(self._lists.pending)
 
     def end(self, events: int) -> int:
         """The input has ended after this many events. Returns how many timers it leaves pending."""
-        if events != self._events:
-            self._supersede()
-        return sum(map(len, self._newest.values()))
+        if events != self._events_before_list:
+            self._lists.begin_list()
+        return sum(map(len, self._lists.pending.values()))
 
     async def store(self, client: Client, *, keep_times: bool = False, is_unordered: bool = False) -> None:
         """For each stream, cancel the copies whose originals are gone, store the history, and set the
@@ -450,27 +298,23 @@ class InputTimers:
         With `keep_times`, storing a history does not advance its partition's time. `is_unordered` says that
         the events were not stored in their original order.
         """
-        partitions = (
-            len((await client.cluster())["partitions"])
-            if self._ended or self._gone or self._barriers
-            else 0
-        )
+        needs_partitions = self._histories or self._lists.gone or self._barriers
+        partitions = len((await client.cluster())["partitions"]) if needs_partitions else 0
         destination = Destination(client, partitions)
         events = await self._events_of_reaches(destination, is_unordered=is_unordered)
         unlisted = await self._unlisted(client)
-        streams = sorted({*self._newest, *self._gone, *self._ended})
+        streams = sorted({*self._lists.pending, *self._lists.gone, *self._histories})
         progress = ProgressLine("imported the timers of", "streams")
 
         async def store_stream(stream: str) -> None:
-            timers = self._newest.get(stream, {})
-            if outdated := {each for each in self._gone.get(stream, ()) if each.name not in timers}:
-                await cancel_copies(client, stream, outdated)
-            if stream in self._ended and not self._is_too_old:
-                ended, place = self._ended[stream]
-                ended = self._with_cancelled(ended)._replace(source=self._source)
-                ended = await end_fired(client, ended, unlisted.get(stream, ()))
-                ended = ended._replace(reaches=events.reaches(self._reaches[stream]))
-                await self._store_ended(destination, ended, place, keep_times=keep_times)
+            if gone := self._lists.gone_without_successor(stream):
+                await cancel_copies(client, stream, gone)
+            if stream in self._histories and not self._is_cluster_too_old:
+                history = self._histories[stream]
+                request = self._with_cancelled(history.request)._replace(source=self._source)
+                request = await end_fired(client, request, unlisted.get(stream, ()))
+                request = request._replace(reaches=events.reaches(history.reaches))
+                await self._store_ended(destination, request, history.place, keep_times=keep_times)
             await self._set_pending(destination, stream)
             progress.passed(1, progress.events / len(streams))
 
@@ -482,47 +326,49 @@ class InputTimers:
                 await for_each(streams, store_stream)
             finally:
                 progress.end()
-        if self._is_too_old:
-            note(_ENDED_LEFT_OUT.format("import"))
+        if self._is_cluster_too_old:
+            note(ENDED_LEFT_OUT.format("import"))
         remaining = await self._unlisted(client) if unlisted else {}
-        self.ended += sum(
-            len({*own}.difference(remaining.get(stream, ()))) for stream, own in unlisted.items()
-        )
+        for stream, timers in unlisted.items():
+            self.ended += len(set(timers).difference(remaining.get(stream, ())))
         if not self._partial:
             await self._warn_of_copies(destination, remaining)
 
     async def _set_pending(self, destination: Destination, stream: str) -> None:
         """Set the timers that the input leaves pending in a stream, and count them."""
-        left = dict(self._newest.get(stream, {}))
-        every = await _not_fired(destination, stream, [timer for timer, _ in left.values()])
+        not_set = dict(self._lists.pending.get(stream, {}))
+        to_set = await _not_fired(destination, stream, [timer for timer, _ in not_set.values()])
         # One append per timer, unless the stream could not remember that many appends.
-        appends = [every] if len(every) > REQUESTS_MAX // 2 else [[timer] for timer in every]
-        for some in appends:
+        appends = [to_set] if len(to_set) > REQUESTS_MAX // 2 else [[timer] for timer in to_set]
+        for timers in appends:
             try:
-                for timer in await self._set(destination.client, stream, some):
+                for timer in await self._set_copies(destination.client, stream, timers):
                     self.set_count += 1
-                    del left[timer.name]
+                    del not_set[timer.name]
             except StreamDeleted:
-                self.skipped += len(left)
+                self.skipped += len(not_set)
                 return
             except Unavailable:
                 raise
             except Rejected as error:
-                _, place = left[some[0].name]
+                _, place = not_set[timers[0].name]
                 raise at_line(place, error) from None
-        here = await destination.timers(stream) if left else {}
-        known = sum(name in here and here[name].due_us == timer.due_us for name, (timer, _) in left.items())
-        self.known += known
-        self.outdated += len(left) - known
+        in_cluster = await destination.timers(stream) if not_set else {}
+        for name, (timer, _) in not_set.items():
+            if name in in_cluster and in_cluster[name].due_us == timer.due_us:
+                self.known += 1
+            else:
+                self.outdated += 1
 
     async def _unlisted(self, client: Client) -> dict[str, list[PendingTimer]]:
         """By stream, the cluster's pending timers that have no timer line. Only streams with a line of
         ended timers count."""
         found: dict[str, list[PendingTimer]] = {}
-        if self._ended:
+        if self._histories:
             with suppress(UpgradeRequired):
                 async for timer in client.scan_timers():
-                    if timer.stream in self._ended and timer.name not in self._newest.get(timer.stream, ()):
+                    is_listed = timer.name in self._lists.pending_names(timer.stream)
+                    if timer.stream in self._histories and not is_listed:
                         found.setdefault(timer.stream, []).append(timer)
         return found
 
@@ -542,32 +388,32 @@ class InputTimers:
 
     async def _events_of_reaches(self, destination: Destination, *, is_unordered: bool) -> ImportedEvents:
         """Look up the events that the reaches name, and warn of cancellations that a group may repeat."""
-        every, is_same = self._reaches, destination.partitions == self._partitions
-        events = ImportedEvents(destination, has_same_partitions=is_same)
-        await events.find(each for own in every.values() for each in own)
-        missing = [stream for stream, own in every.items() if not events.has(own)]
-        # A reach that applies to all partitions relies on the order of the events' times across them.
-        by_time = [
-            stream
-            for stream, own in every.items()
-            if any(not is_same or each.all_partitions for each in own)
-        ]
-        for streams, why in (
-            (missing, "the event that it handled last is not in the store, or cannot be read"),
-            (by_time if is_unordered else [], "--unordered has not kept the order between partitions"),
-        ):
-            if streams:
-                note(_MAY_CANCEL_AGAIN.format(pluralize(len(streams), "stream"), streams[0], why))
+        source_partitions = self._header.partitions if self._header else 0
+        events = ImportedEvents(
+            destination, has_same_partitions=destination.partitions == source_partitions
+        )
+        reaches = {stream: history.reaches for stream, history in self._histories.items()}
+        await events.find(chain.from_iterable(reaches.values()))
+        _warn_of_repeats(
+            [stream for stream in reaches if not events.has(reaches[stream])],
+            "the event that it handled last is not in the store, or cannot be read",
+        )
+        if is_unordered:
+            _warn_of_repeats(
+                [stream for stream in reaches if any(map(events.spans_partitions, reaches[stream]))],
+                "--unordered has not kept the order between partitions",
+            )
         return events
 
-    def _with_cancelled(self, ended: FiredTimers) -> FiredTimers:
+    def _with_cancelled(self, history: FiredTimers) -> FiredTimers:
         """Add the names that are neither fired nor pending as `cancelled`. That needs a whole export, in
         which no timer line is missing."""
         if self._partial or not self._in_export:
-            return ended
-        others = {*ended.keys, *map(key_of, self._newest.get(ended.stream, ()))}
-        names = (setting[:KEY_BYTES] for setting in ended.ended)
-        return ended._replace(cancelled=tuple(name for name in names if name not in others))
+            return history
+        fired_or_pending = {*history.keys, *map(key_of, self._lists.pending_names(history.stream))}
+        # `history.ended` has an entry for the newest timer of each name, which begins with the name's key.
+        keys = (entry[:KEY_BYTES] for entry in history.ended)
+        return history._replace(cancelled=tuple(key for key in keys if key not in fired_or_pending))
 
     async def _store_ended(
         self, destination: Destination, ended: FiredTimers, place: Place, *, keep_times: bool
@@ -577,22 +423,24 @@ class InputTimers:
         try:
             await destination.retrying(destination.client._append_reserved, request, CALL_S)
         except UpgradeRequired:
-            self._is_too_old = True
+            self._is_cluster_too_old = True
         except Rejected as error:
             raise at_line(place, error) from None
 
-    async def _set(self, client: Client, stream: str, timers: list[PendingTimer]) -> list[PendingTimer]:
+    async def _set_copies(
+        self, client: Client, stream: str, timers: list[PendingTimer]
+    ) -> list[PendingTimer]:
         """Set copies of the timers, and return those that were new. The append also cancels their names, so
         that the cluster reports the fired ones. Those and the outdated ones are dropped, and the rest is
         sent again."""
         names = [timer.name for timer in timers]
-        # An empty history, which only tells the cluster where the timers come from.
+        # An empty history, which only says where the timers come from, and how recent they are.
         origin = FiredTimers(
             stream, keys=(), former_keys=(), number=0, ended=(), earlier=b"", source=self._source
         )
-        if stream in self._ended:
-            ended, _ = self._ended[stream]
-            origin = origin._replace(cleared=ended.cleared, edition=ended.edition)
+        if stream in self._histories:
+            history = self._histories[stream].request
+            origin = origin._replace(cleared=history.cleared, edition=history.edition)
         while timers:
             new = [Timer(timer.name, timer.due, timer.event, timer.labels) for timer in timers]
             try:
@@ -604,13 +452,11 @@ class InputTimers:
                 names = [name for name in names if name not in fired]
                 continue
             except InvalidRequest as error:
-                if (
-                    error.details.get("reason") != OLDER_EXPORT
-                ):  # timers have ended or moved since the export
+                if error.details.get("reason") != OLDER_EXPORT:
                     raise
-                older = set(error.details["names"])
-                timers = [each for each in timers if each.name not in older]
-                names = [name for name in names if name not in older]
+                outdated = set(error.details["names"])  # they have ended or moved since the export
+                timers = [each for each in timers if each.name not in outdated]
+                names = [name for name in names if name not in outdated]
                 continue
             return [] if result.duplicate else timers
         return []
@@ -618,16 +464,22 @@ class InputTimers:
     async def left_ended(self, destination: Destination, deleted: set[str]) -> dict[str, set[str]]:
         """For the report of `--undelete`: by `deleted` stream, the names of the input's timers that are not
         pending."""
-        streams = {*self._newest, *self._gone}
+        streams = {*self._lists.pending, *self._lists.gone}
         found: dict[str, set[str]] = {}
 
         async def examine(stream: str) -> None:
-            names = {*self._newest.get(stream, ()), *(each.name for each in self._gone.get(stream, ()))}
+            names = {timer.name for timer in self._lists.gone.get(stream, ())}
+            names.update(self._lists.pending_names(stream))
             if ended := names - (await destination.timers(stream)).keys():
                 found[stream] = ended
 
         await for_each(streams & deleted, examine)
         return found
+
+
+def _warn_of_repeats(streams: list[str], why: str) -> None:
+    if streams:
+        note(_MAY_CANCEL_AGAIN.format(pluralize(len(streams), "stream"), streams[0], why))
 
 
 async def _not_fired(
