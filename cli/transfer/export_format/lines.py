@@ -108,9 +108,8 @@ def founding_digest(export_id: str) -> str:
 
 def is_export_of(header: Header, founding_id: str) -> bool:
     """Whether the export is known to come from the cluster with this founding id."""
-    return bool(founding_id) and founding_digest(header.export) == founding_digest(
-        new_export_id(founding_id)
-    )
+    expected = founding_digest(new_export_id(founding_id))
+    return bool(expected) and founding_digest(header.export) == expected
 
 
 class DeletedVersions(DeletionState, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -259,17 +258,8 @@ class SectionEnd(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, omit_
     """By partition."""
 
     @classmethod
-    def at(
-        cls,
-        cursor: str,
-        count: int,
-        *,
-        continues: bool,
-        deletions: int = 0,
-        deletion_cursor: DeletionCursor | None = None,
-    ) -> SectionEnd:
-        cursor += _CONTINUES if continues else ""
-        return cls(cursor=cursor, count=count, deletions=deletions, deletion_cursor=deletion_cursor or {})
+    def at(cls, cursor: str, count: int, *, continues: bool) -> SectionEnd:
+        return cls(cursor=cursor + _CONTINUES if continues else cursor, count=count)
 
     @property
     def continues(self) -> bool:

@@ -52,8 +52,8 @@ _KEY = b"allsource"
 """The key of the `Section` in a file's metadata."""
 _NAME = re.compile(r"part-(\d+)\.parquet")
 _UNFINISHED = ".unfinished"
-_ESCAPE = re.compile(rb"\\(?:ud[89ab]..\\ud[c-f]..|(ud[89a-f]..)|.)", re.IGNORECASE)
-"""The start of an escape in JSON text. The group is a surrogate that is not part of a pair."""
+_ESCAPE = re.compile(rb"\\(?:ud[89ab]..\\ud[c-f]..|(?P<unpaired>ud[89a-f]..)|.)", re.IGNORECASE)
+"""In JSON text: a surrogate pair, an unpaired surrogate, or the start of another escape."""
 
 SCHEMA = pa.schema(
     [
@@ -75,8 +75,6 @@ SCHEMA = pa.schema(
         ("schema_version", pa.int64()),
     ]
 )
-
-
 DELETIONS_SCHEMA = pa.schema(
     [
         ("stream", pa.string()),
@@ -100,11 +98,11 @@ class Section(msgspec.Struct):
     """The cursor before the section."""
     last_folder: str = ""
     """The folder of the file that is written last."""
-    ahead: tuple[int, ...] = ()
+    incomplete: tuple[int, ...] = msgspec.field(default=(), name="ahead")
     """The numbers of earlier sections that a killed run left incomplete. Their files may already have
     events after `start`."""
     ends_run: bool = False
-    """Whether this is the last section of a run, so that `cursor` is past the `ahead` sections too."""
+    """Whether this is the last section of a run, so that `cursor` is past the `incomplete` ones too."""
 
 
 class Dataset:
@@ -122,47 +120,41 @@ class Dataset:
         self._directory = directory
         self._events: list[Event] = []
         self._size = 0
-        self._ahead: tuple[int, ...] = ()
-        """The numbers of the incomplete sections, as in `Section.ahead`."""
-        self._present: set[tuple[str, int, str]] = set()
+        self._incomplete: tuple[int, ...] = ()
+        self._written_keys: set[tuple[str, int, str]] = set()
         """The stream, version and id of each event that the incomplete sections already hold."""
-        self._last_run = ""
+        self._last_run_folder = ""
         """The day folder in which the previous run ended; empty if the newest section did not end a run."""
         sections = _files_by_section(directory)
-        self._number = max(sections, default=0)
-        self._lacks_labels = False
-        """Whether the first files lack the column `labels`. Polars rejects files with different columns,
-        so a new file then gets the column `labels` only if it needs it."""
-        self._lacks_schema_version = False
-        """Whether the first files lack the column `schema_version`. New files then omit it too; `metadata`
-        has its values."""
+        self._last_number = max(sections, default=0)
+        self._columns = SCHEMA.names
+        """The columns of the oldest file. Earlier releases wrote fewer."""
         if sections:
             self._resume(sections)
-            with _opened(sections[min(sections)][0]) as oldest:
-                self._lacks_labels = "labels" not in oldest.schema_arrow.names
-                self._lacks_schema_version = "schema_version" not in oldest.schema_arrow.names
+            oldest_files = sections[min(sections)]
+            with _opened(oldest_files[0]) as oldest:
+                self._columns = oldest.schema_arrow.names
 
     def _resume(self, sections: Mapping[int, list[Path]]) -> None:
-        """Find where to continue: after the newest section if it is complete, and otherwise at its
-        start."""
-        paths = sections[self._number]
+        """Continue after the newest section if it is complete, and otherwise at its start."""
+        paths = sections[self._last_number]
         newest = _section_in(paths[-1])
         self.header = newest.header
-        is_incomplete = len(paths) < newest.files and paths[-1].parent.name != newest.last_folder
-        if is_incomplete:
-            self.cursor, self._ahead = newest.start, (*newest.ahead, self._number)
+        has_last_file = paths[-1].parent.name == newest.last_folder
+        if len(paths) < newest.files and not has_last_file:
+            self.cursor, self._incomplete = newest.start, (*newest.incomplete, self._last_number)
             if not self.cursor and len(sections) > 1:  # release 0.3 did not record `start`
-                previous_number = sorted(sections)[-2]
-                self.cursor = _section_in(sections[previous_number][-1]).cursor
+                previous_paths = sections[max(sections.keys() - {self._last_number})]
+                self.cursor = _section_in(previous_paths[-1]).cursor
         elif newest.ends_run:
-            self.cursor, self._last_run = newest.cursor, newest.last_folder
+            self.cursor, self._last_run_folder = newest.cursor, newest.last_folder
         else:
-            self.cursor, self._ahead = newest.cursor, newest.ahead
+            self.cursor, self._incomplete = newest.cursor, newest.incomplete
         cursors = {newest.cursor}
-        for number in sections.keys() & self._ahead:
+        for number in sections.keys() & self._incomplete:
             for path in sections[number]:
                 cursors.add(_section_in(path).cursor)
-                self._present.update(_keys_in(path))
+                self._written_keys.update(_keys_in(path))
         self.saved_cursors = sorted(cursors)
 
     def begin(self, header: Header, cursor: str) -> None:
@@ -174,19 +166,18 @@ class Dataset:
 
     def add(self, events: Sequence[Event]) -> bool:
         """Collect events for the next section. Returns whether it is full."""
-        if self._present:
-            events = [e for e in events if (e.stream, e.version, str(e.uuid)) not in self._present]
+        if self._written_keys:
+            events = [e for e in events if (e.stream, e.version, str(e.uuid)) not in self._written_keys]
         self._events += events
         self._size += sum(len(event.data) + len(event.metadata) + _EVENT_BYTES for event in events)
         return self._size >= SECTION_BYTES
 
     def end_run(self, cursor: str, now_us: int) -> int:
-        """Write the run's last section, and return its number of events. An empty section is written at
-        most once a day."""
-        today = _folder_of(now_us // _DAY_US)
-        if not self._events and self._last_run >= today:
+        """Like `end_section`, for the run's last one. An empty one is written at most once a day."""
+        today = now_us // _DAY_US
+        if not self._events and self._last_run_folder >= _folder_of(today):
             return 0
-        return self.end_section(cursor, day_of_run=now_us // _DAY_US)
+        return self.end_section(cursor, day_of_run=today)
 
     def end_section(self, cursor: str, *, day_of_run: int | None = None) -> int:
         """Durably write the collected events, and return their number. Within a file, they are sorted by
@@ -198,28 +189,32 @@ class Dataset:
             days.setdefault(event.timestamp_us // _DAY_US, []).append(event)
         section = Section(
             header=self.header,
-            number=self._number + 1,
+            number=self._last_number + 1,
             files=len(days),
             cursor=cursor,
             start=self.cursor,
             last_folder=_folder_of(max(days)),
-            ahead=self._ahead,
+            incomplete=self._incomplete,
             ends_run=day_of_run is not None,
         )
         for day, events in sorted(days.items()):
             folder = self._directory / _folder_of(day)
             folder.mkdir(exist_ok=True)
             fsync_directory(self._directory)
-            table = table_of(StoredBatch.of_events(events)) if events else SCHEMA.empty_table()
-            if self._lacks_labels and not any(event.labels for event in events):
-                table = table.drop_columns("labels")
-            if self._lacks_schema_version:
-                table = table.drop_columns("schema_version")
-            self._write(table, section, folder / f"part-{section.number:06d}.parquet")
+            self._write(self._table_for(events), section, folder / f"part-{section.number:06d}.parquet")
         count = len(self._events)
-        self.cursor, self._number, self._last_run = cursor, section.number, ""
+        self.cursor, self._last_number, self._last_run_folder = cursor, section.number, ""
         self._events, self._size = [], 0
         return count
+
+    def _table_for(self, events: list[Event]) -> pa.Table:
+        """Polars rejects files with different columns, so a column is added only to avoid losing data."""
+        table = table_of(StoredBatch.of_events(events)) if events else SCHEMA.empty_table()
+        if "labels" not in self._columns and not any(event.labels for event in events):
+            table = table.drop_columns("labels")
+        if "schema_version" not in self._columns:  # `metadata` has its values
+            table = table.drop_columns("schema_version")
+        return table
 
     def _write(self, table: pa.Table, section: Section, path: Path) -> None:
         """Create a file that readers see only when it is complete."""
@@ -324,8 +319,8 @@ def _write_synced(table: pa.Table, file: BinaryIO) -> None:
 def table_of(batch: StoredBatch) -> pa.Table:
     """One row for each event. JSON is text; anything else is in the binary columns, so that a query over
     the text columns never meets invalid JSON."""
-    data, data_binary = _by_kind(batch.data, batch.encodings)
-    metadata, metadata_binary = _by_kind(batch.metadata, (JSON,) * len(batch))
+    data, data_binary = _text_and_binary(batch.data, batch.encodings)
+    metadata, metadata_binary = _text_and_binary(batch.metadata, (JSON,) * len(batch))
     tags = {stream: tag_of(stream) or None for stream in set(batch.streams)}
     columns = {
         "stream": batch.streams,
@@ -350,16 +345,16 @@ def table_of(batch: StoredBatch) -> pa.Table:
     return pa.Table.from_pydict(columns, schema=SCHEMA)
 
 
-def _by_kind(
+def _text_and_binary(
     column: Sequence[bytes], encodings: Sequence[int]
 ) -> tuple[list[bytes | None], list[bytes | None]]:
     """Split values into a text column of valid JSON, and a binary column with the original bytes of each
     value that the text column cannot hold unchanged."""
-    are_valid = all_json(tuple(filter(None, column)))  # also false for an unpaired surrogate
     texts = [
-        (raw if are_valid else _queryable(raw)) if raw and encoding == JSON else None
-        for raw, encoding in zip(column, encodings, strict=True)
+        raw if raw and encoding == JSON else None for raw, encoding in zip(column, encodings, strict=True)
     ]
+    if not all_json(tuple(filter(None, column))):  # some value is not JSON, or has an unpaired surrogate
+        texts = [_queryable(text) if text else None for text in texts]
     return texts, [None if text == raw else raw for raw, text in zip(column, texts, strict=True)]
 
 
@@ -368,4 +363,6 @@ def _queryable(raw: bytes) -> bytes | None:
     if the bytes are not JSON."""
     if all_json((raw,)):
         return raw
-    return _ESCAPE.sub(lambda escape: rb"\ufffd" if escape[1] else escape[0], raw) if is_json(raw) else None
+    if not is_json(raw):  # unlike `all_json`, this accepts unpaired surrogates
+        return None
+    return _ESCAPE.sub(lambda escape: rb"\ufffd" if escape["unpaired"] else escape.group(), raw)

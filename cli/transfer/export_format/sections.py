@@ -43,7 +43,7 @@ class ExistingExport(NamedTuple):
     """The export that a file already contains."""
 
     header: Header
-    mark: SectionEnd
+    last_line: SectionEnd
     """The last line of the last complete section."""
     size: int
     """The file offset at the end of the last complete section."""
@@ -56,7 +56,7 @@ class Sink(Protocol):
         """Add lines to the section that is being written."""
         ...
 
-    def end_section(self, mark: SectionEnd) -> None:
+    def end_section(self, section_end: SectionEnd) -> None:
         """End the section, which makes its lines valid."""
         ...
 
@@ -70,9 +70,9 @@ class PlainSink:
     def write(self, lines: bytes) -> None:
         self._file.write(lines)
 
-    def end_section(self, mark: SectionEnd) -> None:
+    def end_section(self, section_end: SectionEnd) -> None:
         sync(self._file)
-        self._file.write(other_bytes(mark))
+        self._file.write(other_bytes(section_end))
         self._file.flush()
 
 
@@ -87,8 +87,8 @@ class PackedSink:
     def write(self, lines: bytes) -> None:
         self._file.write(self._frame.compress(lines))
 
-    def end_section(self, mark: SectionEnd) -> None:
-        self._file.write(self._frame.compress(other_bytes(mark)) + self._frame.flush())
+    def end_section(self, section_end: SectionEnd) -> None:
+        self._file.write(self._frame.compress(other_bytes(section_end)) + self._frame.flush())
         sync(self._file)
         self._frame = self._compressor.compressobj()
 
@@ -111,8 +111,8 @@ class ResumedSink:
     def write(self, lines: bytes) -> None:
         self._sink.write(lines)
 
-    def end_section(self, mark: SectionEnd) -> None:
-        self._sink.end_section(mark)
+    def end_section(self, section_end: SectionEnd) -> None:
+        self._sink.end_section(section_end)
 
 
 def sync(file: BinaryIO) -> None:
@@ -157,9 +157,9 @@ def _inspect_plain(file: BinaryIO, size: int) -> ExistingExport | None:
     for at in _section_end_offsets(file, size):
         file.seek(at)
         line = file.readline(_LAST_LINE_MAX)
-        mark = section_end_in(line) if line.endswith(b"\n") else None
-        if mark is not None:
-            return ExistingExport(header, mark, at + len(line))
+        section_end = section_end_in(line) if line.endswith(b"\n") else None
+        if section_end is not None:
+            return ExistingExport(header, section_end, at + len(line))
     return None
 
 
@@ -186,10 +186,10 @@ def _inspect_zstd(file: BinaryIO) -> ExistingExport | None:
     export: ExistingExport | None = None
     for first, last, end in _frames(file):
         header = header or header_in(first)
-        mark = section_end_in(last)
-        if header is None or mark is None:
+        section_end = section_end_in(last)
+        if header is None or section_end is None:
             break
-        export = ExistingExport(header, mark, end)
+        export = ExistingExport(header, section_end, end)
     return export
 
 

@@ -54,22 +54,24 @@ class DeletedIds:
         """The lines for the selected parts that are deleted between two cursors. `events` are those that
         the export has read there. A part that was deleted after that read gets no line."""
         exported = {(event.stream, event.version) for event in events}
-        selection, lines = self._selection, dict[EventSource, list[DeletedEventsLine]]()
+        lines: dict[EventSource, list[DeletedEventsLine]] = {}
 
         async def read(source: EventSource) -> None:
             lines[source] = [
                 DeletedEventsLine.of(stream, part)
                 for page in await self._pages(source, start[source], end[source] - 1)
                 for stream, part in page.parts
-                if stream.startswith(selection.prefix)
-                and (stream, part.first_version) not in exported
-                # At least one of its types passes the filter. Empty `selection.types` allow all.
-                and set(selection.types or part.types).intersection(part.types) - set(selection.not_types)
+                if self._selects(stream, part.types) and (stream, part.first_version) not in exported
             ]
 
         sources = [source for source in end if end[source] > start[source]]
         await for_each(sources, read)
         return [line for source in sources for line in lines[source]]
+
+    def _selects(self, stream: str, types: Iterable[str]) -> bool:
+        wanted, unwanted = self._selection.types, self._selection.not_types
+        passes_filter = any((not wanted or type_ in wanted) and type_ not in unwanted for type_ in types)
+        return passes_filter and stream.startswith(self._selection.prefix)
 
     async def _pages(self, source: EventSource, first: int, last: int) -> list[DeletedPage]:
         """Read the deleted parts of a partition or tag between two numbers, inclusive."""

@@ -133,9 +133,9 @@ def export(
     _check_destination(file, form)
     selection = selection_of(None, tag, None, prefix or None, types, not_types)
     given = {"prefix": selection.prefix, "tag": tag, "type": types, "not_type": not_types, "from": from_}
-    what = {name: value for name, value in given.items() if value}
-    command = Export(selection, start_of(from_), what)
-    place = "standard output" if str(file) == "-" else str(file)
+    filters = {name: value for name, value in given.items() if value}
+    command = Export(selection, start_of(from_), filters)
+    output_name = "standard output" if str(file) == "-" else str(file)
     if str(file) == "-" and sys.stdout.isatty():
         raise click.UsageError(
             "cannot export to a terminal: redirect the output, or view events with `allsource tail`"
@@ -144,24 +144,24 @@ def export(
         run_loop(command.run_parquet(target, file) if form == "parquet" else command.run(target, file))
     except HistoryChanged as error:
         raise HistoryChanged(
-            f"{place} has events that a restore or a forced recovery has lost since, so it cannot be"
+            f"{output_name} has events that a restore or a forced recovery has lost since, so it cannot be"
             " continued. Keep it if you need those events, and export into a new file",
             **error.details,
         ) from error
     except KeyboardInterrupt:
         note(f"interrupted after {pluralize(command.written, 'event')}")
         if str(file) != "-" and file.exists():
-            note(f"{place} is intact up to that point; run the same command to resume")
+            note(f"{output_name} is intact up to that point; run the same command to resume")
         raise
-    note(f"{pluralize(command.written, 'event')} exported to {place}")
+    note(f"{pluralize(command.written, 'event')} exported to {output_name}")
     if command.timers:
         what_happened = "exported" if form == "jsonl" else "left out; only JSON lines can hold them"
         note(f"{pluralize(command.timers, 'pending timer')} {what_happened}")
     if command.deleted:  # scavenging makes it unknown whether a deleted event was selected
         note(f"up to {pluralize(command.deleted, 'event was', 'events were')} deleted before the export")
     if command.deleted_from:
-        place = place if form == "jsonl" else str(deletions_path(file))
-        note(f"deletions of {pluralize(len(command.deleted_from), 'stream')} exported to {place}")
+        output_name = output_name if form == "jsonl" else str(deletions_path(file))
+        note(f"deletions of {pluralize(len(command.deleted_from), 'stream')} exported to {output_name}")
     return 0
 
 
@@ -242,9 +242,9 @@ class _SectionWriter:
 
 
 class Export:
-    """One run of `export`. `what` holds the selection options as the header stores them."""
+    """One run of `export`. `filters` holds the selection options as the header stores them."""
 
-    def __init__(self, selection: Selection, start: Start, what: dict[str, Any]) -> None:
+    def __init__(self, selection: Selection, start: Start, filters: dict[str, Any]) -> None:
         self.progress = ProgressLine("exported")
         self.deleted = 0
         """An upper bound for the events that were deleted before the export reached them."""
@@ -262,15 +262,12 @@ class Export:
         """By partition, the newest deletion record that may cover the data of exported timers."""
         self._selection = selection
         self._start = start
-        self._what = what
-        self._count = 0
-        """The number of events in the file, including earlier runs."""
-        self._deletions = 0
-        """The number of deletion lines in the file, including earlier runs."""
+        self._filters = filters
+        self._events_in_file = 0
+        self._deletions_in_file = 0
         self._deletion_cursor: DeletionCursor = {}
         self.mentions_kept_ids = True
-        """Whether to tell the user how to carry over the ids that outlast the deduplication window
-        (rule 137)."""
+        """Whether to recommend `import --keep-ids` for a store that keeps ids (rule 137)."""
 
     async def run(self, target: Target, path: Path) -> None:
         """Create or continue an export of JSON lines."""
@@ -286,16 +283,16 @@ class Export:
                     await self._start_new(client, now, header, sink_for(path, file))
                     return
                 self._check_same(path, existing.header, header)
-                # `existing.mark` is the file's last section end, and its `after` is the cursor there.
-                await now.check_history(client, self._selection, existing.mark.after)
-                async with subscribed(client, self._selection, after=existing.mark.after) as events:
-                    self._count, self._deletions = existing.mark.count, existing.mark.deletions
-                    self._deletion_cursor = dict(existing.mark.deletion_cursor)
-                    self._timers_digest = existing.mark.timers_digest
-                    self._ended_cursor = existing.mark.ended_timers_cursor
-                    self._barriers = existing.mark.timer_barriers
+                saved = existing.last_line
+                await now.check_history(client, self._selection, saved.after)
+                async with subscribed(client, self._selection, after=saved.after) as events:
+                    self._events_in_file, self._deletions_in_file = saved.count, saved.deletions
+                    self._deletion_cursor = dict(saved.deletion_cursor)
+                    self._timers_digest = saved.timers_digest
+                    self._ended_cursor = saved.ended_timers_cursor
+                    self._barriers = saved.timer_barriers
                     sink = ResumedSink(path, file, existing.size)
-                    await self._write(client, header, events, now, sink, is_open=existing.mark.continues)
+                    await self._write(client, header, events, now, sink, is_open=saved.continues)
 
     async def write_to(self, client: Client, file: BinaryIO) -> None:
         """Write a new, uncompressed export."""
@@ -331,13 +328,11 @@ class Export:
                         self.progress.end()
                     self.written += await asyncio.to_thread(dataset.end_run, cursor, time.time_ns() // 1000)
                 await self._replace_deletions(client, header.partitions, deletions_path(path))
-                self.timers = len(
-                    (await pending_at(client, self._selection, now.numbers_in(cursor))).timers
-                )
+                found = await pending_at(client, self._selection, now.numbers_in(cursor))
+                self.timers = len(found.timers)
 
     async def _replace_deletions(self, client: Client, partitions: int, path: Path) -> None:
-        """Rewrite the file of deletions of a Parquet export. If the user may not read them, the old file
-        stays."""
+        """Rewrite the file of deletions of a Parquet export, unless the user may not read them."""
         from allsource.cli.transfer.export_format.parquet import write_deletions
 
         try:
@@ -369,7 +364,7 @@ class Export:
             try:
                 yield file
             except BaseException:
-                if is_new and not self._count:
+                if is_new and not self._events_in_file:
                     path.resolve().unlink(missing_ok=True)
                 raise
 
@@ -386,10 +381,10 @@ class Export:
         foundings = {founding_digest(existing_header.export), founding_digest(header.export)} - {""}
         if existing_header.cluster_id != header.cluster_id or len(foundings) > 1:
             raise InvalidRequest(f"{path} has events of another store; name another file")
-        if existing_header.events != msgspec.json.decode(msgspec.json.encode(self._what)):
+        if existing_header.events != msgspec.json.decode(msgspec.json.encode(self._filters)):
             raise InvalidRequest(
                 f"{path} was exported with {_options(existing_header.events)}, but this command has"
-                f" {_options(self._what)}: use the same options or another file"
+                f" {_options(self._filters)}: use the same options or another file"
             )
 
     async def _header(self, client: Client) -> Header:
@@ -399,7 +394,7 @@ class Export:
             export=new_export_id(view.get("founding_id", "")),
             cluster_id=view["cluster_id"],
             partitions=len(view["partitions"]),
-            events=self._what,
+            events=self._filters,
             whole_streams=whole,
         )
 
@@ -432,26 +427,17 @@ class Export:
     ) -> AsyncIterator[tuple[int, DeletionRecords]]:
         """Yield the records of the selected streams that the export lacks, for each partition.
         Raises `AccessDenied`, and `HistoryChanged` if the cluster has lost one that the export has."""
-        selection = self._selection
-        for _, partition, _ in selection.sources(partitions):
-            version, timestamp_us = self._deletion_cursor.get(partition, (0, 0))
+        for _, partition, _ in self._selection.sources(partitions):
+            version, time_us = self._deletion_cursor.get(partition, (0, 0))
             records, newest, removals = await read_records(client, partition, partitions, version)
-            # The last exported record is lost if the deletion stream is shorter now, or has another record
-            # at that version.
-            if newest < version or any(
-                record.version == version and record.timestamp_us != timestamp_us for record in records
-            ):
+            is_replaced = any(one.version == version and one.timestamp_us != time_us for one in records)
+            if newest < version or is_replaced:
                 raise HistoryChanged(f"partition {partition} has lost deletions", partition=partition)
-            yield (
-                partition,
-                DeletionRecords(
-                    self._selected_after(version, records), newest, self._selected_after(version, removals)
-                ),
-            )
+            selected = partial(self._selected_after, version)
+            yield partition, DeletionRecords(selected(records), newest, selected(removals))
 
     def _selected_after(self, version: int, records: list[DeletionRecord]) -> list[DeletionRecord]:
-        """The records after this version of the deletion stream that are barriers or of selected
-        streams."""
+        """The barriers, and the selected streams' records, after this version of the deletion stream."""
         return [
             each
             for each in records
@@ -472,9 +458,9 @@ class Export:
         known = [self._barriers[partition]._replace(is_settled=True)] if partition in self._barriers else []
         for each in removals:
             is_settled = each.position <= found.positions.get(partition, 0)
-            # A record counts if it is a barrier itself, if it may have ended timers since they were read,
-            # or if its stream's past timers have changed since the previous run.
-            if each.state.is_barrier or not is_settled or each.stream in found.changed.get(partition, ()):
+            have_timers_changed = each.stream in found.changed.get(partition, ())  # since the previous run
+            # An unsettled record may have ended timers since they were read.
+            if each.state.is_barrier or have_timers_changed or not is_settled:
                 known.append(Barrier(each.timestamp_us, each.version, is_settled))
         if known:
             self._barriers[partition] = max(known)
@@ -492,7 +478,7 @@ class Export:
         """Write one run: the events up to `now`, the deletions, and the timers (rule 133). `is_open` says
         that the file lacks its closing line. After a cancellation, the lines written so far stay valid."""
         output = _SectionWriter(sink, partial(self._section_end, continues=True), events.cursor, is_open)
-        barriers = dict(self._barriers)
+        old_barriers = dict(self._barriers)
         ids = DeletedIds(client, header.partitions, self._selection)
         if self.mentions_kept_ids and header.has_whole_streams:
             await ids.advise(self._selection.sources(header.partitions))
@@ -507,7 +493,8 @@ class Export:
             raise
         finally:
             self.progress.end()
-        self._end_run(sink, output.cursor, timers, is_open=output.is_open or barriers != self._barriers)
+        needs_closing_line = output.is_open or self._barriers != old_barriers
+        self._end_run(sink, output.cursor, timers, force=needs_closing_line)
 
     async def _write_events(
         self,
@@ -523,8 +510,8 @@ class Export:
             async for exported, deleted, cursor in self._batches(events, now, ids):
                 output.cursor = cursor
                 text = b"".join(map(other_bytes, deleted)) + lines_of(StoredBatch.of_events(exported))
-                self._deletions += len(deleted)
-                self._count += len(exported)
+                self._deletions_in_file += len(deleted)
+                self._events_in_file += len(exported)
                 self.written += len(exported)
                 output.write(text, may_end_section=bool(now.missing(cursor)))
             numbers = now.numbers_in(output.cursor)
@@ -545,7 +532,7 @@ class Export:
                 if not records:
                     continue
                 lines = _deletion_lines(with_erasures_merged(records))
-                self._deletions += len(lines)
+                self._deletions_in_file += len(lines)
                 self._deletion_cursor[partition] = records[-1].version, records[-1].timestamp_us
                 self.deleted_from.update(record.stream for record in records)
                 output.write(b"".join(map(other_bytes, lines)))
@@ -555,11 +542,11 @@ class Export:
             note(_DELETIONS_DENIED)
         return cancelled
 
-    def _end_run(self, sink: Sink, cursor: str, found: ExportedTimers, *, is_open: bool) -> None:
-        """Write the timers and the closing line, unless the file is up to date."""
+    def _end_run(self, sink: Sink, cursor: str, found: ExportedTimers, *, force: bool) -> None:
+        """Write the timers and the closing line, if the timers have changed or with `force`."""
         text = b"".join(other_bytes(TimerLine.of(timer)) for timer in found.timers)
         self.timers, digest = len(found.timers), digest_of(text)
-        if is_open or found.ended or digest != self._timers_digest:
+        if force or found.ended or digest != self._timers_digest:
             self._ended_cursor = self._ended_cursor | found.indexes
             end = self._section_end(cursor, continues=False)
             end.timers, end.timers_digest, end.ended_timers_count = self.timers, digest, len(found.ended)
@@ -567,16 +554,10 @@ class Export:
             sink.end_section(end)
 
     def _section_end(self, cursor: str, *, continues: bool) -> SectionEnd:
-        end = SectionEnd.at(
-            cursor,
-            self._count,
-            continues=continues,
-            deletions=self._deletions,
-            deletion_cursor=self._deletion_cursor,
-        )
-        return msgspec.structs.replace(
-            end, ended_timers_cursor=self._ended_cursor, timer_barriers=self._barriers
-        )
+        end = SectionEnd.at(cursor, self._events_in_file, continues=continues)
+        end.deletions, end.deletion_cursor = self._deletions_in_file, self._deletion_cursor
+        end.ended_timers_cursor, end.timer_barriers = self._ended_cursor, self._barriers
+        return end
 
 
 def _deletion_lines(records: list[DeletionRecord]) -> list[DeletionLine]:
@@ -599,10 +580,10 @@ def _is_system_event(event: Event) -> bool:
     return is_placeholder or is_unlisted(stream) or is_group_event(stream, event.type)
 
 
-def _options(what: dict[str, Any]) -> str:
+def _options(filters: dict[str, Any]) -> str:
     options = [
         f"--{name.replace('_', '-')} {value}"
-        for name, values in what.items()
+        for name, values in filters.items()
         for value in (values if isinstance(values, list | tuple) else [values])
     ]
     return " ".join(options) or "no options"

@@ -183,34 +183,35 @@ async def _until_output_closes() -> AsyncIterator[None]:
     task, loop = asyncio.current_task(), asyncio.get_running_loop()
     assert task is not None
     pipe = _pipe_of_output()
-    gone = False
+    if pipe is None:
+        yield
+        return
+    is_closed = False
 
     def end() -> None:
-        nonlocal gone
-        gone = True
+        nonlocal is_closed
+        is_closed = True
         loop.remove_reader(pipe)
         task.cancel()
 
-    if pipe >= 0:
-        loop.add_reader(pipe, end)  # a write end is readable only once the reader has closed
+    loop.add_reader(pipe, end)  # a write end is readable only once the reader has closed
     try:
         yield
     except asyncio.CancelledError:
-        if not gone:
+        if not is_closed:
             raise
         task.uncancel()
         raise BrokenPipeError from None
     finally:
-        if pipe >= 0:
-            loop.remove_reader(pipe)
+        loop.remove_reader(pipe)
 
 
-def _pipe_of_output() -> int:
-    """The file descriptor of standard output if it is a pipe that the loop can watch, else -1."""
+def _pipe_of_output() -> int | None:
+    """The file descriptor of standard output if it is a pipe that the loop can watch."""
     if not IS_POSIX:
-        return -1
+        return None
     try:
         output = sys.stdout.fileno()
-        return output if stat.S_ISFIFO(os.fstat(output).st_mode) else -1
+        return output if stat.S_ISFIFO(os.fstat(output).st_mode) else None
     except (OSError, ValueError):  # closed, or replaced by an object without a descriptor
-        return -1
+        return None

@@ -110,8 +110,8 @@ class MovedGroup:
             # its own `position` can be ahead of the table's.
             if commits[partition].generation or skips[partition].position:
                 position = min(position, commits[partition].position)
-            own = [event.position for event in discarded if event.partition == partition]
-            old.append(OldPartition(position, end, await _lineage(self._database, partition), own))
+            discards = [event.position for event in discarded if event.partition == partition]
+            old.append(OldPartition(position, end, await _lineage(self._database, partition), discards))
         return old
 
 

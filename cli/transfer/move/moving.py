@@ -110,10 +110,11 @@ class _Moving:
         move = await read_move(self.store.fetch)
         if move is None:
             await self._check(new)  # before the guard, which would break a running application
-            await _record(self.store, None, move := new)
+            await _record(self.store, None, new)
+            move = new
         if move.founding_id != new.founding_id:
-            rest = "is complete" if move.stage == "done" else "has begun: finish it, or pass --abandon"
-            raise click.ClickException(f"this is another cluster. The move to {move.cluster} {rest}")
+            status = "is complete" if move.stage == "done" else "has begun: finish it, or pass --abandon"
+            raise click.ClickException(f"this is another cluster. The move to {move.cluster} {status}")
         if new.marks not in (None, move.marks) and move.marks:
             raise click.ClickException(f"the move has begun with --marks {move.marks}")
         if move.stage == "checking":
@@ -132,12 +133,11 @@ class _Moving:
     async def preview(self, new: Move, source: Target) -> None:
         """Print the estimate and the obstacles of a dry run."""
         if move := await read_move(self.store.fetch):
-            rest = "is complete" if move.stage == "done" else "has begun: finish it, or pass --abandon"
-            raise click.ClickException(f"the move to {move.cluster} {rest}")
+            status = "is complete" if move.stage == "done" else "has begun: finish it, or pass --abandon"
+            raise click.ClickException(f"the move to {move.cluster} {status}")
         obstacles = await self._obstacles(new, _SKEW_US)
-        copy = await preview_copy(
-            source, self.store, (await limits_of(self.cluster.client)).event_bytes_max
-        )
+        limits = await limits_of(self.cluster.client)
+        copy = await preview_copy(source, self.store, limits.event_bytes_max)
         say(copy.estimate)
         for each in obstacles:
             if each.is_transient:
@@ -177,14 +177,16 @@ class _Moving:
         store = self.store
         note("allsource: the database's store is read-only now. A million events take minutes to copy")
         if move.stage == "checking":
-            await _record(store, move, move := replace(move, stage="copying"))
+            previous, move = move, replace(move, stage="copying")
+            await _record(store, previous, move)
         source = await Source.read(self.database, store)
         groups = [MovedGroup(state, source, self.database, self.cluster) for state in source.groups]
         async with exported(self.database) as file:
             if move.stage == "copying":
                 await self._copy_marks(source, move.marks)
                 ends = await self._copy(file, groups)
-                await _record(store, move, move := replace(move, stage="starting", ends=ends))
+                previous, move = move, replace(move, stage="starting", ends=ends)
+                await _record(store, previous, move)
             await copy_timers(file, self.cluster.client)
         for group in groups:
             await group.start(move.ends)
@@ -216,9 +218,9 @@ class _Moving:
         if newest is None:
             return (0,) * cluster.partitions
         # Finds the position of a partition's first event after `newest`, or else its next free position.
-        later = partial(first_of, cluster.client._feed, start=newest + timedelta(microseconds=1))
+        first_after = partial(first_of, cluster.client._feed, start=newest + timedelta(microseconds=1))
         sources = [EventSource("partition", partition) for partition in range(cluster.partitions)]
-        return tuple([await cluster.retrying(later, source) - 1 for source in sources])
+        return tuple([await cluster.retrying(first_after, source) - 1 for source in sources])
 
     async def _copy_policies(self) -> None:
         client, policies = self.cluster.client, await self.database.retention()

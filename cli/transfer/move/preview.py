@@ -45,20 +45,23 @@ async def preview_copy(source: Target, store: Store, event_bytes_max: int) -> Pr
     """Predict the copy of a store to a cluster that accepts events of up to `event_bytes_max`."""
     ((events, too_large, is_owner),) = await store.fetch(_SURVEY, event_bytes_max)
     export_s, export_bytes = await _extrapolate_export(source, events)
-    pause_s, room = _MOVE_PER_EXPORT * export_s, _EXPORTS_ON_DISK * export_bytes
+    pause_s, disk_bytes = _MOVE_PER_EXPORT * export_s, _EXPORTS_ON_DISK * export_bytes
     pause = f"{pause_s / 60:,.0f} min" if pause_s >= 120 else f"{max(1, pause_s):.0f} s"
-    applies_by_obstacle = {
-        f"the stream {too_large!r} has an event above the cluster's limit of {event_bytes_max:,} bytes:"
-        " raise the limit, or delete the event and scavenge": too_large,
-        "this role does not own the store: run the move as its owner": not is_owner,
-        f"the copy needs about {room / 2**20:,.0f} MiB in {gettempdir()}: set TMPDIR to a larger disk": (
-            shutil.disk_usage(gettempdir()).free < room
-        ),
-    }
+    obstacles = []
+    if too_large:
+        obstacles.append(
+            f"the stream {too_large!r} has an event above the cluster's limit of {event_bytes_max:,} bytes:"
+            " raise the limit, or delete the event and scavenge"
+        )
+    if not is_owner:
+        obstacles.append("this role does not own the store: run the move as its owner")
+    if shutil.disk_usage(gettempdir()).free < disk_bytes:
+        size = f"{disk_bytes / 2**20:,.0f} MiB"
+        obstacles.append(f"the copy needs about {size} in {gettempdir()}: set TMPDIR to a larger disk")
     return Preview(
         f"copying {pluralize(events, 'event')} would stop the writes for roughly {pause}."
         " Many timers or a slow cluster add to that",
-        [why for why, applies in applies_by_obstacle.items() if applies],
+        obstacles,
     )
 
 

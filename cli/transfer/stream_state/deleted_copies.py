@@ -167,26 +167,22 @@ class DeletedCopies:
         remaining = {at for at in self._versions_by_id.values() if at >= state.first_version}
         erased_with_id = sum(state.blanks(version, version) for version in remaining)
         erased = sum(high + 1 - low for low, high in state.erased)
-        return bool(self._unidentified_types) and erased_with_id < erased
+        return bool(self._other_types or self._unsure_types) and erased_with_id < erased
 
     @property
     def may_keep_deleted(self) -> bool:
         """Whether an unidentified event can be the copy of a deleted one that the input does not name."""
-        types, parts = self._unidentified_types, self._parts_by_id.values()
-        if not types:
+        unidentified_types, parts = self._other_types | self._unsure_types, self._parts_by_id.values()
+        if not unidentified_types:
             return False
         identified = {*self._versions_by_id.values(), *self.originals.values()}  # the source's versions
         # It may belong to a part, which names only its first event.
         for part in parts:
             versions = range(part.first_version, part.last_version + 1)
-            if types.intersection(part.types) and not identified.issuperset(versions[1:]):
+            if unidentified_types.intersection(part.types) and not identified.issuperset(versions[1:]):
                 return True
             identified.difference_update(versions)
         # Or the source has deleted versions for which the input has neither a part nor an id.
         in_parts = sum(part.events for part in parts)
         outside_parts = sum(version in self._newly_deleted for version in identified)
         return in_parts + outside_parts < len(self._newly_deleted)
-
-    @property
-    def _unidentified_types(self) -> set[str]:
-        return self._other_types | self._unsure_types

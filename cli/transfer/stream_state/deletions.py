@@ -23,9 +23,7 @@ from typing import NamedTuple
 from allsource.cli.event_text.records import Place
 from allsource.cli.transfer.stream_state.deleted_copies import COPY_KEY_BYTES, DeletedCopies
 from allsource.storage.model.deletion.deleted_parts import DeletedPart
-from allsource.storage.model.deletion.deletions import (
-    DeletionState,
-)
+from allsource.storage.model.deletion.deletions import DeletionState
 
 _EVENT = struct.Struct(">Q16s")
 """A version and an event id."""
@@ -64,8 +62,7 @@ class Removal(NamedTuple):
     deleted_us: int = 0
     """When the source deleted the events, if that is known and the import keeps the times."""
     after_gap: bytes | bytearray = b""
-    """For a gap, the stream's events from there to the end of the section. It grows until the section
-    ends."""
+    """For a gap, the stream's events after it. The buffer grows until the section ends."""
     complete_types: frozenset[str] = frozenset()
     """The event types in `parts` for which the input lists every event that the source still has."""
     previous_first_version: int = 1
@@ -179,7 +176,6 @@ class InputStreams:
         return list(map(self._with_ids, deferred.values()))
 
     def _with_ids(self, removal: Removal) -> Removal:
-        """The removal with the ids that identify its events."""
         stream, first = removal.stream, removal.state.first_version
         previous_first = self._first_versions.get(stream, 1)
         self._first_versions[stream] = max(previous_first, first)

@@ -16,25 +16,18 @@ from typing import NamedTuple
 import msgspec
 
 from allsource.cli.output import note
-from allsource.cli.transfer.export_format.lines import (
-    EndedTimers,
-)
+from allsource.cli.transfer.export_format.lines import EndedTimers
 from allsource.cli.transfer.records import read_timer_record
 from allsource.cli.transfer.stream_state.reaches import ExportedEvents
 from allsource.client import Client, PendingTimer
 from allsource.client.client import timer_pages
 from allsource.cluster.protocol.requests import ReadTimers, TimersPage
 from allsource.storage.concurrency.tasks import for_each
-from allsource.storage.model.errors import (
-    AccessDenied,
-    UpgradeRequired,
-)
+from allsource.storage.model.errors import AccessDenied, UpgradeRequired
 from allsource.storage.model.partition import tag_of
 from allsource.storage.model.reads.subscriptions import Cursor, EventSource, Selection
 from allsource.storage.model.timer_state.timer_records import key_of
-from allsource.storage.model.timers import (
-    KEY_BYTES,
-)
+from allsource.storage.model.timers import KEY_BYTES
 
 ENDED_LEFT_OUT = (
     "allsource: fired and cancelled timers are left out, because a node runs a release before 0.5. To"
@@ -72,11 +65,11 @@ async def pending_at(
     reaches: dict[str, tuple[int, bytes]] = {}
 
     async def read(source: EventSource) -> None:
-        position = await _position_before(client, source, cursor[source])
-        found.positions[source.partition] = position
+        partition, position = source.partition, await _position_before(client, source, cursor[source])
+        found.positions[partition] = position
         # Ask for the histories that have changed after this log index: 0 means all, and None means none.
-        after = None if ended_after is None else ended_after.get(source.partition, 0)
-        request = ReadTimers(source.partition, at_position=position, fired_after=after)
+        after = None if ended_after is None else ended_after.get(partition, 0)
+        request = ReadTimers(partition, at_position=position, fired_after=after)
         oldest_index = None
         async for page in timer_pages(client, request):
             if page.last_position > position:
@@ -86,11 +79,9 @@ async def pending_at(
             oldest_index = page.index if oldest_index is None else min(oldest_index, page.index)
             if ended := _histories_in(page, selection):
                 found.ended.extend(ended)
-                found.changed.setdefault(source.partition, set()).update(each.stream for each in ended)
-                found.indexes[source.partition] = oldest_index
-                reaches.update(
-                    {row.stream: (source.partition, row.reaches) for row in page.fired if row.reaches}
-                )
+                found.changed.setdefault(partition, set()).update(each.stream for each in ended)
+                found.indexes[partition] = oldest_index
+                reaches.update({row.stream: (partition, row.reaches) for row in page.fired if row.reaches})
 
     try:
         await for_each(cursor, read)
@@ -111,8 +102,7 @@ async def pending_at(
 async def _add_reaches(
     found: ExportedTimers, reaches: Mapping[str, tuple[int, bytes]], events: ExportedEvents
 ) -> None:
-    """Fill in the reaches of `found.ended`. `reaches` maps each stream to its partition and its packed
-    reaches."""
+    """Fill in the reaches of `found.ended`, from each stream's partition and packed reaches."""
 
     async def add(at: int) -> None:
         ended = found.ended[at]
@@ -175,8 +165,7 @@ def _is_selected(timer: PendingTimer, selection: Selection) -> bool:
 async def without_removed(
     client: Client, found: ExportedTimers, streams: set[str], partitions: int
 ) -> ExportedTimers:
-    """Update `found` for these streams, in which a deletion may have removed timers after they were
-    read."""
+    """Update `found` for these streams, in which a deletion may have removed timers since."""
 
     async def updated(ended: EndedTimers) -> EndedTimers:
         page = await read_timer_record(client, ended.stream, partitions)

@@ -28,8 +28,7 @@ _StreamKey = tuple[int, str]
 
 
 class LaterLines:
-    """Pass the input through `noting`, once or repeatedly, and then pass the items to store through
-    `applied`.
+    """Pass the input through `noting`, at least once, and then the items to store through `applied`.
 
     An input may have several exports, and a line affects only its own. With `notes_events`, event lines are
     searched for undeleted copies.

@@ -1,5 +1,4 @@
-"""Carries *reaches* through an export, so that a group repeats no change of a timer after the import
-(rule 124).
+"""Keeps a consumer group from repeating its changes of timers after an import (rule 124).
 
 Suppose that a group cancelled the timer "remind" when it handled event E, and the timer was set again
 later. After an import, the group handles E again, and must not cancel the new timer. So a stream remembers,
@@ -71,8 +70,7 @@ class ExportedEvents:
         )
 
     async def exported(self, reaches: bytes) -> tuple[ExportedReach, ...]:
-        """Convert a stream's packed reaches for the export. A reach before all exported events is left
-        out."""
+        """Convert a stream's packed reaches, except those that precede all exported events."""
         found = []
         for reach in reaches_in(reaches):
             is_for_all = reach.partition == ALL_PARTITIONS

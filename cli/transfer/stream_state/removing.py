@@ -77,8 +77,7 @@ class Removing:
     """Applies removals to the cluster.
 
     With `whole`, the input has every version of its streams. With `renumbers`, its events may be stored at
-    other versions. With `undelete`, deletions are *spared* (skipped), unless they are forever or concern
-    snapshots.
+    other versions. With `undelete`, deletions are *spared* (skipped), as `_spares` decides.
     """
 
     def __init__(self, destination: Destination, *, whole: bool, renumbers: bool, undelete: bool) -> None:
@@ -95,12 +94,10 @@ class Removing:
         self._may_keep_erased: set[str] = set()
         """The same for erased events, according to the stream's last removal."""
         self._lacks_kept_mark: set[str] = set()
-        """The streams whose `kept` mark could not be written."""
         self._unmatched_erasures: dict[str, int] = {}
         """For each stream in which an imported erasure has not found all its events, the last version that
         is deleted here. The missing events may be among the deleted ones."""
         self._input_erasures: dict[str, DeletionState] = {}
-        """By stream, all erasures of the input so far."""
 
     def warnings(self) -> Iterator[str]:
         """Say which deleted events may remain, and which of their ids are left out."""
@@ -259,8 +256,7 @@ class Removing:
         return await self._commands_by_version(removal, head, await check.verified_version())
 
     async def _commands_by_version(self, removal: Removal, head: Head, verified: int) -> list[Deletion]:
-        """The commands for a stream whose events up to version `verified` are copies at their original
-        versions."""
+        """The commands for a stream that equals the source's up to version `verified`."""
         to_erase = _clipped(removal.state.erased, head.first_version, verified)
         commands = await self._erase_commands(removal.stream, head, to_erase)
         deletes_events = head.has_events and head.first_version < removal.state.first_version
@@ -342,8 +338,7 @@ class Removing:
         return copies.originals
 
     def _spares(self, removal: Removal) -> bool:
-        """Whether `--undelete` skips this deletion. Snapshots stay deleted, because they may hold erased
-        data."""
+        """Whether `--undelete` skips this deletion. Snapshots may hold erased data, so stay deleted."""
         return self._undelete and not (removal.state.forever or is_snapshot_stream(removal.stream))
 
     async def _erase_commands(self, stream: str, head: Head, versions: Ranges) -> list[Deletion]:

@@ -96,8 +96,7 @@ class SameStreamCheck:
         return [event.id for event in existing] == [event_id]
 
     async def _has_parts(self, parts: Sequence[DeletedPart]) -> bool:
-        """Whether the stream has these parts at their original versions. Only the events to delete are
-        compared."""
+        """Whether the events to delete match these parts, at their original versions."""
         if not parts:
             return True
         first_part, matcher = parts[0], self._removal.new_matcher()

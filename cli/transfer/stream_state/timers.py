@@ -229,8 +229,7 @@ class InputTimers:
         self._histories: dict[str, _History] = {}
         """By stream, the latest one."""
         self._streams_by_id: dict[bytes, str] = {}
-        """The stream of each timer, by the id of its event. Two timers with one id would count as fired
-        together."""
+        """Detects two timers with one event id, which would count as fired together."""
         self._barriers: dict[int, Barrier] = {}
         """By source partition, its newest deletion record that may have erased timers."""
         self._timer_lines = self._history_lines = 0
@@ -239,8 +238,7 @@ class InputTimers:
         """Whether the cluster cannot take the ended timers."""
 
     def add(self, record: Record, events: int) -> None:
-        """Collect a line of either kind. `events` counts the input's events before it. Raises
-        `InvalidRequest`."""
+        """Collect a line of either kind, which follows this many `events`. Raises `InvalidRequest`."""
         if "ended_timers" in fields_of(record):
             ended = _ended_in(record)
             request = _request_for(ended, self._histories.get(ended.stream))
@@ -262,8 +260,7 @@ class InputTimers:
         self._lists.add(timer, record.place)
 
     def section_end(self, end: SectionEnd) -> None:
-        """Check a section's line counts, and note which timers its run no longer lists. Raises
-        `LinesMissing`."""
+        """Note which timers the run no longer lists. Raises `LinesMissing` for a wrong line count."""
         lines, self._timer_lines = self._timer_lines, 0
         history_lines, self._history_lines = self._history_lines, 0
         for expected, actual, what in (
@@ -361,8 +358,7 @@ class InputTimers:
                 self.outdated += 1
 
     async def _unlisted(self, client: Client) -> dict[str, list[PendingTimer]]:
-        """By stream, the cluster's pending timers that have no timer line. Only streams with a line of
-        ended timers count."""
+        """For the streams in `_histories`, the cluster's pending timers that have no timer line."""
         found: dict[str, list[PendingTimer]] = {}
         if self._histories:
             with suppress(UpgradeRequired):
