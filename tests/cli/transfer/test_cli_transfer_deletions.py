@@ -599,9 +599,10 @@ def test_an_imported_erasure_of_deleted_events_reaches_the_next_export(source, t
         source.export()
         target.load()
         assert target.run("export", own)[0] == 0
-    records = list(target.db.list_streams(prefix="$"))
+    records = list(target.db.list_streams(prefix="$deletions/"))
+    assert records
     target.load("--again")
-    assert list(target.db.list_streams(prefix="$")) == records
+    assert list(target.db.list_streams(prefix="$deletions/")) == records
     assert target.run("import", own, "--undelete")[0] == 0
     assert [event.data for event in target.db.stream("s")] == [b""]
 
