@@ -28,7 +28,7 @@ class Choice(NamedTuple):
     manifest: Manifest
     until_us: int | None
     found: FoundDeletion | None = None
-    """The deletion that the restore undoes."""
+    """With `--before-deletion`, the deletion that the restore undoes."""
     warning: str | None = None
     """Why an older backup that seems to reach that time is not used."""
 
@@ -97,12 +97,12 @@ def choose_point(
     point = RestorePoint(tuple(log.last_index for log in logs))
     if until_us is None:
         return point
-    is_cut = all(log.end.index == manifest.end(log.partition).index for log in logs)
-    if not is_cut:
+    is_whole_backup = all(log.end.index == manifest.end(log.partition).index for log in logs)
+    if not is_whole_backup:
         no_cut = f"each partition ends at {rfc3339(until_us)} by its own timestamps"
         complete_us = until_us
         if rewind_groups is not False and (wrong := _find_wrong_clock(logs, until_us, manifest.taken_us)):
-            if rewind_groups is None:  # a long rewind can store deleted outputs again
+            if rewind_groups is None:  # the user decides, because rewound groups can repeat deleted outputs
                 problem = f"{wrong.problem}; {choice.warning}" if choice.warning else wrong.problem
                 raise InvalidRequest(
                     f"{problem}. Restore a whole backup, or pass --rewind-groups so that consumer groups"
@@ -151,7 +151,8 @@ def _periods_ahead(log: RestoredLog, until_us: int, taken_us: int) -> list[Perio
     if not later:
         return []
     periods = [period for segment in later for period in segment.ahead if period.log_us > until_us]
-    # Release 0.4 records no periods, but an entry that is dated after its copy is evidence too.
+    # Release 0.4 records no periods, but an entry that is dated later than the backup copied it is
+    # evidence too. A segment's `cut` has the time of that copy.
     first = later[0]
     copied_us = min(taken_us, first.cut.timestamp_us) if first.cut else taken_us
     plausible_until_us = copied_us + _SKEW_US_MAX

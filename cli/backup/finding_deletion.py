@@ -36,7 +36,7 @@ def find_deletion(archive: Archive, manifests: Sequence[Manifest], stream: str) 
             if segment.has_deletion:
                 oldest_backup_with.setdefault(segment, manifest)
     backups_with: dict[UserDeletion, list[Manifest]] = {}
-    # Read the files with the newest deletions first.
+    # Read the files with the newest deletions first. `deletion` is the moment of a file's last one.
     for segment in sorted(
         oldest_backup_with, key=lambda each: (each.deletion, oldest_backup_with[each].id), reverse=True
     ):
@@ -55,5 +55,5 @@ def find_deletion(archive: Archive, manifests: Sequence[Manifest], stream: str) 
             f" {stream!r}. If that happened later, take a backup first. For events that were erased, or"
             " deleted by retention, pass --until and --undelete"
         )
-    deletion = newest_of(backups_with)
+    deletion = newest_of(backups_with)  # passes over later ones that have removed nothing
     return FoundDeletion(stream, deletion, min(backups_with[deletion], key=lambda each: each.id))

@@ -179,7 +179,7 @@ class LaterChanges:
 
     @cached_property
     def _policy_history(self) -> list[tuple[int, Policies]]:
-        """Each set of retention policies that the cluster has had, after its timestamp."""
+        """A `(timestamp_us, policies)` pair for each set of retention policies that the cluster has had."""
         newest = self._backups[-1]
         return [
             (entry.timestamp_us, StoredPolicies.of(event).policies)
@@ -221,6 +221,7 @@ def _scavenged_timers(log: RestoredLog, until_us: int, *, revive_timers: bool) -
             for entry in log.read(segment):
                 timers.find(entry)
         except (Corrupt, Archived):
+            # A segment after the point matters only if it may show that a pending timer was cancelled.
             is_restored = segment.first <= log.end.index
             if is_restored or (timers.lacks_records and not revive_timers):
                 raise

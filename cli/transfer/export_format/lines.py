@@ -183,9 +183,9 @@ class TimerLine(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class ExportedReach(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """The last event up to which a consumer group has cancelled or replaced the timers of one name
-    (rule 124). `key` is a digest of the group and the name. The reach covers the event's partition, or
-    `all_partitions`."""
+    """A consumer group has cancelled or replaced the timers of one name while it handled the events up to
+    this one. A redelivery of those events skips such changes (rule 124). `key` is a digest of the group
+    and the name. The reach covers the event's partition, or `all_partitions`."""
 
     key: Annotated[bytes, msgspec.Meta(min_length=GROUP_KEY_BYTES, max_length=GROUP_KEY_BYTES)]
     stream: str

@@ -3,9 +3,9 @@
 An import that stops midway may be impossible to complete. A partition accepts no time before that of its
 newest event, and correcting a row can change the derived ids of rows that are already stored.
 
-With `--keep-times`, an event is *old* if its partition already has an event of that time or later. The
-cluster may reject it, which is harmless if an earlier import has stored it. So the check looks for each
-old event in its stream.
+Suppose that a partition's newest event is dated 10:00. With `--keep-times`, an input event of 10:00 or
+earlier is then *old*, and the cluster may reject it. That is harmless if an earlier import has stored the
+event, so the check looks for it in its stream. An old event that is missing there is *late*.
 
 A pipe can be read only once. Without `--sort`, only the ids at its beginning are checked (`piped`).
 """
@@ -112,7 +112,7 @@ class InputCheck:
         rows: CheckedRows | None = None,
     ) -> None:
         self.stopped_at_export = False
-        """Whether `add` has reached an export with new times, which is checked while it is put in order."""
+        """Whether `add` has stopped at an export that gets new times. The import checks that later."""
         self.unindexed: set[Place] = set()
         """After `end`, the lines whose ids must not be indexed, because other events have the same ids."""
         self.stored = StoredRows()
@@ -130,7 +130,7 @@ class InputCheck:
         self._completeness = Completeness()
         self._in_export = False
         self._last_line = 0
-        self._has_several_parts = False
+        self._is_concatenated = False
         """Whether an export follows other input, which `--sort` does not accept."""
         self._last: dict[int, Stored] = {}
         """By partition, the input's latest event so far."""
@@ -144,7 +144,7 @@ class InputCheck:
     @property
     def can_sort(self) -> bool:
         """Whether the cluster would take the sorted input."""
-        return not (self._is_too_old or self._has_several_parts)
+        return not (self._is_too_old or self._is_concatenated)
 
     def add(self, records: Iterable[Record]) -> int:
         """Check the next records, and return their number."""
@@ -173,14 +173,14 @@ class InputCheck:
         """Check a line that is not an event."""
         reader, completeness = self._reader, self._completeness
         if self._rows is not None:
-            self._rows.discard()
+            self._rows.discard()  # the cache can hold only rows
         if "allsource_export" in fields:
             if not self._keeps_times:
                 self.stopped_at_export = True
                 return
             header_in(record.text)  # only to validate it
             self._end_export()
-            self._in_export, self._has_several_parts, self._last = True, self.records > 0, {}
+            self._in_export, self._is_concatenated, self._last = True, self.records > 0, {}
             if not self._is_partial:
                 completeness.header()
         elif "cursor" in fields and (end := section_end_in(record.text)):
@@ -222,6 +222,7 @@ class InputCheck:
                 self._reused.add([item])
             if self._keeps_times:
                 is_old = self._add_time(item)
+            # An old event may be late, and any row may meet the rows of an earlier import.
             if is_old or (self._is_cluster_used and not self._in_export):
                 self.stored.add(item, is_old=bool(is_old))
         if not self._in_export:
@@ -266,7 +267,7 @@ class InputCheck:
         await self._resembling.check_options(destination, again, self.stored.complete, is_whole=is_whole)
         if self._order_error is not None:
             if self._reader.id_field:  # sorting changes no id, so only the missing rows count
-                # A `late` row is old but missing. In a stream with deletions, it may be a deleted one.
+                # In a stream with deletions, a late row may be a deleted one.
                 self._is_too_old = any(
                     not late.has_deletions and late.earliest_us < self._newest_us[late.partition]
                     for late in self.stored.late
@@ -274,7 +275,7 @@ class InputCheck:
             await for_each(self._first_new_us, partial(self._note_later_deletion, destination))
             raise self._order_error
         warnings = await self._resembling.check_rows(destination, again, has_export=self._in_export)
-        # An old event that is missing gets the error that the leader would raise.
+        # A late event gets the error that the leader would raise.
         for late in sorted(self.stored.late):
             if not late.may_be_deleted:
                 try:

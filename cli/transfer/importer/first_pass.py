@@ -1,5 +1,5 @@
-"""Reads the input of `import` once before the first write: runs `InputCheck` on it, and shows it to
-`LaterLines`, which finds the lines that erase earlier events."""
+"""Reads the input of `import` once before the first write. `InputCheck` validates the records, and
+`LaterLines` finds the lines that erase earlier events."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ class FirstPass:
             self._reading.reader, keep_times=reads_times, new_times=self._options.new_times
         )
         reader = new_reader(warnings.append)
-        reader.beginning = self._reader.beginning
+        reader.beginning = self._reader.beginning  # the first rows, from which an error suggests `--id`
         self._check = check = InputCheck(
             reader,
             newest if self._options.keep_times else newest._replace(times_us=[]),
@@ -87,7 +87,8 @@ class FirstPass:
         for warning in await check.end(destination, batches):
             warn(warning)
         self.shared, self.unindexed = check.stored.shared, check.unindexed
-        if self.rows.is_available:  # so the import's reader will not see them
+        # Cached rows are not parsed again, so this pass supplies the count of repeats and the warnings.
+        if self.rows.is_available:
             self._reader.repeated = reader.repeated
             for warning in dict.fromkeys(self._skipped_text + warnings):
                 warn(warning)

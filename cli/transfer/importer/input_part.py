@@ -1,7 +1,8 @@
 """Buffers the lines of one export until `import` stores them.
 
-A gap in a stream's versions means either a truncation or lines that the file has lost. Only the end of the
-section shows that no line is missing, so everything from the first gap on stays in the buffer until then.
+Suppose that a stream's lines jump from version 3 to 7. Either the source has truncated the stream, or the
+file has lost lines. Only the counts at the end of the section tell which, so everything from that *gap* on
+is *held* in the buffer until then.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ class InputPart:
     storing: Storing
     """Writes the items to the cluster."""
     streams: InputStreams
-    """Remembers event ids for the deletions that follow them."""
+    """Remembers event ids. Its `remove` returns a deletion with the ids of the removed events."""
     whole: bool
     """Whether the export has whole streams, so that a gap in the versions implies a truncation."""
     timers: InputTimers
@@ -34,7 +35,8 @@ class InputPart:
     order: CausalOrder | None = None
     """The queue that sorts the items by their original times, if they get new times (rule 135)."""
     is_finished: bool = False
-    """Whether a run of `export` has ended since the last event."""
+    """Whether a run of `export` has ended since the last event. If a pipe then pauses, the import stores
+    the export without waiting for more."""
     mark: ExportMark | None = None
     """Records the progress in the cluster, if this export can be resumed (rule 136)."""
     resumes_after: Section | None = None

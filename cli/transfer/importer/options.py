@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 Index = Literal["auto", "all", "first"]
-"""Which ids begin a part: those that may be derived, all, or as few as possible."""
+"""Which event ids the cluster indexes: all but evidently random ones, all, or as few as possible."""
 
 
 @dataclass(frozen=True)

@@ -1,7 +1,7 @@
 """Finds the ids that an input has more than once in a partition.
 
-A cluster indexes only the first id of each part, so it does not notice if an event inside a part reuses an
-id. An import usually begins a part with each event, and the second use would then be rejected. So of the
+The source may have accepted the appends A B and C B, because it indexes only the first id of each part.
+An import usually begins a part with each event, and the second B would then be rejected. So of the
 events with one id, only one may begin a part. A temporary SQLite database holds the ids.
 """
 

@@ -1,10 +1,10 @@
 """Appends imported events in order, exactly once, and at their original versions (rule 136).
 
+An interrupted import has stored A and B of the events A B C. The next run appends all three, and expects an
+empty stream. That append has a *conflict*, so `Placement` reads the stream, and C is appended alone.
+
 Partitions are written concurrently, and the appends of each in sequence. `DeletedEvents` first drops the
 events that the cluster has deleted. With `--undelete`, it turns them into *copies*, which have a `copy_id`.
-
-**Conflicts.** Every append has expected versions. After a conflict, `Placement` reads the streams, and the
-append is repeated without the events that they already have.
 
 **Busy streams.** After `_CONFLICTS_MAX` conflicts, an append is *contended*. Unless it must keep its
 versions, it stops expecting them, and relies on the cluster to recognize a repeated id. Copies cannot do
@@ -121,7 +121,7 @@ class Storing:
         shared: Container[str] = (),
         on_progress: Callable[[], None] = lambda: None,
     ) -> None:
-        by_version = whole and not options.behind
+        by_version = whole and not options.behind  # whether original versions identify the events
         self.counts = Counts()
         self.removed_from: set[str] = set()
         """The streams that the input's deletions have changed."""
@@ -265,7 +265,8 @@ class Storing:
 
     def _needs_search(self, incoming: Stored) -> bool:
         """Whether the event's stream must be searched without waiting for a conflict. A reserved stream
-        refuses an append that expects version 0, and an event that a search has seen is out of order."""
+        refuses an append that expects version 0. An *unmatched* event is one that an earlier search
+        has passed over: the stream has it, but in another order than the input."""
         return is_reserved(incoming.stream) or self._placement.was_unmatched(incoming)
 
     # -- chains
@@ -367,11 +368,12 @@ class Storing:
                     conflicts += 1
                     events = await self._halve_copies(events, conflicts)
                 elif may_merge and self._parts(events, "first", is_contended) != parts:
-                    index = "first"  # the source can have an id twice
+                    index = "first"  # the source may have reused an id, which conflicts only if indexed
                 else:  # a retry would fail too, for example because another stream has one of the ids
                     events = await self._append_first_half(events, _explained(error, events[0]))
             else:
                 # The cluster also reports a duplicate if it has deleted these events meanwhile.
+                # `checked_heads` has the streams that were read whole, and take new events at their end.
                 if done.duplicate and not self.deleted.checked_heads.keys().isdisjoint(_heads_after(done)):
                     missing = await self._filter_after_refresh(events)
                     if list(missing) != list(events):
@@ -473,7 +475,9 @@ class Storing:
     # -- requests
 
     def _request(self, parts: Sequence[_Part], events: Sequence[Stored]) -> AppendRequest:
-        request = append_request("parts", parts, None, (), None, compress=self._client._compress)
+        request = append_request(
+            "parts", parts, expected_tag=None, marks=(), fail_if=None, compress=self._client._compress
+        )
         return request._replace(timestamp_us=events[0].timestamp_us or None)
 
     def _index_for(self, events: Sequence[Stored]) -> Index:

@@ -116,7 +116,7 @@ def _line_breaks(text: bytes) -> bytes:
 
 def arrays_under(path: str, blocks: Iterator[bytes], warn: Callable[[str], object]) -> Iterator[bytes]:
     """Yield the array at `path` of each document. Dots lead into nested objects, and through each item of
-    an array. Raises `InvalidRequest` after the text before the fault."""
+    an array. At a fault, yields the text before it, and then raises `InvalidRequest`."""
     return filter(None, _Documents(_Text(blocks), path, warn).arrays())
 
 
@@ -131,21 +131,20 @@ class _Documents:
     def arrays(self) -> Iterator[bytes]:
         yield from self._text.gap()
         while self._text.peek():
-            yield from self._search(self._path, 0)
+            yield from self._search(self._path, array_depth=0)
             yield from self._text.gap()
 
-    def _search(self, path: str, arrays: int) -> Iterator[bytes]:
-        """Consume an object that has the rest of the path, or an array of such objects. `arrays` counts the
-        enclosing arrays."""
+    def _search(self, path: str, array_depth: int) -> Iterator[bytes]:
+        """Consume an object that has the rest of the path, or an array of such objects."""
         if self._text.take(b"{"):
-            yield from self._members(path, arrays)
-        elif arrays < _ARRAYS_MAX and self._text.take(b"["):
+            yield from self._members(path, array_depth)
+        elif array_depth < _ARRAYS_MAX and self._text.take(b"["):
             yield from self._text.gap()
             if self._text.take(b"]"):
                 yield b"[]"
                 return
             while True:
-                yield from self._search(path, arrays + 1)
+                yield from self._search(path, array_depth + 1)
                 yield from self._text.gap()
                 if self._ends_with(b"]"):
                     return
@@ -155,7 +154,7 @@ class _Documents:
         else:
             raise InvalidRequest(_CUT_OFF)
 
-    def _members(self, path: str, arrays: int) -> Iterator[bytes]:
+    def _members(self, path: str, array_depth: int) -> Iterator[bytes]:
         """Consume an object after its opening brace, and descend into the key with which `path` begins."""
         text, others, is_found = self._text, list[str](), False
         yield from text.gap()
@@ -169,7 +168,9 @@ class _Documents:
             yield from text.gap()
             if key == path or path.startswith(f"{key}."):
                 is_found = True
-                yield from self._events() if key == path else self._search(path[len(key) + 1 :], arrays)
+                yield from (
+                    self._events() if key == path else self._search(path[len(key) + 1 :], array_depth)
+                )
             else:
                 others = [*others, repr(key[:40])][:20]
                 yield from map(_line_breaks, text.value())
@@ -214,8 +215,8 @@ class _Documents:
 
 
 def first_items(text: bytes) -> dict[str, Fields]:
-    """By path, the first object of each array in an object's text, which may be cut off. An empty
-    array has an empty object."""
+    """By path, the first object of each array, from which an error suggests `--events`. For example,
+    `{"a": {"b": [X, Y]}, "c": []}` gives `{"a.b": X, "c": {}}`. The text may be cut off."""
     found: dict[str, Fields] = {}
     opened: list[tuple[bytes, int, tuple[bytes, ...]]] = []
     """For each open bracket: the bracket, its offset, and the keys that lead to it."""

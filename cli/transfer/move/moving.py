@@ -47,7 +47,7 @@ _UNFINISHED = (
     "allsource: the move is unfinished, and the database's store is read-only. Run the same command again,"
     " or add --abandon to continue on the database"
 )
-_SKEW_US = 10_000_000
+_DRY_RUN_AHEAD_US = 10_000_000
 """How far in the future an event may be dated in a dry run. That time passes before the real move."""
 
 
@@ -115,6 +115,7 @@ class _Moving:
         if move.founding_id != new.founding_id:
             status = "is complete" if move.stage == "done" else "has begun: finish it, or pass --abandon"
             raise click.ClickException(f"this is another cluster. The move to {move.cluster} {status}")
+        # A repeated command may omit `--marks`, but not change it.
         if new.marks not in (None, move.marks) and move.marks:
             raise click.ClickException(f"the move has begun with --marks {move.marks}")
         if move.stage == "checking":
@@ -135,7 +136,7 @@ class _Moving:
         if move := await read_move(self.store.fetch):
             status = "is complete" if move.stage == "done" else "has begun: finish it, or pass --abandon"
             raise click.ClickException(f"the move to {move.cluster} {status}")
-        obstacles = await self._obstacles(new, _SKEW_US)
+        obstacles = await self._obstacles(new, _DRY_RUN_AHEAD_US)
         limits = await limits_of(self.cluster.client)
         copy = await preview_copy(source, self.store, limits.event_bytes_max)
         say(copy.estimate)
@@ -198,6 +199,7 @@ class _Moving:
         for partition, marks in enumerate(source.marks_to_copy(self.cluster.partitions, choice)):
             marks.sort()  # a repeat must send the same appends
             for at in range(0, len(marks), MARKS_MAX):
+                # `keep_times`: the partition must still accept the old times of the events.
                 await self.cluster.move_marks(partition, tuple(marks[at : at + MARKS_MAX]), keep_times=True)
         if names := source.marks_in_question(self.cluster.partitions):
             say(f"{pluralize(len(names), 'mark')} {'copied' if choice == 'copy' else 'dropped'}")
@@ -210,17 +212,17 @@ class _Moving:
         ((oldest, newest),) = await self.store.fetch("SELECT min(timestamp), max(timestamp) FROM events")
         for group in groups:
             await group.create_paused(as_microseconds(oldest))
-        is_same = cluster.partitions == self.store.partition_count
+        has_same_partitions = cluster.partitions == self.store.partition_count
         # This mark counts the appends whose ids stay known after a deletion (rule 137).
         kept = await self.store.marks([(each, KEPT_IDS_MARK) for each in range(self.store.partition_count)])
         keeps_ids = any(mark.position for mark in kept)
-        await copy_events(file, self.target, has_same_partitions=is_same, keeps_ids=keeps_ids)
+        await copy_events(file, self.target, has_same_partitions=has_same_partitions, keeps_ids=keeps_ids)
         if newest is None:
             return (0,) * cluster.partitions
         # Finds the position of a partition's first event after `newest`, or else its next free position.
         first_after = partial(first_of, cluster.client._feed, start=newest + timedelta(microseconds=1))
-        sources = [EventSource("partition", partition) for partition in range(cluster.partitions)]
-        return tuple([await cluster.retrying(first_after, source) - 1 for source in sources])
+        partitions = [EventSource("partition", partition) for partition in range(cluster.partitions)]
+        return tuple([await cluster.retrying(first_after, each) - 1 for each in partitions])
 
     async def _copy_policies(self) -> None:
         client, policies = self.cluster.client, await self.database.retention()

@@ -82,8 +82,8 @@ class Source(NamedTuple):
         needing_no_choice = (_OUTBOX,) if partitions == len(self.marks) else self.outboxes
         return {
             name
-            for own in self.marks
-            for name in own
+            for by_name in self.marks
+            for name in by_name
             # `mark_of_group("")` is the prefix of all groups' marks.
             if not name.startswith((mark_of_group(""), *needing_no_choice))
         }
@@ -96,8 +96,12 @@ class Source(NamedTuple):
         dropped = set() if choice == "copy" else self.marks_in_question(partitions)
         unneeded = mark_of_group(""), *self.outboxes
         return [
-            [mark for name, mark in own.items() if name not in dropped and not name.startswith(unneeded)]
-            for own in self.marks
+            [
+                mark
+                for name, mark in by_name.items()
+                if name not in dropped and not name.startswith(unneeded)
+            ]
+            for by_name in self.marks
         ]
 
     def obstacles(self, partitions: int, choice: str | None) -> list[Obstacle]:
@@ -149,8 +153,11 @@ class Source(NamedTuple):
             "has its own class of table, whose positions cannot be converted: delete the group, and empty"
             " its table and its read model": has_custom_table,
         }
+        # A paused, stopped or failing group does not catch up by itself.
         return [
-            Obstacle(f"group {group.name!r} {why}", why in transient and group.status == "running")
+            Obstacle(
+                f"group {group.name!r} {why}", is_transient=why in transient and group.status == "running"
+            )
             for why, applies in (transient | lasting).items()
             if applies
         ]

@@ -53,7 +53,7 @@ class Precautions:
         undelete: bool,
     ) -> None:
         self.forgotten = Forgotten(assumptions, warn, undelete=undelete)
-        """Judges the missing events. Each export in the input gets a new instance."""
+        """Judges the missing events of its `streams`, which have deletions. Each export gets a new one."""
         self._mark = InputMark(reading, warn, keep_times=keep_times)
         """Records in the cluster which options have read this input."""
         self._assumptions, self._warn, self._keep_times = assumptions, warn, keep_times
@@ -115,7 +115,7 @@ class Precautions:
 
     async def record(self, destination: Destination, *, is_resumed: bool) -> None:
         """Record the import's options, and tell `forgotten` how many rows an earlier import has read. A
-        resumed export does not need that estimate. Raises `InvalidRequest` if the options have changed and
+        resumed export does not need that number. Raises `InvalidRequest` if the options have changed and
         the input cannot be checked."""
         rows = await self._mark.record(destination)
         if not is_resumed:

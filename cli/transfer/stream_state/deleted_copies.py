@@ -7,9 +7,10 @@ first is a copy only if all of these hold:
 
 1. It directly follows a copy from that part, and fits the part's count and types.
 2. It was written with that copy: they share a timestamp, or their ids were generated consecutively.
-3. The source has deleted it. That is certain if the input would otherwise list it, if the source has
-   deleted the whole stream since, or if a later copy is itself deleted, or is the source's first remaining
-   event.
+3. The source has deleted it. Any of these proves that:
+   - The input lists all remaining events of its type.
+   - The source has deleted the whole stream since.
+   - The original of a later copy is deleted, or is the source's first remaining event.
 
 If only condition 3 is unknown, the event is *unsure*, and is reported as a `Doubt`. Any other event stays.
 """
@@ -102,8 +103,8 @@ class DeletedCopies:
         self._other_types: set[str] = set()
         """The types of the unerased events that match nothing."""
         self._unsure_types: set[str] = set()
-        self._are_all_deleted = True
-        """Whether the source has deleted every copy that was identified so far."""
+        self._are_originals_deleted = True
+        """Whether the source has deleted the original of every copy that was identified so far."""
 
     def begin_within(self, part: DeletedPart, version: int, timestamp_us: int) -> None:
         """Start in the middle of a part, because the destination has truncated the stream before `version`.
@@ -139,11 +140,11 @@ class DeletedCopies:
         last_unsure = next(reversed(self._unsure.values()), None)
         follows_unsure = last_unsure is not None and original > last_unsure
         is_deleted_or_first_remaining = original <= self._state.first_version
-        if follows_unsure and is_deleted_or_first_remaining and self._are_all_deleted:
+        if follows_unsure and is_deleted_or_first_remaining and self._are_originals_deleted:
             self.originals |= self._unsure
             self._unsure, self._unsure_types, self.doubt = {}, set(), None
         self.originals[version] = original
-        self._are_all_deleted &= original < self._state.first_version
+        self._are_originals_deleted &= original < self._state.first_version
 
     def _add_continuation(self, match: _PartMatch, event: Event) -> None:
         """Record an event that meets conditions 1 and 2, as a copy or as unsure."""

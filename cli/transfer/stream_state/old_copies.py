@@ -82,9 +82,9 @@ async def end_fired(client: Client, source: FiredTimers, pending: Sequence[Pendi
 
 
 async def possible_copies(client: Client, partitions: int, timers: Sequence[PendingTimer]) -> list[str]:
-    """The names of these timers of one stream that are still pending and may be copies. The history that
-    the cluster reports omits what an import or release 0.4 has set, so a timer that it lists is not a
-    copy."""
+    """The names of these timers of one stream that are still pending and may be copies. The cluster reports
+    the stream's history as `ended`, which includes pending timers unless an import or release 0.4 has set
+    them. So a timer that appears there is not a copy."""
     stream = timers[0].stream
     with suppress(UpgradeRequired):
         page = await read_timer_record(client, stream, partitions)

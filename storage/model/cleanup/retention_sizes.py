@@ -1,14 +1,14 @@
 """Measures the streams under a prefix for `max_bytes`, and finds the oldest events that exceed it.
 
 The indexes hold no sizes, so `PrefixSize` reads each log entry once, and sums the live events in *segments*
-of consecutive entries. A deletion record marks the segments that it may affect as stale. They are measured
-again only if the total, which is then an upper bound, exceeds the limit.
+of consecutive entries. A deletion record marks the segments that it may affect as stale. The total is then
+an upper bound. Stale segments are measured again only if that bound exceeds the limit.
 
 An event's size is its share of its chunk before compression. Only a chunk that has lost some of its events
 is unpacked.
 
 An event is *live* unless it is deleted or erased. A *run* is a sequence of live events within one chunk,
-given as its first position, count and size. A *part* is the events that one append adds to one stream.
+given as its first position, count and size.
 """
 
 from __future__ import annotations
@@ -162,6 +162,7 @@ class PrefixSize:
                 continue
             _, last_erased = state.erased[-1] if state.erased else (0, 0)
             last_removed = max(1, state.first_version - 1, last_erased)
+            # Find the log index of that version. If it is unknown, all segments become stale.
             slices = self._store.slices(
                 entry.partition, command.stream, last_removed, forward=True, slices_max=1
             )

@@ -103,7 +103,7 @@ def error_in(event_type: str, data: bytes) -> StoredError | None:
 
 def without_error(event_type: str, data: bytes, *, may_grow: bool = True) -> bytes:
     """The data of an event in a group's stream, with a fixed text in place of its error. Without
-    `may_grow`, the text is the shortest possible."""
+    `may_grow`, the text is the shortest possible, so that the event still fits into its chunk."""
     stored = error_in(event_type, data)
     if stored is None:
         return data

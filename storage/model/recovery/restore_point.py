@@ -3,8 +3,9 @@
 A consistent *cut* is the commit index of every partition at one instant. If the checkpoints record one,
 every log ends there, and the result is a state that the cluster really had.
 
-Without one, every log ends at its last committed entry, so the logs end at different times. A group's
-position can then be newer than the output of its handler in another partition. The restore therefore finds
+Without one, every log ends at its last committed entry, so the logs end at different times. Suppose that
+a group handles an event of partition 0 at 10:03, and writes its output to partition 1, whose log ends at
+10:00. The output is lost, but the group's position may be past the event. The restore therefore finds
 a *horizon*, a time up to which all logs are complete, and moves each position back to where it was then.
 This relies on timestamps. It cannot remove an effect whose cause is lost.
 """
@@ -161,7 +162,7 @@ def _complete_until(sources: Sequence[RestoreSource], partition: int, end: int) 
             ended[source.node] = max(source.snapshot_us, ended.get(source.node, 0))
     if len(ended) >= quorum:
         until_us = sorted(ended.values())[-quorum]
-    else:
+    else:  # these logs may be followers', which lag
         until_us = min(source.snapshot_us for source, _ in longest) - MARGIN_US
     return max(until_us, *(source.unless_ahead(log.commit_us) for source, log in longest))
 
@@ -219,7 +220,8 @@ class GroupRewind:
                 self._groups[group] = min(lowest, mark.position), mark
             elif is_after_horizon and self._is_scavenged and not sets_position(marks):
                 # The position at the horizon is lost, so the group starts over. Scavenging in release 0.3
-                # removed all earlier moves of a mark, even the one that began the group.
+                # removed all earlier moves of a mark, even the one that began the group. A claim, reset or
+                # skip (`sets_position`) may itself be that beginning.
                 self._groups[group] = 0, mark
             else:
                 self._groups[group] = mark.position, mark

@@ -80,8 +80,8 @@ class StoredTimer(NamedTuple):
 
 
 class Salvaged(NamedTuple):
-    """The digests of former timers that a restore has taken from a later record, in place of a scavenged
-    one (rule 131)."""
+    """If the record at a restore point was scavenged, the restore takes the digests of former timers from
+    a later record (rule 131). A repeated request is recognized by them."""
 
     former: bytes
     name_keys: bytes
@@ -127,7 +127,7 @@ class StreamTimers(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """What handlers changed last (`timer_causes`)."""
     inherited: bytes = b""
     """The timers that were pending in the last record without a history, such as one of release 0.4, packed
-    as `INHERITED`."""
+    as `INHERITED`. They have no setting, so a repeated request is recognized by their stored ids."""
     originals: bytes = b""
     """For the names that imports stored last: the name's key, and the digest of its timer in the source."""
     cleared: int = 0
@@ -205,7 +205,8 @@ def may_hold(record: bytes, names: Sequence[str]) -> bool:
 
 
 def placed(timers: StreamTimers, place: Place) -> StreamTimers:
-    """The record with its place in the log instead of `HERE`, which stood for it while it was written."""
+    """Replace each `HERE` in the record with `place`, the location of its append in the log. A record is
+    written with that placeholder because its place is not known yet."""
     after = place if timers.history_after == HERE else timers.history_after
     return replace(timers, history=timer_history.placed(timers.history, place), history_after=after)
 

@@ -81,7 +81,9 @@ def with_set(timers: StreamTimers, new: Sequence[SetTimer], *, are_exported: boo
     keys = {row.name_key for row in rows}
     fired = tuple(key for key in timers.fired if key not in keys)
     return Undated(
-        replace(with_history_rows(timers, rows, len(kept) + len(new)), pending=kept, fired=fired),
+        replace(
+            with_history_rows(timers, rows, timer_count=len(kept) + len(new)), pending=kept, fired=fired
+        ),
         [(_stored(timer, timers.revision, are_exported), timer.is_delay) for timer in new],
     )
 
@@ -115,6 +117,7 @@ def fired(timers: StreamTimers, event_ids: Collection[bytes]) -> StreamTimers | 
 def after_deletion(timers: StreamTimers, command: Deletion) -> StreamTimers:
     """The timers that remain after a deletion of their stream's events (rule 125)."""
     if command.cancels_timers and (timers.pending or timers.fired or timers.history):
+        # A timer that a redelivered handler has ended is *displaced*. It must not come back after this.
         causes = timer_causes.without_displaced(timers.causes)
         timers = with_former(timers, map(digest_of_setting, settings_in(timers.history)), TIMERS_MAX)
         return without_pending(replace(without_history(timers), fired=(), causes=causes))
@@ -132,7 +135,7 @@ def with_ended(timers: StreamTimers, names: Collection[str], *, has_fired: bool 
     if has_fired:
         timers = replace(timers, fired=(*timers.fired, *keys)[-FIRED_MAX:])
     pending = [timer for timer in timers.pending if timer.name not in names]
-    return with_pending(with_history_rows(timers, ended, len(timers.pending)), pending)
+    return with_pending(with_history_rows(timers, ended, timer_count=len(timers.pending)), pending)
 
 
 def without_pending(timers: StreamTimers) -> StreamTimers:
@@ -166,7 +169,7 @@ def without_history(timers: StreamTimers) -> StreamTimers:
 
 
 def with_former(timers: StreamTimers, digests: Iterable[bytes], timer_count: int) -> StreamTimers:
-    """Add digests to `former`."""
+    """Add digests to `former`, whose limit depends on `timer_count` (see `_extended`)."""
     new = [each for each in digests if each not in timers.former and each not in timers.imported]
     return replace(timers, former=_extended(timers.former, new, timer_count)) if new else timers
 
