@@ -27,7 +27,7 @@ class ProgressLine:
         self.events = 0
         self._doing = doing
         self._begun = self._shown_at = time.monotonic()
-        self._shown = 0
+        self._shown_length = 0
         """The length of the line on the terminal, which the next one must overwrite."""
         self._terminal = sys.stderr.isatty()
 
@@ -46,9 +46,9 @@ class ProgressLine:
         if not self._terminal:
             note(line)
             return
-        sys.stderr.write(f"\r{line:<{self._shown}}")
+        sys.stderr.write(f"\r{line:<{self._shown_length}}")
         sys.stderr.flush()
-        self._shown = len(line)
+        self._shown_length = len(line)
 
     def restart(self) -> None:
         """Measure the rate from now on."""
@@ -56,10 +56,10 @@ class ProgressLine:
 
     def end(self) -> None:
         """Erase the line. The command prints its own summary."""
-        if self._shown:
-            sys.stderr.write(f"\r{'':<{self._shown}}\r")
+        if self._shown_length:
+            sys.stderr.write(f"\r{'':<{self._shown_length}}\r")
             sys.stderr.flush()
-            self._shown = 0
+            self._shown_length = 0
 
 
 @asynccontextmanager

@@ -1,7 +1,8 @@
 """The hybrid logical clock, which dates every effect later than its causes.
 
-A writer remembers the highest timestamp that it has seen, and sends it with each append as `after_us`. The
-entry gets a later one, whatever the clock of its leader says. Ordered reading relies on that.
+Suppose that a writer reads an event of 12:00:02, and then appends to a partition whose leader's clock says
+12:00:01. An ordered reader would get the effect before its cause. So a writer sends the highest timestamp
+that it has seen with each append, as `after_us`, and the entry gets a later one.
 
 Timestamps never decrease within a partition, so a wrong `after_us` would date all later events too. It may
 therefore be at most `AHEAD_MAX_US` ahead of the leader's *wall* clock. The limit does not count from the
@@ -32,7 +33,7 @@ GIVEN_UP = "later appends are not ordered after events that are dated in the fut
 the append is sent again."""
 _CREEP_US = 1_000_000
 """A margin above a rejected timestamp. A partition that is dated in the future advances by a microsecond
-per entry, and its next million timestamps are ignored too."""
+per entry, so its next million timestamps are ignored too."""
 
 _NO_PARTITION = -1
 _AFTER_AT = AppendRequest._fields.index("after_us")
@@ -152,8 +153,8 @@ class HybridClock:
             self._partition = _NO_PARTITION
 
     def after_us(self, partition: int) -> int:
-        """The least `after_us` that orders an append to this partition. Positions order the events of one
-        partition, so these may share a timestamp."""
+        """The `after_us` for an append to this partition. It is 0 if `seen_us` comes from that partition
+        alone, because positions already order the events there."""
         return 0 if partition == self._partition else self.seen_us
 
     def learn_from(self, error: AllsourceError) -> bool:

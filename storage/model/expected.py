@@ -29,8 +29,8 @@ _WORDS = {"any": ANY, "exists": EXISTS, "no_stream": NO_STREAM}
 _NAMES = {value: word for word, value in _WORDS.items()}
 VERSION_MAX = NUMBER_MAX
 NEVER_MET = VERSION_MAX
-"""A version that no stream has. A deletion that expects it always fails, and its error shows whether the
-deletion would be allowed."""
+"""A version that no stream has. A request that expects it writes nothing, and serves as a probe: the
+response shows whether a deletion would be allowed, or whether an append's ids are stored."""
 
 
 def parse_expected(value: object) -> ExpectedVersion:

@@ -33,6 +33,7 @@ from allsource.client import AccessDenied, Event
 STREAMS_MAX = 100_000
 """How many streams' versions are cached. An evicted stream is read again."""
 UNMATCHED_MAX = 1_000_000
+"""How many unmatched events are remembered."""
 _ONLY_MISSING = (
     "to append the missing events, import only their lines. But if you have imported a later export, look"
     " them up in the source first. If it has deleted them, remove their lines instead, and pass --partial"
@@ -59,6 +60,7 @@ class Placement:
         self._destination, self._deleted, self._counts = destination, deleted, counts
         self._whole = whole
         self._by_version = deleted.by_version
+        """Whether versions identify the events: the input is `whole`, and there is no `--behind`."""
         self._last_versions: OrderedDict[str, int] = OrderedDict()
         """By stream, the version after which its next event belongs. Unused with `_by_version`."""
         self._unmatched: set[int] = set()
@@ -127,7 +129,7 @@ class Placement:
         return self.was_unmatched(incoming) and await self._destination.may_have_fired(stream, event_id)
 
     async def _stored_in_order(self, events: Sequence[Stored]) -> int:
-        """How many of the first events the partition has in this order, as an earlier run leaves them.
+        """Count the leading events that the partition has in the same order, as after an earlier import.
         Reading the partition is far faster than reading many streams that share its log entries."""
         first = events[0]
         existing, _ = await self._destination.read(first.stream, max(self.version_before(first), 0) + 1, 1)

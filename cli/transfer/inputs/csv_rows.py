@@ -29,7 +29,7 @@ from allsource.storage.model.json_text import check_json
 
 _DELIMITERS = ",;\t|"
 _HEADER_BYTES_MAX = 1 << 16
-"""How far into the input the header is searched."""
+"""How far into the input the header is searched. `_objects` also ends its blocks at this size."""
 _LINE_BREAK = re.compile(rb"[\r\n]")
 _BLANK = re.compile(rb"(?:\s|\xef\xbb\xbf)*+")
 _JSON_START = re.compile(rb'(?:\s|\xef\xbb\xbf)*+(?:\{|\[\s*+(?:[\[\]{"]|$))')
@@ -75,9 +75,9 @@ class _Index:
     def values(self, cells: list[str]) -> dict[str, object]:
         """A row's index cells by name, without row numbers."""
         pairs = zip(self.names, cells, strict=False)
-        return {name: cell for name, cell in pairs if cell and not self._is_number(name, cell)}
+        return {name: cell for name, cell in pairs if cell and not self._is_row_number(name, cell)}
 
-    def _is_number(self, name: str, cell: str) -> bool:
+    def _is_row_number(self, name: str, cell: str) -> bool:
         """Whether a cell is a row number. Raises `InvalidRequest` for other text in a column of row
         numbers, or if the column's generated name is taken."""
         is_number, column = bool(_ROW_NUMBER.fullmatch(cell)), self.names.index(name) + 1
@@ -143,7 +143,7 @@ def _first_lines(buffer: bytearray, blocks: Iterator[bytes]) -> Iterator[bytes]:
     while searched < _HEADER_BYTES_MAX:
         if line_break := _LINE_BREAK.search(buffer, searched, _HEADER_BYTES_MAX):
             searched = line_break.end()
-            if not buffer.endswith(b"\r\n", 0, searched):  # the carriage return has ended that line
+            if not buffer.endswith(b"\r\n", 0, searched):  # in a CRLF, the CR has already ended the line
                 yield bytes(buffer[begin:searched])
             begin = searched
         elif (searched := len(buffer)) < _HEADER_BYTES_MAX:
@@ -241,11 +241,11 @@ def _objects(lines: _Lines, header: _Header, wanted: Collection[str], index: _In
         raise InvalidRequest(f"two columns have the name {twice[0]!r}: rename one")
     csv.field_size_limit(max(csv.field_size_limit(), lines.bytes_max))
     rows = csv.reader(source, delimiter=header.delimiter, skipinitialspace=header.is_padded, strict=True)
-    text, written = bytearray(b"\n"), header.line
+    text, lines_written = bytearray(b"\n"), header.line
     try:
         for cells in rows:
-            text += _object_of(cells, header.names, wanted, index) + b"\n" * (lines.number - written)
-            written, lines.row_bytes = lines.number, 0
+            text += _object_of(cells, header.names, wanted, index) + b"\n" * (lines.number - lines_written)
+            lines_written, lines.row_bytes = lines.number, 0
             if lines.would_wait or len(text) >= _HEADER_BYTES_MAX:
                 yield bytes(text)
                 text.clear()

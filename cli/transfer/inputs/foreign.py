@@ -23,9 +23,9 @@ KEYS = dict.fromkeys(("stream", *EVENT_KEYS, *LAYOUT_KEYS, "labels", "schema_ver
 
 _UNITS = ((10**8, 10**6), (10**11, 10**3), (10**14, 1), (10**17, Decimal("0.001")))
 """For seconds, milliseconds, microseconds and nanoseconds: the lowest number that is taken as a Unix time
-in that unit, and the microseconds in it. Each covers the years 1973 to 5138."""
+in that unit, and the microseconds per unit. Each covers the years 1973 to 5138."""
 _SECOND_TIME = re.compile(r":\d\d[\d.,Z]*(\s+\d|\s*[-+](1[5-9]|2\d))")
-"""A time that follows another one would be read as its offset."""
+"""Two times of day, as in `00:00:00 14:15`. The second would be read as a UTC offset."""
 
 
 class FieldMissing(InvalidRequest):
@@ -38,8 +38,8 @@ class FieldMissing(InvalidRequest):
 
 class FieldNames:
     """Maps objects to the keys that `import` knows. With `--stream order.id --time at`, `paths` is
-    `{"stream": "order.id", "timestamp": "at"}`. It can also have `type`, `date` and `schema_version`, and
-    an object may lack only the last. `time_format` is `--time-format`, and `stream` is `--stream-name`.
+    `{"stream": "order.id", "timestamp": "at"}`. It can also have `type`, `date` and `schema_version`. Every
+    object must have all these fields, except the schema version. `stream` is `--stream-name`.
 
     The first object decides how all are read. If its other keys are those of an event, they keep their
     meaning. Otherwise the whole object is the event's data, so nothing is dropped.

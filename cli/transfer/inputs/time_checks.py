@@ -88,7 +88,7 @@ def _hour_fault(text: str, time_format: str, hour: int) -> str:
     if am_or_pm is None:
         is_wrong = "%I" in time_format and hour == 0
     else:
-        is_german_word = am_or_pm[0] == "am" and "%p" not in time_format
+        is_german_word = am_or_pm[0] == "am" and "%p" not in time_format  # as in "19:08 am 6.5.2023"
         says_pm = am_or_pm["letter"] in "pP"
         is_wrong = not is_german_word and says_pm != (hour >= 12)
     return "use %I with %p for a 12-hour clock, and %H for a 24-hour clock" if is_wrong else ""
@@ -139,7 +139,7 @@ def check_unambiguous(text: str, raw: bytes) -> None:
         )
     if ROUNDED.fullmatch(text):
         raise InvalidRequest(f"the time {text} is rounded: write it with all its digits. {_ONLY_NEW_ROWS}")
-    if len(text) != 18 or not text.isdecimal():
+    if len(text) != 18 or not text.isdecimal():  # both `_TICKS` give current times 18 digits
         return
     for clock, before_s in _TICKS:
         if 0 <= int(text) // 10**7 - before_s < 1 << 32:  # as ticks, it is between 1970 and 2106

@@ -1,6 +1,7 @@
 """Records which options have read an input, because others give its rows other ids (rule 140).
 
-The marks are named after the input's first row, so a file that has grown finds them, and another does not.
+Suppose that a file is imported with `--time created`, grows, and is imported with `--time updated`. Its
+marks are named after its first row, so the second import finds them, and sees that the options differ.
 """
 
 from __future__ import annotations
@@ -55,6 +56,7 @@ class InputMark:
 
     def note(self, record: Record, stream: str, derivation: Derivation | None) -> None:
         """Remember the first row, and whether any row depends on the options."""
+        # `names` holds options such as `--stream`. `--encoding` can change a name that is not ASCII.
         if derivation is not None or self._reading.names or self._reading.id_field or not stream.isascii():
             self._depends_on_options = True
         if self._first is None or record.place < self._first.place:
@@ -70,7 +72,7 @@ class InputMark:
 
     @property
     def is_due(self) -> bool:
-        """Whether `record` must precede the next write."""
+        """Whether the import must call `record` before its next write."""
         return self._first is not None and not self._is_recorded
 
     async def has_other_options(self, destination: Destination) -> bool:
@@ -105,8 +107,8 @@ class InputMark:
         rows = max(old_rows, self._checked_rows) if is_counted else _UNKNOWN_ROWS
         if (options, rows) != (old_options, old_rows):
             marks = (
-                Mark(options_mark.name, options, options_mark.generation + 1),
-                Mark(rows_mark.name, rows, rows_mark.generation + 1),
+                Mark(options_mark.name, position=options, generation=options_mark.generation + 1),
+                Mark(rows_mark.name, position=rows, generation=rows_mark.generation + 1),
             )
             try:
                 await destination.move_marks(partition, marks, keep_times=self._keep_times)
@@ -118,8 +120,8 @@ class InputMark:
         """Warn that the options could not be recorded, if they include one whose change may go unnoticed
         without the mark."""
         if self._reading.has_time_format or self._reading.encoding or self._reading.id_field:
-            is_old = isinstance(error, InvalidRequest)
-            self.warn(_NOT_RECORDED.format(reason="a node runs 0.4" if is_old else error.message))
+            is_old_node = isinstance(error, InvalidRequest)
+            self.warn(_NOT_RECORDED.format(reason="a node runs 0.4" if is_old_node else error.message))
 
     async def _read(self, destination: Destination) -> tuple[int, Mark, Mark]:
         """Read the marks, and return their partition too. Their names hash the first row's bytes in the

@@ -1,10 +1,12 @@
 """Looks for one row among its stream's events, as other options would have stored it (rule 140).
 
-This detects imports that did not record their options, such as all imports by release 0.4.
+Suppose that a file was imported with `--time created`, and now with `--time updated`. Its rows get other
+derived ids, and would be stored twice. This check detects that even if the first import has not recorded
+its options. Release 0.4 records none.
 
 - An event is the *wrapped* row if its data is the whole row, and the present options cannot give its id.
 - It is the *unwrapped* row if it has the row's `data`, and a guess of the earlier options gives its id. The
-  event shows which stream and type they have read, so mainly the time must be guessed.
+  stream and the type are known from the event, so mainly the time must be guessed.
 """
 
 from __future__ import annotations
@@ -75,7 +77,8 @@ class OtherReading:
                         has_unwrapped = has_unwrapped or self._is_unwrapped_row(event, previous)
                     if not is_derived(event.id):
                         continue
-                    # If the previous id is deleted, only another type can rule out the present options.
+                    # If the previous derived id is deleted, `_present_ids` cannot reproduce this event's id
+                    # even under unchanged options. Only a different type then shows a change.
                     knows_previous = previous != NO_ID or head.first_version <= 1
                     if data == self._wrapped_data and (knows_previous or event.type != present_event.type):
                         wrapped_ids.add(event.id)
@@ -96,7 +99,7 @@ class OtherReading:
             with suppress(InvalidRequest):
                 return event.id == id_in(self._fields)
             return False
-        if json.dumps(event.type, ensure_ascii=False).encode() not in self._values:
+        if json.dumps(event.type, ensure_ascii=False).encode() not in self._scalars:
             return False  # no `--type` can have read this type
         if (key := (event.type, version_in(event.metadata))) not in self._guesses:
             self._guesses[key] = (
@@ -111,7 +114,7 @@ class OtherReading:
         return event.id in starmap(derived_id, product({NO_ID, previous}, texts))
 
     @cached_property
-    def _values(self) -> list[bytes]:
+    def _scalars(self) -> list[bytes]:
         return list(scalars(self._fields).values())
 
     def _texts_with(self, event: Event, times: Iterable[bytes]) -> set[bytes]:
@@ -123,7 +126,7 @@ class OtherReading:
         version = text_of_value(given.get("version", b""))
         if version.isdigit():  # a cell is text if --schema-version names its column
             readings.append({**named, "version": version.encode()})
-        if version == str(version_in(event.metadata)):  # the earlier import may have named it
+        if version == str(version_in(event.metadata)):  # it may have served as --schema-version
             readings.append({**named, "version": b"null"})
         texts, labels = set(), given.get("labels", b"null")
         for time, fields in product(times, readings):
@@ -141,11 +144,12 @@ class OtherReading:
 
     def _guessed_times(self, event: Event) -> Iterator[bytes]:
         """What other options can have taken for the row's time."""
-        values, unused = self._values, self._unused_values(event)
+        values, unused = self._scalars, self._unused_values(event)
         yield from values
         if not unused:
             yield b"null"  # any other field would have made the whole row the data
-        # With a format, a guess could match a different row under the same options, as 02.01. for 01.02.
+        # Under an unchanged --time-format, a guess could swap day and month, and so match the row of 02.01.
+        # with the event of 01.02.
         may_match_other_row = unused and self._has_time_format and not self._is_wrapped_now
         if not may_match_other_row:
             yield from map(_in_json, possible_times(list(map(text_of_value, values))))

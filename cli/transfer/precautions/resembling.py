@@ -81,7 +81,7 @@ class ResemblingRows:
         if reader.id_field:
             time_us = _time_of(item, reader, record, fields)
             self._id_changes.add(item, fields, time_us, is_wrapped=reader.wraps)
-        elif is_passed:  # a row that is newer than its whole partition cannot be stored yet
+        elif is_passed:  # no earlier import can have stored a row that is newer than its whole partition
             self._dated.add(item)
         elif is_passed is None and derivation is not None:
             rows = self._dated if derivation.is_dated else self._undated[item.stream]
@@ -107,7 +107,8 @@ class ResemblingRows:
         await check_equal_data(destination, self._mark, self._streams, self._rows(again))
 
     async def check_rows(self, destination: Destination, again: Batches, *, has_export: bool) -> list[str]:
-        """Look for edited, reordered and overlapping rows, and return warnings."""
+        """Look for edited, reordered and overlapping rows, and return warnings. `has_export` says that the
+        input contains an export."""
         if not has_export:
             await self._dated.find_suspects(destination)
         await check_undated(destination, self._undated, new_events=self._new_events)

@@ -58,7 +58,7 @@ class Removal(NamedTuple):
     earlier: bytes = b""
     """The stream's events before this removal in the input, packed as `_EVENT`."""
     parts: Sequence[DeletedPart] = ()
-    """The deleted parts that the input lists for it (rule 134), in version order."""
+    """The deleted parts that the input lists for this removal (rule 134), in version order."""
     deleted_us: int = 0
     """When the source deleted the events, if that is known and the import keeps the times."""
     after_gap: bytes | bytearray = b""
@@ -68,7 +68,7 @@ class Removal(NamedTuple):
     previous_first_version: int = 1
     """The `first_version` of the stream's previous removal."""
     later_timers: frozenset[bytes] = frozenset()
-    """The event ids of the stream's timers that the input lists after it (`later_lines`)."""
+    """The event ids of the stream's timers that the input lists after this removal (`later_lines`)."""
 
     def earlier_events(self) -> Iterator[tuple[int, bytes]]:
         """The version and id of each of `earlier`."""
@@ -93,7 +93,7 @@ class Removal(NamedTuple):
 class InputStreams:
     """Remembers the ids of the input's events, for the deletions that follow them. Pure.
 
-    If events keep their versions, each stream's last id suffices. With `keeps_all`, every id is remembered.
+    If events keep their versions, each stream's last id suffices. Otherwise `keeps_all` retains every id.
     `has_all(type)` says whether the input lists every remaining event of that type. With `undelete`, the
     ids of deleted events are remembered too, because those events stay and a later line may erase them.
     """

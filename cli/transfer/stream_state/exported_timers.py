@@ -3,6 +3,7 @@
 A run writes every pending timer, and each timer history (rule 123) that has changed since the previous run.
 A history is a row of `page.fired` in a response, and an `EndedTimers` in the file. Despite these names,
 both cover fired, cancelled and pending timers. They hold a timer's name as a short hash, its *key*.
+A *reach* in a history is the last event for which a consumer group has changed a timer (rule 124).
 """
 
 from __future__ import annotations
@@ -72,10 +73,11 @@ async def pending_at(
         request = ReadTimers(partition, at_position=position, fired_after=after)
         oldest_index = None
         async for page in timer_pages(client, request):
-            if page.last_position > position:
+            if page.last_position > position:  # the cursor lies inside an append
                 found.unfinished.append(source)
                 return
             found.timers.extend(timer for timer in page.timers() if _is_selected(timer, selection))
+            # Each page is complete up to its own log index, so the next run continues at the lowest.
             oldest_index = page.index if oldest_index is None else min(oldest_index, page.index)
             if ended := _histories_in(page, selection):
                 found.ended.extend(ended)
@@ -165,7 +167,7 @@ def _is_selected(timer: PendingTimer, selection: Selection) -> bool:
 async def without_removed(
     client: Client, found: ExportedTimers, streams: set[str], partitions: int
 ) -> ExportedTimers:
-    """Update `found` for these streams, in which a deletion may have removed timers since."""
+    """Drop the timers that deletions in these streams have removed since `found` was read."""
 
     async def updated(ended: EndedTimers) -> EndedTimers:
         page = await read_timer_record(client, ended.stream, partitions)

@@ -1,5 +1,8 @@
 """The metadata and labels that a context adds to appends, and the keys that record an event's cause.
 
+Inside `with allsource.context(metadata={"actor": "ada"})`, each appended event gets that key. A handler
+runs in a context that names the handled event as the cause (`caused_by`).
+
 A retry can run in another context, and so get other metadata and labels. The append therefore sets
 `compares_data`, and the leader ignores those differences. If a node is too old for that option, the retry
 copies the metadata and labels of the stored events instead (`as_stored`).
@@ -129,7 +132,8 @@ def with_context(request: AppendRequest, context: AppendContext, *, compress: bo
 
 
 def without_context(request: AppendRequest) -> AppendRequest:
-    """The request with events that have neither metadata nor labels."""
+    """The request with events that have neither metadata nor labels. It replaces `as_stored` for a user
+    who may not read the stored events."""
     parts = [
         part._replace(chunks=_repacked(unpack_chunks(part.chunks), lambda *_: b"", compress=False))
         for part in request.parts

@@ -1,6 +1,6 @@
 """Ids that outlast the deduplication window, so that no later import stores a row twice (rule 137).
 
-An append with `keeps_ids` is flagged in the log by advancing the mark (a named counter) `KEPT_IDS_MARK`.
+An append with `keeps_ids` is flagged in the log by advancing the mark `KEPT_IDS_MARK`.
 Scavenging removes the data of its deleted events as usual, but keeps that flag, and the versions, types and
 first id of each part. After the window, the ids still count as used for another append with `keeps_ids`,
 but as unused for all other appends.

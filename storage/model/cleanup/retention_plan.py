@@ -257,14 +257,14 @@ class RetentionPlanner:
         `bounds` has the commit index of each partition in the store; all count towards `max_bytes`. The
         round plans for `partitions`, by default all of them. Raises `Corrupt`.
 
-        `start` resumes an abandoned round, and skips the `max_bytes` of the policy that it was in. The
-        measured sizes may be lost, and rounds that each began by measuring again might never get further.
+        `start` resumes an abandoned round. For the interrupted policy, it skips `max_bytes`: the measured
+        sizes may be lost, and rounds that each began by measuring again might never get further.
         """
         for number, policy in enumerate(self.policies):
             if start is not None and number < start.policy:
                 continue
             resumed = start if start is not None and number == start.policy else None
-            self.progress = first = resumed or Progress(number)
+            self.progress = begin = resumed or Progress(number)
             size_cuts: Mapping[int, int] = {}
             if not resumed and policy.prefix in self._sizes:
                 size_cuts = yield from self._size_cuts(policy, bounds, now_us, exact=exact)
@@ -278,8 +278,8 @@ class RetentionPlanner:
                     groups=sorted(waits_for, key=attrgetter("position")),
                     exact=exact,
                 )
-                if partition >= first.partition and not limits.is_unlimited:
-                    after = first.after if partition == first.partition else ""
+                if partition >= begin.partition and not limits.is_unlimited:
+                    after = begin.after if partition == begin.partition else ""
                     yield from self._plan_partition(
                         Progress(number, partition, after), bounds[partition], limits
                     )
@@ -316,7 +316,7 @@ class RetentionPlanner:
                 next_empty_below = min(next_empty_below, head.index)
             self.progress = Progress(number, partition, after)
             yield None
-        if not start.after:  # no stream was skipped
+        if not start.after:  # a resumed pass has not seen all streams
             self._empty_below[partition, prefix] = next_empty_below
         yield None  # a search that finds no stream takes time too
 

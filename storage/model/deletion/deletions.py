@@ -12,9 +12,8 @@ An import's command can first *skip* versions that this cluster never had (rule 
 
 Readers apply the state to whatever the log still holds (rule 103). `scavenge` removes the bytes later.
 
-A *deleted* event is no longer returned. An *erased* one is returned without data and metadata. A *mark* is
-a named, indexed number in a partition, called its `position`. To *archive* erased versions is to move them
-from the state into bitmaps in marks, which keeps later records small.
+A *deleted* event is no longer returned. An *erased* one is returned without data and metadata.
+To *archive* erased versions is to move them from the state into bitmaps in marks.
 """
 
 from __future__ import annotations
@@ -66,7 +65,8 @@ COMMAND_BYTES_MAX = 64 << 10
 TYPES = {"truncate": "$StreamTruncated", "delete": "$StreamDeleted", "erase": "$EventsErased"}
 """The event type of each operation's record."""
 ERASURE_MARKS = "import:erased/"
-"""The prefix of the marks that record erasures which may have missed deleted events."""
+"""An erasure by label or by id misses the events that are already deleted. Marks with this prefix record
+such erasures, so that `import --undelete` does not bring the data back."""
 LABEL_ERASURE_MARK = f"{ERASURE_MARKS}by-label"
 """In partition 0, its position is the time of the last erasure by label, for `import --undelete`."""
 SKIP_MAX = 10**18
@@ -191,8 +191,8 @@ class DeletionState(msgspec.Struct, frozen=True, omit_defaults=True):
         return msgspec.json.encode(self)
 
     def head_version(self, version: int) -> int:
-        """The stream's newest `version`, negated if the stream is deleted. Appends are decided on this
-        value."""
+        """The stream's newest `version`, negated if the stream is deleted. One integer thus tells an append
+        whether the stream exists, and where its versions continue."""
         return -version if version <= self.deleted_at else version
 
     def check_readable(self, stream: str, version: int) -> None:
@@ -221,8 +221,11 @@ class DeletionState(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def blanked(self, chunk: Chunk, first_version: int, *, may_grow: bool = True) -> Chunk:
         """The chunk without the data and metadata of its deleted and erased events. Returns `chunk` itself
-        if that changes nothing. Raises `Corrupt`. With `errors_only`, a fixed text replaces each event's
-        error instead. If the events then overflow the chunk, `may_grow=False` selects a shorter text."""
+        if that changes nothing. Raises `Corrupt`.
+
+        With `errors_only`, a fixed text replaces each event's error instead. That text may be longer than
+        the error. If the chunk overflows, a second pass with `may_grow=False` uses the shortest text.
+        """
         if not self.blanks(first_version, first_version + chunk.count - 1):
             return chunk
         stored = unpack_chunk(chunk)
@@ -538,7 +541,7 @@ def replaces(later: tuple[Deletion, DeletionState], earlier: tuple[Deletion, Del
     """Whether a stream's later record lets scavenging remove an earlier one (rule 114). Scavenging
     removes a superseded truncation without asking this."""
     (command, state), (old_command, old_state) = later, earlier
-    if old_command.operation != "erase":
+    if old_command.operation != "erase":  # a `delete`, an erasure of timers, or a barrier
         return not command.only_truncates
     if command.operation != "erase":
         return False

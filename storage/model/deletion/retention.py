@@ -171,8 +171,9 @@ def policy_for(policies: Policies, stream: str) -> RetentionPolicy | None:
 
 
 def changed_prefixes(old: Policies, new: Policies) -> list[str]:
-    """The prefixes under which a change can delete events: those whose policy is added, changed or removed,
-    and those whose `max_bytes` must now also cover the streams of a removed policy."""
+    """The prefixes under which a change can delete events: those whose policy is added, changed or removed.
+    Removing the policy for `log-a` also affects one for `log-` whose `max_bytes` now counts more streams.
+    """
     changed = {policy.prefix for policy in set(old) ^ set(new)}
     successors = (policy_for(new, prefix) for prefix in changed)
     return sorted(changed | {policy.prefix for policy in successors if policy and policy.size})

@@ -1,11 +1,12 @@
 """Decides which events match a query. Reads and the conditions of appends both use this code, so an append
 fails exactly if a read would return an event.
 
-An event matches an item if it has all the item's labels, and one of its types. It matches a query if it
-matches any item, or if the query has none. A deleted or erased event matches nothing.
+A query is a list of *items*, such as `Match(labels=["course:1"], types=["Joined", "Left"])`. An event
+matches an item if it has all the item's labels, and one of its types. It matches a query if it matches any
+item, or if the query has none. A deleted or erased event matches nothing.
 
-A *part* is what one append adds to one stream. Its events share their labels.
-`candidate_parts` finds parts in the index, and `matching_offsets` the events within a part.
+The events of a part share their labels. `candidate_parts` finds parts in the index, and `matching_offsets`
+the events within a part.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ def matching_offsets(
     """
     wanted = {event_type for event_type in part.types if matches(query, part.labels, event_type)}
     first = max(first, state.first_version - part.first_version)
-    if not wanted or not part.chunks or first >= part.count:
+    if not wanted or not part.chunks or first >= part.count:  # a hollow part has no chunks (rule 112)
         return
     offsets = (
         range(first, part.count) if len(wanted) == len(part.types) else _of_types(chunks(), wanted, first)

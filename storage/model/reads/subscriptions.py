@@ -8,8 +8,7 @@ matches. Each span starts where the previous one ended, so a gap is always detec
 counts the deleted events that it covers.
 
 A `Cursor` holds the next number of each source. Subscribers store it as text, which also records the
-history of each source's last event. A *history* is a stretch of a log with a random id. A restore reuses
-numbers, so it *forks* a new history. A *lineage* lists a source's forks.
+history of each source's last event. A restore reuses numbers, so a number alone is ambiguous.
 """
 
 from __future__ import annotations
@@ -205,7 +204,8 @@ class Span(NamedTuple):
     """No event from `next` on has a lower timestamp; 0 if that is unknown. It tells an ordered reader how
     far a filtered read has come."""
     omitted: int = 0
-    """How many events of the range were read, but are left out of `events`. Only a scan omits any."""
+    """How many events of the range were read, but are left out of `events`. Only an ordered scan omits any.
+    For example, one placeholder there stands for many events that are still packed."""
 
     @property
     def reaches_the_end(self) -> bool:

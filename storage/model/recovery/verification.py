@@ -4,9 +4,6 @@ The guarantee that indexes match the log (`storage.interface`) needs a check tha
 that maintains them. This module replays the raw records, and compares each index with the expected rows
 (`index_rows`). Stream heads, tag numbers and marks are held in memory.
 
-A *part* is what one append adds to one stream. Scavenging replaces deleted parts with *fillers*, and whole
-entries with *gaps*, which only occupy positions.
-
 The module is pure: the backend supplies the records and rows. Each problem is reported as a message for an
 operator.
 """
@@ -89,17 +86,17 @@ class _Replay:
     faults: list[str] = field(default_factory=list)
     """The problems that have not been reported yet."""
     unreadable: set[int] = field(default_factory=set)
-    """The indexes of the records that cannot be read."""
+    """The log indexes of the records that cannot be read."""
     has_holes: bool = False
-    """Whether scavenging has removed parts so far. Versions and tag numbers may then skip ahead."""
+    """Whether scavenging has removed parts so far (rule 113). Versions and tag numbers may then skip."""
     has_deletions: bool = False
-    """Whether any entry so far has the format flag `needs_deletions`, as deletion records do."""
+    """Whether an entry so far needs the log format of deletions (rule 110). Ids may then be reused."""
     heads: dict[str, StreamHead] = field(default_factory=dict)
     tags: dict[str, int] = field(default_factory=dict)
     """The newest number of each tag."""
     marks: dict[str, MarkAt] = field(default_factory=dict)
     rows: list[Sums] = field(default_factory=lambda: [Sums(kind) for kind in INDEXES])
-    """For each index, a checksum of the rows that it must hold."""
+    """For each of `INDEXES`, a checksum of the rows that it must hold."""
 
     def read(self, index: int, record: bytes) -> None:
         """Decode and check the next record, and add its rows to the checksums."""

@@ -1,7 +1,7 @@
 """The stream prefixes of a reader, which selects the streams that begin with any of them.
 
-A request or a stored filter has two fields for them. `prefix` is what all the streams begin with, and
-`prefixes` lists the alternatives if there are several.
+A request or a stored filter has two fields for them. For `order-` and `offer-`, `prefixes` lists both, and
+`prefix` is their common beginning, `o`. A single prefix leaves `prefixes` empty.
 """
 
 from __future__ import annotations

@@ -1,5 +1,8 @@
 """What a timer record still knows of past timers and requests (rule 123): for retries, and for exports.
 
+Suppose that an append sets the timer "remind", the timer fires, and the append is then retried. The retry
+must not set the timer again, so `was_set` recognizes it by the hashes that the record has kept.
+
 A *key* is a short hash. A timer's *setting* joins the keys of its name, its event id and its due time, and
 its *digest* is a hash of that. The record's `history` has the setting of each name's newest timer, and
 `former` has the digests of older ones. An `inherited` timer comes from a record without a history, such as
@@ -52,6 +55,7 @@ def was_set(timers: StreamTimers, candidates: Collection[SetTimer], *, is_repeti
         new = history_row_of(timer)
         row, digest = row_in(timers.history, new.name_key), digest_of(new)
         is_newest = (row.id_key, row.due_key) == (new.id_key, new.due_key)
+        # A restore has taken the `salvaged` digests from a later record (rule 131).
         is_salvaged = timers.salvaged is not None and timers.salvaged.has(new.name_key, digest)
         may_have_fired = not row.id_key and new.name_key in fired
         if is_newest or digest in timers.former or is_salvaged or may_have_fired:
@@ -131,7 +135,7 @@ def exported_settings(timers: StreamTimers) -> tuple[bytes, ...]:
 
 
 def with_request(timers: StreamTimers, keys: Sequence[bytes]) -> StreamTimers:
-    """Remember a request by its keys, and forget the oldest beyond `REQUESTS_MAX`."""
+    """Remember a request by its keys, the whole key first. Forget the oldest beyond `REQUESTS_MAX`."""
     whole_key, *partial_keys = keys
     requests = (*timers.requests, *[_PARTIAL + key for key in partial_keys], whole_key)
     ends = _request_ends(requests)
@@ -142,6 +146,7 @@ def with_request(timers: StreamTimers, keys: Sequence[bytes]) -> StreamTimers:
 class PastRequest(NamedTuple):
     whole_key: bytes
     later_requests: int
+    """How many remembered requests are newer."""
 
 
 def find_request(timers: StreamTimers, keys: Sequence[bytes]) -> PastRequest | None:
