@@ -66,6 +66,7 @@ async def take_backup(
                 await copier.suspend()
             raise
         manifest = await asyncio.to_thread(_finish, archive, manifest, resumed_id)
+        # Tell the nodes the backup's age, so that they can clear the deletions that wait for it (rule 117).
         await nodes.report(time.monotonic() - cut_at)
         return Taken(manifest, copier.copied_bytes, resumed=resumed_id is not None)
 
@@ -99,11 +100,11 @@ def _begin(
     resumes, if any."""
     _check_same_cluster(archive, empty, warns=True)
     while True:
-        history = archive.history()
-        newest_id, newest_folder = history[-1] if history else ("", "")
+        manifests = archive.history()  # complete and unfinished, oldest first
+        newest_id, newest_folder = manifests[-1] if manifests else ("", "")
         backup_id = id_after(newest_id)
         manifest = msgspec.structs.replace(empty, id=backup_id, chain=backup_id)
-        if full or not history:
+        if full or not manifests:
             archive.save(manifest, UNFINISHED)
             return manifest, None
         try:

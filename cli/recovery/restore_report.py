@@ -44,11 +44,11 @@ class RestoreReport:
         self, source: OpenSource, nodes: Mapping[str, Path], done: Sequence[Restored], obstacles: list[str]
     ) -> None:
         self._source, self._nodes, self._done, self._obstacles = source, nodes, done, obstacles
-        self._events = sum(part.events for part in done)
-        self._omitted = sum(part.omitted for part in done)
-        self._resumed = sum(part.resumed for part in done)
-        self._timers = sum(part.timers for part in done)
-        self._rewound = sorted({group for part in done for group in part.rewound})
+        self._events = sum(partition.events for partition in done)
+        self._omitted = sum(partition.omitted for partition in done)
+        self._resumed = sum(partition.resumed for partition in done)
+        self._timers = sum(partition.timers for partition in done)
+        self._rewound = sorted({group for partition in done for group in partition.rewound})
 
     def as_json(self) -> dict[str, Any]:
         source, point = self._source, self._source.restoring.point
@@ -65,7 +65,7 @@ class RestoreReport:
             "ignored_replicas": {str(path): numbers for path, numbers in source.ignored.items()},
             "before_start": self._obstacles,
             "nodes": {node_id: str(path) for node_id, path in self._nodes.items()},
-            "partitions": [part._asdict() for part in self._done],
+            "partitions": [partition._asdict() for partition in self._done],
             **(
                 {}
                 if source.backup_id is None

@@ -318,9 +318,9 @@ class Destination:
     ) -> None:
         """Send a deletion that expects the stream to be at `head`, or raise `WrongExpectedVersion`.
 
-        A command that names existing versions is also sent if the stream has grown. Otherwise it could
-        never succeed on a busy stream. `remembered` has the ids of the deleted events that the command
-        skips (rule 134).
+        If the stream has grown, a command that names existing versions is sent again, so that it can
+        succeed on a busy stream. `remembered` has the ids of the deleted events that the command
+        skips (rule 134). A `timestamp_us` of 0 leaves the time to the cluster.
         """
         try:
             await self._remove(command, 0 if head.deleted_at else head.version, timestamp_us, remembered)
@@ -338,7 +338,7 @@ class Destination:
         request = deletion_request(command, new_event_id(), self.partitions)
         request = request._replace(timestamp_us=timestamp_us or None, remembered=remembered)
         if remembered is not None and remembered.parts:
-            await self.append(request)
+            await self.append(request)  # it stores ids, so `keeps_ids` applies
         else:
             await self.retrying(self.client._append_reserved, request, CALL_S)
 

@@ -20,7 +20,7 @@ NUMBER_MAX = 2**63 - 1
 
 _SHOWN = reprlib.Repr()
 _SHOWN.maxstring = _SHOWN.maxother = 60
-_SEARCHED = reprlib.Repr()
+_SEARCHED = reprlib.Repr()  # longer, because abbreviating could cut out the signs of a password
 _SEARCHED.maxstring = _SEARCHED.maxother = 2000
 _PASSWORD = re.compile(r"://[^/:]*:.*@|password(\s*=|':)", re.IGNORECASE)
 

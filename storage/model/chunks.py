@@ -7,7 +7,7 @@ A chunk is one msgpack array of events, optionally compressed::
 
 The client library or the HTTP API packs a chunk once, and the leader validates it once (`check_chunks`).
 The same bytes then go to disk, to followers and to readers. Versions, positions and timestamps come from
-the enclosing log entry, so a chunk is never rewritten.
+the enclosing log entry, so assigning them does not change the chunk.
 
 A chunk holds at most `CHUNK_EVENTS_MAX` events, and at most `CHUNK_RAW_MAX` bytes unless it is a single
 event. A short read therefore unpacks little, however large the append was.

@@ -105,10 +105,14 @@ def append_request(
     packed_max: int | None = None,
     given_timers: list[Timer] | None = None,
 ) -> AppendRequest:
-    """Build an append from a `StreamAppend`, or its three fields, for each stream. `argument` names
-    `appends` in error messages. The HTTP API, which validates events itself, has its own `part_of`.
-    `given_timers` receives the caller's object for each of the request's timers. `rows` receives the
-    unpacked events. A part of more than `packed_max` events is left for the caller to pack from `rows`."""
+    """Build an append from a `StreamAppend`, or its three fields, for each stream.
+
+    * `argument`: what error messages call `appends`.
+    * `part_of`: replaces `append_part` for the HTTP API, which validates events itself.
+    * `rows`: a list that receives the unpacked events.
+    * `packed_max`: a part with more events is left for the caller to pack from `rows`.
+    * `given_timers`: a list that receives the caller's object for each of the request's timers.
+    """
     if type(appends) not in _TUPLE_OR_LIST and (
         isinstance(appends, str | bytes) or not isinstance(appends, Iterable)
     ):
@@ -375,17 +379,17 @@ def find_read(  # noqa: PLR0917
     if tag is not None:
         check_tag(tag)
     return FindEvents(
-        0,  # partition, which each request replaces
-        wanted,
-        tag or "",
-        0,  # from_number
-        limit,
-        not flag("backward", backward),
-        types_of("types", types),
-        types_of("not_types", not_types),
-        0 if since is None else max(0, as_microseconds(since)),
-        0 if until is None else until_of(as_microseconds(until)),
-        is_local(consistency),
+        partition=0,  # each request replaces it
+        labels=wanted,
+        tag=tag or "",
+        from_number=0,
+        limit=limit,
+        forward=not flag("backward", backward),
+        types=types_of("types", types),
+        not_types=types_of("not_types", not_types),
+        since_us=0 if since is None else max(0, as_microseconds(since)),
+        until_us=0 if until is None else until_of(as_microseconds(until)),
+        local=is_local(consistency),
     )
 
 

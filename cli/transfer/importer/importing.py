@@ -140,7 +140,7 @@ class Import:
         elif _is_regular(file):
             await self._check_file(client, file, bytes_max)
 
-        if rows.is_available:
+        if rows.is_available:  # the check has cached the parsed rows
             await self._store_checked(client, rows)
         elif self._sorted is not None:
             for records in self._sorted.batches():
@@ -154,13 +154,14 @@ class Import:
             self._parser.check_end(self._part, is_blank=is_blank)
         await self._store_rest()
         await self._store_in_order()
-        if holder := self._sorted or self._part:  # `--sort` sets the timers aside
+        if timer_source := self._sorted or self._part:  # `--sort` sets the timers aside
             is_own = self._part is not None and self._part.is_own_export
-            await self._set_timers(client, holder.timers, self._parser.completeness.events, is_own)
+            await self._set_timers(client, timer_source.timers, self._parser.completeness.events, is_own)
 
     async def _check_file(self, client: Client, file: BufferedReader, bytes_max: int) -> None:
         start = file.tell()
         batches = functools.partial(self._first_pass.file_batches, file, start, bytes_max)
+        # The reader looks at the first rows again when it suggests a field for `--id`.
         self._reader.beginning = lambda: chain.from_iterable(batches())
         self._expected_events = await self._first_pass.check_input(
             client, batches, lambda _: _share_of(file) or 0
@@ -288,7 +289,7 @@ class Import:
     async def _record_options(self, client: Client, part: InputPart) -> None:
         """Before the first write, record this import's options in the cluster (rule 140)."""
         try:
-            is_resumed = bool(part.storing.deleted.imported_lines)
+            is_resumed = bool(part.storing.deleted.imported_lines)  # those of an earlier import
             await self._precautions.record(await destination_of(client), is_resumed=is_resumed)
         except InvalidRequest:
             part.items = []  # the first row may be stored under another id too
@@ -351,16 +352,16 @@ class Import:
             whole=whole,
             by_field=not is_export and self._reading.id_field is not None,
             was_empty=self._first_pass.was_empty and not self._storings,
-            shared=() if is_export else self._first_pass.shared,
+            shared=() if is_export else self._first_pass.shared,  # streams with another input's rows
             on_progress=self._show_stored,
         )
-        storing.unindexed |= self._first_pass.unindexed
+        storing.unindexed |= self._first_pass.unindexed  # the lines whose ids occur twice
         self._storings.append(storing)
         if is_export:
             storing.expect_given_ids()
             by_version = storing.deleted.by_version
             await self._precautions.begin_export(Destination(client, partitions), by_version=by_version)
-        storing.deleted.forgotten = self._precautions.forgotten
+        storing.deleted.forgotten = self._precautions.forgotten  # judges whether missing rows are deleted
         return storing
 
     # -- from parts to the cluster
@@ -369,7 +370,7 @@ class Import:
         """Store the buffer as far as possible, and move the mark. For causal order, only queue it."""
         if (part := self._part) is None:
             return
-        items = part.take_confirmed()
+        items = part.take_confirmed()  # up to the first unexplained gap in versions
         if part.order is None:
             ended, part.last_section = part.last_section, None
             await self._store_step(part.storing, items)
@@ -401,7 +402,8 @@ class Import:
         self._expected_events = self.report.handled + part.order.events
         part.storing.unindexed |= part.order.reused.take()  # the lines whose ids occur twice
         for steps in part.order.batches():
-            # An earlier run that has stored the last event has stored its causes too.
+            # An earlier run that has stored the last event has stored its causes too. The order then no
+            # longer matters, so the steps are merged.
             last_step = steps[-1]
             if len(steps) > 1 and await part.storing.has(last_step[-1]):
                 steps = [list(chain.from_iterable(steps))]
@@ -419,7 +421,9 @@ class Import:
             self._show_stored()
 
     async def _move_mark(self, part: InputPart, ended: Section | None) -> None:
-        """Record that a section is imported, unless the next import must report deleted events again."""
+        """Record that a section is imported. If streams are `incomplete` because the cluster has deleted
+        events of the input, the mark stays, so that the next import reports them again. `--skip-deleted`
+        overrides that."""
         if part.mark and ended and (self._options.skip_deleted or not part.storing.deleted.incomplete):
             await part.mark.move(ended)
 

@@ -1,4 +1,9 @@
-"""What the cluster's deletion records say about its streams, as far as an import has read them."""
+"""What the cluster's deletion records say about its streams, as far as an import has read them.
+
+Suppose that an event is exported, then erased, and then deleted with its stream. The export still has the
+data, so `--undelete` must bring the event back as erased. If the records cannot show which event an erasure
+has covered, the import stops.
+"""
 
 from __future__ import annotations
 
@@ -101,14 +106,17 @@ class KnownDeletions:
         uncertain, unless the user accepts `unverified` events."""
         if self._is_erased(incoming, state):
             return incoming.erased()
-        if unverified or incoming == incoming.erased():
+        if unverified or incoming == incoming.erased():  # the line has nothing left to erase
             return incoming
         stream = incoming.stream
+        # An erasure may have covered the event at another version, or a copy that was undeleted after the
+        # export. An erasure that an import has applied may concern it too.
         at_other_version = self._lowest_erased.get(stream, NUMBER_MAX) < state.first_version
         as_copy_after_export = self._erased_late.get(stream, 0) > self._later.last_version(incoming)
         if at_other_version or as_copy_after_export or await self._erasures.is_imported(stream):
             raise at_line(incoming.place, _may_be_erased(stream))
         lowest_version = incoming.version if self._by_version else 1
+        # The last erasure by label could not find the versions up to `missed_by_label`: they were deleted.
         if incoming.labels and lowest_version <= await self._erasures.missed_by_label(stream):
             raise at_line(incoming.place, StreamMismatch(_MISSED_BY_LABEL))
         return incoming

@@ -12,17 +12,18 @@ from allsource.storage.model.printable import pluralize
 
 
 class ImportReport:
-    """Adds up the counts of an import, which appends to `storings` for each export."""
+    """Adds up the counts of an import. `storings` is the import's list, which grows with each export."""
 
     def __init__(
         self, storings: list[Storing], reader: EventReader, options: Options, *, new_events: bool
     ) -> None:
         self._new_events = new_events
+        """`--new-events`: the user has said that rows which resemble stored ones are new."""
         self._storings, self._reader, self._options = storings, reader, options
         self.timers: list[InputTimers] = []
         self.skipped_timers = 0
         self.before_mark = 0
-        """How many events were not checked, because they were imported earlier."""
+        """How many events were not checked, because the export's mark shows that they are imported."""
 
     @property
     def _counts(self) -> list[Counts]:
@@ -118,8 +119,8 @@ class ImportReport:
                 f" {pluralize(count, 'event')}. After their deletion, another import may store them again"
             )
         # `--keep-ids` affects only the events that this import has stored itself.
-        may_be_repeated = any(self.before_mark or each.known or not each.new for each in self._counts)
-        if self._options.keep_ids and may_be_repeated:
+        may_be_rerun = any(self.before_mark or each.known or not each.new for each in self._counts)
+        if self._options.keep_ids and may_be_rerun:
             warn(
                 "if an earlier import has stored some of these events without --keep-ids, their ids expire"
             )

@@ -20,6 +20,7 @@ from allsource.storage.model.errors import InvalidRequest
 
 BATCH_BYTES = 4 << 20
 _DELETION_KEY = (1 << 63) - 1
+"""An event's sort key is its time, so deletions come last."""
 _DELETED_IDS_KEY = -_DELETION_KEY
 """The ids of deleted events come first, because the import needs them when it skips their versions."""
 

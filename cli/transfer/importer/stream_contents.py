@@ -28,7 +28,8 @@ class Content(NamedTuple):
 
     version: int
     ids: dict[bytes, int | None]
-    """Maps each event's id to the digest of its content. The id's prefix is a key too, for `has_copy`."""
+    """Maps each event's id to the digest of its content. For `has_copy`, the id's first `COPY_KEY_BYTES`
+    are a key too, with the value None."""
     first_us: int
     """The time of its first event."""
 

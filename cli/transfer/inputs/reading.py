@@ -61,7 +61,7 @@ class FieldOptions(NamedTuple):
 
     def names(self, has_times: bool) -> FieldNames | None:
         """The mapping from the input's fields to those of an event; None if no option names a field or a
-        stream."""
+        stream. `has_times` is `--keep-times`."""
         given = {"stream": self.stream, "type": self.type_, "date": self.date, "timestamp": self.time}
         paths = {key: path for key, path in given.items() if path is not None}
         if not paths and self.stream_name is None:

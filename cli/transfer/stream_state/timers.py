@@ -178,7 +178,7 @@ class _TimerLists:
         self.gone: dict[str, set[Original]] = {}
         """By stream."""
         self._superseded: dict[str, set[Original]] = {}
-        """By stream, the timers of earlier lists that no complete list has followed yet."""
+        """By stream, the timers of earlier lists. The next complete list shows which of them are gone."""
         self._is_export = is_export
 
     def add(self, timer: PendingTimer, place: Place) -> None:
@@ -253,6 +253,7 @@ class InputTimers:
                 raise InvalidRequest(
                     f"a timer of stream {stream!r} has the same event id; give this one a new id"
                 )
+        # A list begins with a section's first timer line, or with the first one after more events.
         if not self._timer_lines or events != self._events_before_list:
             self._lists.begin_list()
         self._events_before_list = events
@@ -275,7 +276,7 @@ class InputTimers:
         self._barriers = end.timer_barriers
         if not lines:
             self._lists.begin_list()
-        if lines == end.timers and not end.continues:
+        if lines == end.timers and not end.continues:  # no line is missing, and the run ends here
             self._lists.complete_list()
 
     def streams(self) -> list[str]:
@@ -284,7 +285,7 @@ class InputTimers:
 
     def end(self, events: int) -> int:
         """The input has ended after this many events. Returns how many timers it leaves pending."""
-        if events != self._events_before_list:
+        if events != self._events_before_list:  # later events have made the last list obsolete
             self._lists.begin_list()
         return sum(map(len, self._lists.pending.values()))
 
@@ -309,6 +310,7 @@ class InputTimers:
             if stream in self._histories and not self._is_cluster_too_old:
                 history = self._histories[stream]
                 request = self._with_cancelled(history.request)._replace(source=self._source)
+                # Cancel the unlisted timers whose originals have fired.
                 request = await end_fired(client, request, unlisted.get(stream, ()))
                 request = request._replace(reaches=events.reaches(history.reaches))
                 await self._store_ended(destination, request, history.place, keep_times=keep_times)
@@ -427,8 +429,8 @@ class InputTimers:
         self, client: Client, stream: str, timers: list[PendingTimer]
     ) -> list[PendingTimer]:
         """Set copies of the timers, and return those that were new. The append also cancels their names, so
-        that the cluster reports the fired ones. Those and the outdated ones are dropped, and the rest is
-        sent again."""
+        that the cluster reports the fired ones. If it reports fired or outdated timers, the append is
+        repeated without them."""
         names = [timer.name for timer in timers]
         # An empty history, which only says where the timers come from, and how recent they are.
         origin = FiredTimers(

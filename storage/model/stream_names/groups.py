@@ -25,8 +25,8 @@ NAME_BYTES_MAX = 64
 ATTEMPTS_BASE = 1024
 """The attempts mark holds the position times this number, plus the number of attempts."""
 DISCARDS_BASE = 1 << 49
-"""A discard raises the `parking_mark` above this value. A claim starts the mark below half of it, so
-parking events never gets that far."""
+"""A `parking_mark` above this value tells the holder that an operator has discarded an event. A claim
+starts the mark below half of this value, so parking alone never gets that far."""
 _MARKS = "group/"
 """What the names of groups' marks begin with."""
 
@@ -174,7 +174,8 @@ def cut_mark(name: str, partition: int, history: int) -> str:
 
 
 def restored_mark(name: str, history: int) -> str:
-    """The name of the mark that the first claim after a restore or a forced recovery sets."""
+    """The name of the mark that the first claim after a restore or a forced recovery sets. That claim
+    jumps past the generations that the log may have lost."""
     return f"{_MARKS}{name}/restored/{history}"
 
 

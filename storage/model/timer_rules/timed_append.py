@@ -242,7 +242,7 @@ class _Decider:
     def _draft(
         self, by_stream: dict[str, StreamChanges], decision: NewAppend, keys: tuple[bytes, ...]
     ) -> Pausing[Decision | Draft]:
-        """Apply the changes to each stream's newest record. The first one also remembers the `keys`."""
+        """Apply the changes to each stream's newest record. The first stream also remembers the `keys`."""
         log = self.log
         changes: list[tuple[Change, Undated]] = []
         newest_index = size = 0
@@ -262,6 +262,7 @@ class _Decider:
                 return ExpectationFailed(after, place.index)
             if after != before:
                 size += timer_writes.least_size(after)
+            # An append's records may take twice one stream's limit. Optional ones beyond that are dropped.
             is_optional = number >= len(required)
             if is_optional and size + _IDLE_BYTES * (number + 1) > 2 * TIMER_BYTES_MAX:
                 break
@@ -297,8 +298,8 @@ class _Decider:
         return required, [stream for _, stream in idle]
 
     def _conflict_if_unmade(self, original: Place) -> Pausing[EventIdConflict | None]:
-        """The conflict of a request whose events are stored at `original`, if that append lacked some of
-        its changes, and no later one has overridden them."""
+        """The request's events are already stored, by the append at `original`. Return a conflict if that
+        append lacked one of the request's timer changes, unless a later append has overridden it."""
         log, by_stream = self.log, self._by_stream()
 
         def names_in(stream: str) -> list[str]:
@@ -333,7 +334,7 @@ def _moved_back(stream: str, name: str) -> EventIdConflict:
 
 def _place_of_import(request: AppendRequest, log: DecisionLog) -> Place | None:
     """If the request repeats an import, the place of the stream's timer record; otherwise None."""
-    if request.fired_timers is None or request.marks:
+    if request.fired_timers is None or request.marks:  # only an import sends `fired_timers`
         return None
     stream, by_stream = request.fired_timers.stream, changes_by_stream(request)
     if len(by_stream) > 1:
@@ -379,8 +380,8 @@ def _deleting(request: AppendRequest, command: Deletion, decision: Decision, log
 
 
 def _firing(request: AppendRequest, firing: Firing, new: NewAppend, log: DecisionLog) -> Decision:
-    """Add to a firing the record without its timers (rule 122). A firing without events only advances the
-    queue's start."""
+    """Add the stream's new record, which lacks the fired timers (rule 122). A firing without events only
+    advances the start of the partition's timer queue."""
     if not request.parts:
         return _decision(timer_writes.queue_from(firing.queue_from_us, log), 0)
     before, place = newest(log, request.parts[0].stream)

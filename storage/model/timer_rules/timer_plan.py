@@ -1,6 +1,9 @@
 """Decides which timer changes of a handler's append are made, and which only repeat an earlier delivery
 (rule 124).
 
+Suppose that event 1 cancels a timer, and event 2 sets it again. If event 1 is redelivered, its cancellation
+must not end the new timer.
+
 The append's *cause* is the event or batch being handled. For each timer name, the stream's record has a
 `Row` with the causes of this consumer's last changes. Comparing them gives an `Action`: make the change,
 skip it, or *divide* the batch, so that the handler gets its events singly. Two cases complicate that:
@@ -39,13 +42,14 @@ class Plan:
         """`new` has all timers that the append sets in the stream. `has_events` says whether it appends
         events too."""
         self._inherited = set(inherited_among(timers, new))
-        """The names of the `new` timers that repeat one from a record without a history of past timers."""
+        """The names of the `new` timers that repeat one from a record without a history (release 0.4)."""
         self._timers, self._has_events = timers, has_events
-        self._consumer, self._cause = cause.consumer, stamp_of(cause)
+        self._consumer, self._stamp = cause.consumer, stamp_of(cause)
         self._is_stored = cause.is_stored
         """Whether an earlier delivery has stored all events of the append."""
         self._may_repeat = cause.is_partial or not has_events
-        """False if all events of the append are new, which proves that its changes are too."""
+        """False if all events of the append are new, which proves that its changes are too. A partial
+        append is one from which the client has left out events that were already stored."""
         self._may_be_forgotten = may_have_forgotten(timers) and not has_events
         """Whether the stream's bounded history may have lost an earlier delivery of this append."""
         self._pending, self._fired = {timer.name for timer in timers.pending}, set(timers.fired)
@@ -56,7 +60,7 @@ class Plan:
     def change_of(self, name: str) -> HandlerChange:
         key = key_of(name)
         current = Current(identity_of(self._timers, key), name in self._pending, key in self._fired)
-        return HandlerChange(self._cause, row_in(self._timers.causes, self._consumer, key), current)
+        return HandlerChange(self._stamp, row_in(self._timers.causes, self._consumer, key), current)
 
     def set(self, timer: SetTimer, *, cancels: bool) -> bool:
         """Plan a timer that the stream does not remember. With `cancels`, the append first cancels that
@@ -69,8 +73,8 @@ class Plan:
                 self.rows.append(change.row._replace(is_repeating=True))
                 return True
             action = change.action_for_new_timer(may_be_forgotten=self._may_be_forgotten)
-            if action is Action.MAKE and self._may_be_forgotten and not self._cause.is_parked:
-                action = setting_by_others(self._timers.causes, change.row, self._cause)
+            if action is Action.MAKE and self._may_be_forgotten and not self._stamp.is_parked:
+                action = setting_by_others(self._timers.causes, change.row, self._stamp)
             if action is not Action.MAKE:
                 return action is Action.SKIP
         if cancels and not (self._may_repeat and change.may_precede_own_timer()):
@@ -96,6 +100,7 @@ class Plan:
             row = change._replace(row=change.row.without_owed(owed)).row_after_setting(digest)
             self.rows.append(row._replace(is_interim=False))  # no later redelivered event replaces it
         elif change.current.digest not in digests and change.replaces_interim_timer():
+            # An interim timer was set during the redelivery, and a later redelivered event may replace it.
             self.cancelled.append(timer.name)
             self.rows.append(change.row_after_setting(digest))
         elif (row := change.row_after_repeated_timer(digests)) != change.row:
@@ -109,7 +114,7 @@ class Plan:
         the batch must be divided."""
         change = self.change_of(name)
         claims = self._claims(change, is_known=is_known)
-        if claims and self._cause.is_batch:
+        if claims and self._stamp.is_batch:
             return False
         action, row = self._action_for_cancellation(change, is_known=is_known), change.row
         if action is Action.MAKE:
@@ -118,10 +123,10 @@ class Plan:
         elif self._is_stored:  # even a skipped cancellation can show how far a batch got
             row = change.row_after_stored_cancellation()
         if claims:
-            row = row.after_claim(self._cause)
+            row = row.after_claim(self._stamp)
         elif not (is_known or self._has_events) and row.cancelled != change.row.cancelled:
             # A batch counts each new cancellation, so that its events can claim them if it fails.
-            row = row.after_batch_cancellation(self._cause)
+            row = row.after_batch_cancellation(self._stamp)
         if action is Action.MAKE or row != change.row:
             self.rows.append(row)
         return action is not Action.DIVIDE
@@ -139,7 +144,7 @@ class Plan:
             return action
         # The group may have made it as another consumer, as before an import. That matters even without a
         # timer, because a needless new row could evict a needed one.
-        by_others = cancellation_by_others(self._timers.causes, change.row, self._cause)
+        by_others = cancellation_by_others(self._timers.causes, change.row, self._stamp)
         overrides = by_others is Action.SKIP or (by_others is Action.DIVIDE and has_timer)
         return by_others if overrides else action
 

@@ -1,8 +1,9 @@
 """Orders two changes of a timer by the events that caused them, even if a redelivery batches those
 differently (rule 124).
 
-For example, a change for event 5 `follows` one for the batch 1-4, `precedes` one for the batch 6-9, and
-`overlaps` one for the batch 3-7, whose order is unknown.
+For example, a change for event 5 `follows` one for the batch 1-4, and `precedes` one for the batch 6-9.
+Its order against the batch 3-7 is unknown. It `overlaps` both 3-7 and 6-9, because event 5 had been
+delivered by then.
 
 A *call* is one invocation of a group's handler, with one event or a batch. An event's *point* is its
 timestamp, partition and position, as sortable bytes.
@@ -58,7 +59,8 @@ class Stamp(NamedTuple):
         return self.step > other.step if self.call == other.call else not self.overlaps(other)
 
     def precedes(self, other: Stamp) -> bool:
-        """Whether the handler makes this change before the other one, however the batches are cut."""
+        """Whether the handler makes this change before the other one, however the batches are cut. Also
+        true for the same change."""
         if self.call == other.call:
             return self.step <= other.step
         # Only the stamps of an ordered group with batches have positions.
