@@ -41,7 +41,7 @@ class Bucket:
         self._client = S3Client(bucket)
         self._prefix = f"{prefix}/" if prefix else ""
         self._takes_md5 = not bucket.endswith(_DIRECTORY_BUCKET)
-        self._is_google = False
+        self._is_google = False  # known after the first listing of objects
 
     def sizes(self, folder: str) -> dict[str, int]:
         return {self._name(item): item["Size"] for item in self._objects(folder)}
@@ -61,8 +61,8 @@ class Bucket:
             self._client.call("delete_object", Key=self._prefix + name, **which)
 
     def _objects(self, folder: str) -> Iterator[Any]:
-        markers = {"NextContinuationToken": "ContinuationToken"}
-        for page in self._client.pages("list_objects_v2", f"{self._prefix}{folder}/", markers):
+        paging_fields = {"NextContinuationToken": "ContinuationToken"}
+        for page in self._client.pages("list_objects_v2", f"{self._prefix}{folder}/", paging_fields):
             self._is_google |= _GOOGLE_HEADER in page["ResponseMetadata"]["HTTPHeaders"]
             yield from page.get("Contents", ())
 
@@ -124,20 +124,22 @@ class Bucket:
         """The number of unfinished multipart uploads. Another program can leave them, when it copies
         backups here."""
         prefix = f"{self._prefix}{folder}/"
-        markers = {"NextKeyMarker": "KeyMarker", "NextUploadIdMarker": "UploadIdMarker"}
+        paging_fields = {"NextKeyMarker": "KeyMarker", "NextUploadIdMarker": "UploadIdMarker"}
         try:  # MinIO takes a prefix for a whole key, and would list nothing
-            pages = list(self._client.pages("list_multipart_uploads", "", markers))
+            pages = list(self._client.pages("list_multipart_uploads", "", paging_fields))
         except Refused:  # the credentials may be limited to the prefix
-            pages = list(self._client.pages("list_multipart_uploads", prefix, markers))
+            pages = list(self._client.pages("list_multipart_uploads", prefix, paging_fields))
         return sum(upload["Key"].startswith(prefix) for page in pages for upload in page.get("Uploads", ()))
 
     def _versions(self, folder: str, removing: Collection[str]) -> list[Version]:
         """In a bucket with versioning, the old versions of removed files. It includes the versions that
         would remain if the files in `removing` were removed too."""
-        markers = {"NextKeyMarker": "KeyMarker", "NextVersionIdMarker": "VersionIdMarker"}
+        paging_fields = {"NextKeyMarker": "KeyMarker", "NextVersionIdMarker": "VersionIdMarker"}
         versions = [
             Version(self._name(item), item.get("VersionId", ""), item["Size"])
-            for page in self._client.pages("list_object_versions", f"{self._prefix}{folder}/", markers)
+            for page in self._client.pages(
+                "list_object_versions", f"{self._prefix}{folder}/", paging_fields
+            )
             for item in page.get("Versions", ())
         ]
         present = self.sizes(folder)  # afterwards, so that a new file does not count as gone

@@ -89,26 +89,28 @@ checkpoint.shorthand = _shorthand  # runs if no subcommand is named
 
 
 def _run(request: _Request, *, target: Target, wanted: tuple[str, ...], as_json: bool) -> int:
-    answers, cut = run_loop(_ask(target, request, wanted))
+    responses, search = run_loop(_ask(target, request, wanted))
     if as_json:
         result = {
-            "ok": all(answer.ok for answer in answers),
-            "nodes": [answer.as_json() for answer in answers],
+            "ok": all(response.ok for response in responses),
+            "nodes": [response.as_json() for response in responses],
         }
-        echo_json(result if cut is None else {**result, "cut": cut.indexes})
+        echo_json(result if search is None else {**result, "cut": search.indexes})
     else:
         echo_table(
-            "", ("node", "checkpoint", "taken", "MiB", "path"), [r for a in answers for r in a.rows()]
+            "",
+            ("node", "checkpoint", "taken", "MiB", "path"),
+            [row for each in responses for row in each.rows()],
         )
-        for reply in answers:
-            if not reply.ok:
-                note(f"{reply.node}: {reply.body['message']} [{reply.body['error']}]")
-    if cut is not None and cut.indexes is None and any(answer.ok for answer in answers):
+        for response in responses:
+            if not response.ok:
+                note(f"{response.node}: {response.body['message']} [{response.body['error']}]")
+    if search is not None and search.indexes is None and any(response.ok for response in responses):
         note(
-            f"warning: these checkpoints have no consistent cut: {cut.failure}. They can be restored, but"
-            " their partitions end at different times"
+            f"warning: these checkpoints have no consistent cut: {search.failure}. They can be restored,"
+            " but their partitions end at different times"
         )
-    return int(not all(answer.ok for answer in answers))
+    return int(not all(response.ok for response in responses))
 
 
 class _Response(NamedTuple):
@@ -173,18 +175,18 @@ async def _ask(
         known = ", ".join(node.id for node in nodes)
         raise click.UsageError(f"the cluster has no node {unknown[0]!r}; it has {known}")
     async with AdminClient(target.web, target.timeout_s, status.founding_id) as admin:
-        cut = None
+        search = None
         if request.creates:
             addresses = {node.id: node.http_address for node in nodes}
-            cut = await find_cut(admin, addresses, "/v1/cut", len(status.partitions), target.timeout_s)
-        answers = []
+            search = await find_cut(admin, addresses, "/v1/cut", len(status.partitions), target.timeout_s)
+        responses = []
         for node in nodes:  # one at a time: each node stalls briefly at the end of its copy
             if not wanted or node.id in wanted:
                 node_request = request
-                if cut is not None and node.id not in cut.outdated:
-                    node_request = request._replace(cut=cut.indexes)
-                answers.append(await _ask_one(admin, node.id, node.http_address, node_request))
-        return answers, cut
+                if search is not None and node.id not in search.outdated:
+                    node_request = request._replace(cut=search.indexes)
+                responses.append(await _ask_one(admin, node.id, node.http_address, node_request))
+        return responses, search
 
 
 async def _ask_one(admin: AdminClient, node: str, address: str, request: _Request) -> _Response:

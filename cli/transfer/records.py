@@ -97,7 +97,8 @@ def _deleted_among(erased: Ranges | None, state: DeletionState) -> list[tuple[in
 
 def _with_archives(records: list[DeletionRecord]) -> list[DeletionRecord]:
     """Merge each stream's archived ranges (rule 104) into its newest record, and drop the earlier records
-    that this makes redundant. A record before a truncation is never redundant."""
+    that this makes redundant. An earlier record stays if more versions were deleted after it, or if the
+    newest record lacks `may_cancel`, from which an export learns of cancelled timers."""
     archived: dict[str, list[tuple[int, int]]] = {}
     for record in records:
         if record.state.archived:
@@ -126,13 +127,14 @@ def with_erasures_merged(records: list[DeletionRecord]) -> list[DeletionRecord]:
     result = list(newest.values())
     for group in groups.values():
         erased = {versions for record in group for versions in record.state.erased}
-        # Only the earliest state can list them all, because later ones have deleted more.
+        # A state lists no erased version below its `first_version`, so start from the earliest state.
         result.append(group[-1]._replace(state=group[0].state.with_erased(erased)))
     return sorted(result, key=lambda record: record.version)
 
 
 async def read_timer_record(client: Client, stream: str, partitions: int) -> TimersPage:
     """A stream's pending and ended timers. Raises `UpgradeRequired` at a node of release 0.4."""
+    # `fired_after=0` asks for the ended timers too.
     return await anext(
         timer_pages(client, ReadTimers(partition_of(stream, partitions), stream, fired_after=0))
     )

@@ -1,12 +1,12 @@
 """The rows of a partition's indexes, and their comparison with the log.
 
-Looking up every expected row would cause random reads, and holding all rows would take unbounded memory.
-Instead, each side is scanned once: keys are hashed into a few thousand buckets, and the row hashes in each
-bucket are summed. Only the buckets whose sums differ are read again and compared row by row.
+A verification must find a single wrong row among millions. Looking up every expected row would cause random
+reads, and holding all rows would take unbounded memory. Instead, the log and the index are each scanned
+once: keys are hashed into a few thousand buckets, and the row hashes in each bucket are summed. Only the
+buckets whose sums differ are read again and compared row by row.
 
-A *part* is the events that one append adds to one stream. A *filler* is what is left of a deleted part, and
-has no rows. In a row, `index` is the log index of an entry, and `part` and `append` count from 0 within
-that entry. A *mark* is a named position in the partition, with a row for each change.
+In a row, `index` is the log index of an entry, and `part` and `append` count from 0 within that entry. A
+mark has a row for each move. A filler (rule 113) has no rows.
 """
 
 from __future__ import annotations
@@ -89,17 +89,19 @@ def _rows_except_labels(entry: Entry) -> tuple[list[Row], ...]:
     ids: list[Row] = []
     tag_slices: list[Row] = []
     marks: list[Row] = []
-    index, number = entry.index, 0
+    index, part_number = entry.index, 0
     for ordinal, append in enumerate(entry.appends):
         for part in append.parts:
             if not is_filler(part):
                 slices.append(
-                    (part.stream, part.first_version, part.count, index, number, entry.timestamp_us)
+                    (part.stream, part.first_version, part.count, index, part_number, entry.timestamp_us)
                 )
                 ids.append((part.first_id, index, ordinal))
             if part.first_tag_number:
-                tag_slices.append((tag_of(part.stream), part.first_tag_number, part.count, index, number))
-            number += 1
+                tag_slices.append(
+                    (tag_of(part.stream), part.first_tag_number, part.count, index, part_number)
+                )
+            part_number += 1
         for name, position, generation in append.marks:
             marks.append((name, index, ordinal, position, generation))
     return slices, ids, tag_slices, marks
@@ -146,17 +148,17 @@ class MemoryIndexes:
     def index(self, entry: Entry) -> None:
         """Add the rows of the next entry. It does not use `rows_of`, so that a verification compares two
         independent results."""
-        index, number = entry.index, 0
+        index, part_number = entry.index, 0
         for ordinal, append in enumerate(entry.appends):
             for part in append.parts:
                 if part.chunks or not is_filler(part):  # the first test only saves the call
-                    piece = part.first_version, part.count, index, number, entry.timestamp_us
+                    piece = part.first_version, part.count, index, part_number, entry.timestamp_us
                     self.slices.setdefault(part.stream, []).append(new_tuple(StreamSlice, piece))
                     self.ids[part.first_id] = new_tuple(Place, (index, ordinal))
                 if part.first_tag_number:
-                    numbers = TagSlice(part.first_tag_number, part.count, index, number)
+                    numbers = TagSlice(part.first_tag_number, part.count, index, part_number)
                     self.tags.setdefault(tag_of(part.stream), []).append(numbers)
-                number += 1
+                part_number += 1
             for name, position, generation in append.marks:
                 if name not in self.marks:
                     insort(self.mark_order, name)

@@ -63,6 +63,7 @@ def _unique(
     return tuple(unique)
 
 
+# A `NamedTuple` cannot define `__new__`, so `Match` and `Condition` inherit their fields.
 class _MatchFields(NamedTuple):
     labels: Labels
     types: Annotated[tuple[str, ...], Meta(max_length=MATCH_TYPES_MAX)]

@@ -146,7 +146,8 @@ class TagHead(NamedTuple):
 
 
 class TagSlice(NamedTuple):
-    """Where events of a tag are: part `part` of the entry at `index` holds `count` from `first_number`."""
+    """Where events of a tag are: part `part` of the entry at `index` holds `count` from `first_number`.
+    The label index uses it too, where `first_number` can also be a position."""
 
     first_number: int
     count: int  # type: ignore[assignment]
@@ -182,7 +183,8 @@ def combined(writes: Sequence[PartitionWrite]) -> Sequence[PartitionWrite]:
 
 
 def check_continues(write: PartitionWrite, last_index: int) -> None:
-    """Assert that the entries continue a log that now has `last_index` entries."""
+    """Assert that the entries continue a log that now ends at `last_index`. A gap (rule 113) is one entry
+    for all indexes from its `first_index` to its `index`."""
     end = last_index
     if write.truncate_from is not None:
         end = min(end, write.truncate_from - 1)

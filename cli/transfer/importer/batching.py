@@ -32,19 +32,19 @@ _GENERATED_MIN = 8
 def appends_of(
     events: Sequence[Stored], *, whole: bool, unindexed: Collection[Place] = ()
 ) -> Iterator[list[Stored]]:
-    """Split a partition's events into appends, in order. An event whose version does not follow its
-    stream's previous one, or that has another time, starts a new append. Only `whole` streams need
-    consecutive versions."""
+    """Split a partition's events into appends, in order. A new append starts where the timestamp changes,
+    or a stream's version does not rise. In an export of `whole` streams, a skipped version also starts
+    one."""
     batch: list[Stored] = []
     versions: dict[str, int] = {}
     size = 0
-    cuts = _forced_splits(events, unindexed) if unindexed else set()
+    splits = _forced_splits(events, unindexed) if unindexed else set()
     for at, incoming in enumerate(events):
         weight = weight_of(incoming)
         before = versions.get(incoming.stream)
         is_full = len(batch) >= APPEND_EVENTS_MAX or size + weight > APPEND_BYTES_MAX
         if batch and (
-            at in cuts
+            at in splits
             or (is_full and not _joins_part_of(batch[-1], incoming, unindexed))
             or incoming.timestamp_us != batch[0].timestamp_us
             or (before is not None and not _follows(before, incoming.version, whole=whole))
@@ -67,7 +67,7 @@ def weight_of(incoming: Stored) -> int:
 def _forced_splits(events: Sequence[Stored], unindexed: Container[Place]) -> set[int]:
     """Where appends must start, so that none has an id twice. An `unindexed` event stays with the events
     before it, unless one of these has its id."""
-    cuts: set[int] = set()
+    splits: set[int] = set()
     index_by_id: dict[bytes, int] = {}
     append_start = part_start = 0
     for at, incoming in enumerate(events):
@@ -76,9 +76,9 @@ def _forced_splits(events: Sequence[Stored], unindexed: Container[Place]) -> set
         same_id_at = index_by_id.get(incoming.event.id)
         if same_id_at is not None and same_id_at >= append_start:
             append_start = part_start = max(part_start, same_id_at + 1)
-            cuts.add(append_start)
+            splits.add(append_start)
         index_by_id[incoming.event.id] = at
-    return cuts
+    return splits
 
 
 def _joins_part_of(previous: Stored, incoming: Stored, unindexed: Container[Place]) -> bool:
@@ -86,7 +86,7 @@ def _joins_part_of(previous: Stored, incoming: Stored, unindexed: Container[Plac
 
 
 def _follows(before: int, version: int, *, whole: bool) -> bool:
-    return version == before + 1 if whole else version > before or version == 0
+    return version == before + 1 if whole else version > before or version == 0  # 0: the line has none
 
 
 def split_into_parts(
@@ -101,7 +101,7 @@ def split_into_parts(
             continue
         for prefix, same_prefix in groupby(mergeable, lambda each: each.event.id[:_SHARED_BYTES]):
             run = list(same_prefix)
-            # `prefix[6] >> 4` is the version of a UUID.
+            # `version` is 0 if the line has no stream version. `prefix[6] >> 4` is the UUID's version.
             is_generated = run[0].version and len(run) >= _GENERATED_MIN and prefix[6] >> 4 == 7
             new_parts = [run] if is_generated and index == "auto" else [[each] for each in run]
             for part in new_parts:

@@ -4,9 +4,8 @@ An object is a line as `export` writes it, of which only `stream`, `type` and `d
 CloudEvent. `foreign` renames the fields of other formats.
 
 An event without an id gets a hash of its content and of the previous such id in its stream. So the same
-input always gives the same ids, and two equal lines get different ones. Each stream has its own chain of
-ids. When a line fails, other streams may already have stored later lines, and correcting it must not change
-their ids.
+input always gives the same ids, and two equal lines get different ones. Each stream has its own chain, so
+that correcting a failed line does not change the ids of later lines that other streams have already stored.
 """
 
 from __future__ import annotations
@@ -117,7 +116,7 @@ class EventReader:
     once.
 
     - `warn` is called once for each kind of input that may be stored otherwise than the user expects.
-    - `names` maps another program's fields to those of an event.
+    - `names` maps another program's fields to those of an event. Without it, no field is renamed.
     - With `dates_exports`, an export's events carry their times even without `keep_times`, for sorting.
     - `under` is the value of `--events`, and `id_field` that of `--id`.
     - `schema_version` and `version_field` are the values of `--schema-version`.
@@ -182,6 +181,7 @@ class EventReader:
         if self._names is not None and not in_export:
             fields = self._renamed(self._names, record, original)
             is_wrapped = self._names.wraps
+            # The row looks like an event with labels, but they have become part of its data.
             if "labels" in original and "data" in original and "labels" not in fields:
                 self._warn_once(record.place, f"{_LABELS_AS_DATA}. {_NOT_AGAIN}")
         elif "specversion" in fields:
@@ -255,6 +255,7 @@ class EventReader:
         if self._names is not None and not in_export:
             return time_in(self._renamed(self._names, record, fields), "timestamp")
         is_first_row = not in_export and not self._has_read_time
+        # With none of these keys, the input is another program's, and needs options to name its fields.
         if is_first_row and fields.keys().isdisjoint(("specversion", "timestamp", "stream")):
             options = self._suggestion(fields, {}, record.text)
             raise InvalidRequest(f"'stream' is missing. {options}")
@@ -316,7 +317,7 @@ class EventReader:
         return Removal(deleted.stream, deleted, record.place, time_us, deleted_us=time_us)
 
     def is_event(self, fields: Fields, record: Record, *, in_export: bool) -> bool:
-        """Whether an object is none of the other lines of an export."""
+        """False for an export's header, the end of a section, a timer or a deletion."""
         if _OTHER_LINES.isdisjoint(fields):
             return True
         return not (

@@ -63,6 +63,7 @@ class SeenRows:
 
 
 def _packed(key: _Key, content: int) -> tuple[bytes]:
-    """A row's key in the database, as the parameters of a statement."""
+    """A row's key in the database, as the parameters of a statement. The key covers the content, so a row
+    that reuses the id with other content is not found there."""
     _, _, event_id = key
     return (event_id + hash((key, content)).to_bytes(8, signed=True),)

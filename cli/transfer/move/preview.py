@@ -1,7 +1,7 @@
 """What `move --dry-run` predicts: how long the copy takes, and what would make it fail.
 
-The estimate extrapolates from a few seconds of a real export. Both the export and the import are limited by
-this process, so that sample reflects this machine and the size of the events.
+The estimate extrapolates from a few seconds of a real export. This process is the bottleneck of both the
+export and the import, so the sample reflects this machine and the size of the events.
 """
 
 from __future__ import annotations
@@ -72,6 +72,7 @@ async def _extrapolate_export(source: Target, events: int) -> tuple[float, float
         with TemporaryFile() as file:
             began, writing = time.monotonic(), asyncio.create_task(export.write_to(client, file))
             try:
+                # Wait once, and again only while no event is exported, because `scale` needs one.
                 while not (writing.done() or export.progress.events):
                     await asyncio.wait([writing], timeout=SAMPLE_S)
                 scale = 1 if writing.done() else events / export.progress.events

@@ -1,6 +1,7 @@
 """Rejects an input whose rows may be stored under other ids, because `--id` has changed (rule 140).
 
-A *field id* is the id that `--id FIELD` computes from a row. There are three cases:
+A user imports orders.csv with `--id number`, which computes each row's *field id* from that field. A second
+import without the option would derive other ids, and store every order again. There are three cases:
 
 - `--id` was dropped, or names another field. The check computes the ids that other fields would give, the
   *candidates*, and looks them up. It tries every row with the fields that marks record as used. Exports
@@ -36,6 +37,7 @@ from allsource.storage.concurrency.tasks import for_each
 
 _SAMPLES = 100
 _ROW = struct.Struct("<16s16s5q")
+"""A row's id, other form, hashes of type and data, time, and `Place`."""
 _CANDIDATE = struct.Struct("<16s16s3q")
 _NO_FIELD = ""
 """Stands for the field of a candidate that is the row's other form."""
@@ -51,7 +53,7 @@ _OTHER_FORM = (
     " imported events from the input. To replace them, delete their streams first, and add --new-times"
     " --undelete --new-events. That also brings erased data back"
 )
-_OTHER_KIND = (
+_OTHER_OPTIONS = (
     "stream {stream!r} {has} this event from an import with other options or without this --id, so it would"
     " be stored twice. Repeat the earlier options. To change them, remove the events that were imported"
     " with them from the input, also deleted and erased ones, and add --new-events. After --undelete, new"
@@ -60,10 +62,10 @@ _OTHER_KIND = (
 
 
 class _Candidate(NamedTuple):
-    """An id that a row may have had, as `_CANDIDATE` packs it."""
+    """An id that a row may have had, as `_CANDIDATE` packs it. This import gives the row `row_id`."""
 
     id: bytes
-    present_id: bytes
+    row_id: bytes
     field_number: int
     line: int
     item: int
@@ -135,10 +137,10 @@ class IdChanges:
             return []
         fields: set[str] = set()
         for item, row in self.sample.rows():
-            ids = possible_ids(item.stream, item.event.type, row) | {_own_id(row): _NO_FIELD}
-            fields.update(ids.values())
+            field_by_id = possible_ids(item.stream, item.event.type, row) | {_own_id(row): _NO_FIELD}
+            fields.update(field_by_id.values())
             if is_derived(item.event.id):  # lookups count towards a user's rate limits
-                for other, field in ids.items():
+                for other, field in field_by_id.items():
                     self._add_candidate(item.stream, other, item.event.id, field, item.place)
         used: list[str] = []
 
@@ -157,16 +159,17 @@ class IdChanges:
                 other = field_id(item.stream, item.event.type, row, field)
                 self._add_candidate(item.stream, other, item.event.id, field, item.place)
 
-    def _add_candidate(self, stream: str, id_: bytes, present_id: bytes, field: str, place: Place) -> None:
-        if id_ not in (NO_ID, present_id):
+    def _add_candidate(self, stream: str, id_: bytes, row_id: bytes, field: str, place: Place) -> None:
+        if id_ not in (NO_ID, row_id):
             number = self._field_numbers.setdefault(field, len(self._field_numbers))
-            packed = _CANDIDATE.pack(id_, present_id, number, *place)
+            packed = _CANDIDATE.pack(id_, row_id, number, *place)
             self._candidates.setdefault(stream, bytearray()).extend(packed)
 
     async def check(self, destination: Destination, complete: Set[str]) -> None:
         """Raise `InvalidRequest` if a row may be stored under another id. The `complete` streams have all
         their rows, and are skipped."""
-        destination = Destination(destination.client, destination.partitions)  # a copy, to change it
+        # The lookups of this copy also find deleted rows whose ids outlast the window (rule 137).
+        destination = Destination(destination.client, destination.partitions)
         destination.finds_kept_ids, erasures = True, Erasures(destination)
         streams = [each for each in self._candidates if each not in complete]
         await for_each(streams, partial(self._check_candidates, destination, erasures))
@@ -180,13 +183,13 @@ class IdChanges:
         known_ids = await _known(destination, stream, (each.id for each in candidates))
         candidates = [each for each in candidates if each.id in known_ids]
         if candidates and (stored := await _read(destination, stream, self._field or "")) is not None:
-            candidates = [each for each in candidates if not stored.has(each.present_id)]
+            candidates = [each for each in candidates if not stored.has(each.row_id)]
             # `--undelete` lets a deleted row come back. If it may be erased, it also needs `--new-events`.
             if self._undelete and (self._new_events or not await erasures.may_concern(stream)):
                 candidates = [each for each in candidates if stored.has(each.id)]
-        known_present_ids = await _known(destination, stream, (each.present_id for each in candidates))
+        known_row_ids = await _known(destination, stream, (each.row_id for each in candidates))
         for candidate in candidates:
-            if candidate.present_id not in known_present_ids:
+            if candidate.row_id not in known_row_ids:
                 field = list(self._field_numbers)[candidate.field_number]
                 why = _OTHER_FORM if field in (_NO_FIELD, self._field) else _OTHER_FIELD
                 message = why.format(stream=stream, field=shlex.quote(field))
@@ -207,9 +210,10 @@ class IdChanges:
             has_other_form = other_form != NO_ID and stored.has(other_form)
             is_in_doubt = not self._new_events and type_hash in until_us and time_us <= until_us[type_hash]
             if (has_other_form or has_data or is_in_doubt) and not stored.has(row_id):
-                why = _OTHER_FORM if has_other_form else _OTHER_KIND
+                why = _OTHER_FORM if has_other_form else _OTHER_OPTIONS
                 message = why.format(stream=stream, has="has" if has_data else "may have")
                 raise at_line(Place(*place), InvalidRequest(message))
+            # A deleted event may have had the other form. Only a lookup of that id can show it.
             if stored.has_lost and other_form != NO_ID and not stored.has(row_id):
                 self._add_candidate(stream, other_form, row_id, _NO_FIELD, Place(*place))
         await self._check_candidates(destination, erasures, stream)
@@ -251,7 +255,7 @@ class _StoredEvents:
 
     def add(self, event: Event) -> None:
         self._keys.add(event.id)
-        if not is_derived(event.id):
+        if not is_derived(event.id):  # field ids and the ids of copies also look derived
             return
         if event.data:
             self.data.add(hash(comparable(event.data)))

@@ -43,12 +43,12 @@ class LaterLines:
         self._erased: dict[_StreamKey, tuple[Place, DeletionState]] = {}
         """By export and stream: the last deletion line, and what all of them erase."""
         self._timers: dict[_StreamKey, dict[bytes, Place]] = {}
-        """For the same streams, the last line of each timer, by the id of its event."""
+        """For the streams in `_erased`, the last line of each timer, by the id of its event."""
 
     def noting(self, records: Iterable[Record]) -> Iterator[Record]:
         """Yield the records unchanged, and remember what they say. Invalid ones are left to the caller."""
         for record in records:
-            if not record.text.startswith(b'{"id":'):
+            if not record.text.startswith(b'{"id":'):  # `export` begins each event's line this way
                 with suppress(InvalidRequest):
                     self._note(record)
             elif self._notes_events and (event := event_key_in(record.text)):

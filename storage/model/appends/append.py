@@ -131,7 +131,7 @@ class AppendRequest(NamedTuple):
     - `labels`: the labels of each part; empty if no part has any.
     - `condition_history`: the id of the log's *history* when the condition's events were read. A restore or
       a forced recovery starts a new history.
-    - `firing`: marks the store's own request that appends the events of due timers.
+    - `firing`: identifies the store's own request that appends the events of due timers.
     - `fired_timers`: an import's past timers of one stream (rule 139).
     - `repeated_timers`: the streams and names of the `timers` that a batch handler may already have set for
       some of its events (`subscriptions.outputs`).
@@ -185,7 +185,7 @@ class AppendRequest(NamedTuple):
 
 
 def may_change_timers(request: AppendRequest) -> bool:
-    """Whether its decision needs `timed_append.with_timers`."""
+    """Whether its decision needs `timed_append.with_timers`. A deletion can cancel timers (rule 125)."""
     if request.timers or request.cancelled_timers or request.firing is not None:
         return True
     if request.fired_timers is not None:
@@ -323,7 +323,7 @@ def partition_of_append(request: AppendRequest, partition_count: int) -> int:
     if len(parts) > 1:
         _check_streams(parts, partition, partition_count)
     if len(parts) > 1 or stream.startswith(DELETIONS):
-        _check_deletion(request, partition_count)
+        _check_deletion(request, partition_count)  # also rejects a deletion among several parts
     if request.partition not in (-1, partition):
         raise InvalidRequest(
             f"stream {stream!r} is in partition {partition}, not {request.partition}",
@@ -360,6 +360,7 @@ def _partition_with_timers(request: AppendRequest, partition_count: int) -> int:
     for part in request.parts:
         if part.stream.startswith(DELETIONS) or part.stream == POLICY_STREAM:
             raise InvalidRequest(f"an append to {part.stream!r} cannot have timers")
+    # Besides events, an import may date the past timers of a stream, if it sets no timer and moves no mark.
     has_content = request.parts or (request.fired_timers and not (request.timers or request.marks))
     if request.timestamp_us is not None and not has_content:
         raise InvalidRequest("an append without events cannot have a timestamp")

@@ -73,8 +73,8 @@ def _of_parts(parts: Sequence[AppendPart]) -> Cost:
     return Cost(size, ITEM_BYTES * len(parts), events)
 
 
-def _of_named(items: Sequence[tuple[Any, ...]]) -> Cost:
-    """The cost of marks or checks. Their names are not validated yet, and may not be strings."""
+def _of_marks_or_checks(items: Sequence[tuple[Any, ...]]) -> Cost:
+    """The names are not validated yet, and may not be strings."""
     names = [item[0] for item in items if isinstance(item[0], str)]
     return Cost(label_bytes([names]), ITEM_BYTES * len(items))
 
@@ -133,7 +133,7 @@ def _tags(request: AppendRequest) -> Iterable[str]:
     return filter(None, [tag_of(part.stream) for part in request.parts])
 
 
-def _of_timer_changes(field: str, cost: Callable[[Any], Cost]) -> Field:
+def _timer_field(field: str, cost: Callable[[Any], Cost]) -> Field:
     return Field(
         cost,
         Grant.APPEND_TO_STREAM,
@@ -144,30 +144,32 @@ def _of_timer_changes(field: str, cost: Callable[[Any], Cost]) -> Field:
     )
 
 
-_EXPECT = "check conditions, or streams that an append does not write"
+_CHECKING = "check conditions, or streams that an append does not write"
 
 FIELDS = {
     # Authorization checks the parts itself, because those of system streams need other grants.
     "parts": Field(_of_parts, None, is_plain=True),
     "expected_tag": Field(None, None, is_conditional=True),
-    "marks": Field(_of_named, Grant.MOVE_MARK, _names_in("marks"), is_conditional=True),
+    "marks": Field(_of_marks_or_checks, Grant.MOVE_MARK, _names_in("marks"), is_conditional=True),
     "partition": Field(None, None, is_plain=True),
     "timestamp_us": Field(None, Grant.ADMINISTER, _unless_undated),
     "after_us": Field(None, None, is_plain=True),
     "labels": Field(_of_names, None, format_4="labels", protocol_3="store labels"),
     # The outcome of a condition or a check reveals what a read would.
-    "condition": Field(_of_condition, Grant.READ_TAG, _tags, is_conditional=True, protocol_3=_EXPECT),
+    "condition": Field(_of_condition, Grant.READ_TAG, _tags, is_conditional=True, protocol_3=_CHECKING),
     "checks": Field(
-        _of_named, Grant.READ_STREAM, _names_in("checks"), is_conditional=True, protocol_3=_EXPECT
+        _of_marks_or_checks,
+        Grant.READ_STREAM,
+        _names_in("checks"),
+        is_conditional=True,
+        protocol_3=_CHECKING,
     ),
-    "timers": _of_timer_changes("timers", _of_timers),
-    "cancelled_timers": _of_timer_changes("cancelled_timers", _of_cancellations),
+    "timers": _timer_field("timers", _of_timers),
+    "cancelled_timers": _timer_field("cancelled_timers", _of_cancellations),
     # The service takes a firing only from a node.
     "firing": Field(None, None, is_conditional=True, protocol_3="keep timers"),
-    "condition_history": Field(None, None, is_conditional=True, protocol_3=_EXPECT),
-    "fired_timers": _of_timer_changes("fired_timers", _of_fired)._replace(
-        names=AppendRequest.timer_streams
-    ),
+    "condition_history": Field(None, None, is_conditional=True, protocol_3=_CHECKING),
+    "fired_timers": _timer_field("fired_timers", _of_fired)._replace(names=AppendRequest.timer_streams),
     # These only describe the changes of timers.
     "repeated_timers": Field(_of_names, None, protocol_3="recognize a repeated batch"),
     "cause": Field(_of_cause, None, protocol_3="recognize a repeated batch"),

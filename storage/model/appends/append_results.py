@@ -1,8 +1,9 @@
 """What the writer of an append is told: the result of a stored append or of its retry, and whether a
 rejection is final.
 
-A *part* is the events that an append adds to one stream, and *chunks* hold them in packed form. An unpacked
-event is the tuple `(id, type, data, metadata, encoding)`.
+A writer times out, and sends its append again. `decide` finds a known event id, and `result_of_retry`
+compares the request with the stored append. The same events get the original result, and others a conflict.
+The comparison unpacks each event to the tuple `(id, type, data, metadata, encoding)`.
 
 A retry can arrive after a deletion. An erased event keeps its id and type. A truncation removes a part's
 first events, and the part keeps only its count, its types and its first id (rule 112).
@@ -327,9 +328,12 @@ def settles(error: AllsourceError, request: object) -> bool:
 def is_permanent(error: AllsourceError, request: object) -> bool:
     """Whether every later attempt is rejected too, such as a delayed duplicate of this request.
 
-    It cannot succeed if it expects a version or tag number that has been passed or is never reached, has a
-    condition that an event matches or that names another history, moves a mark backward, or uses ids that
-    belong to other content.
+    That is so if the request:
+
+    - expects a version or tag number that has been passed, or is never reached;
+    - has a condition that an event matches, or that names another history;
+    - moves a mark backward; or
+    - uses ids that belong to other content.
     """
     if isinstance(error, ConditionFailed):
         # "number" names a matching event, and "history" shows a restore or a recovery since the writer's

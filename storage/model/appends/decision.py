@@ -152,7 +152,8 @@ def decide(
 ) -> NewAppend | DuplicateIds | ExpectationFailed | Unfinished:
     """Return the append with its versions, or the reason not to write it. `checked` is the result of
     `check_append`. With `may_skip`, a deletion may skip versions, and the caller must write its
-    `skipped_versions`. To continue an `Unfinished` decision, pass its `checked_to`."""
+    `skipped_versions`. `Unfinished` means that the condition has more events to examine: call again with
+    its `checked_to`."""
     if (known := _earliest_known(request, checked, log)) is not None:
         return DuplicateIds(known)
     has_guards = (
@@ -163,8 +164,8 @@ def decide(
         return settled
     decided: list[Part] = []
     data: list[bytes] = []
-    numbers: dict[str, int] = {}
-    versions: dict[str, int] = {}
+    numbers: dict[str, int] = {}  # by tag, the last number that the earlier parts have taken
+    versions: dict[str, int] = {}  # by stream, the last such version
     several = len(request.parts) > 1
     for stream, expected, chunks in request.parts:
         if stream.startswith(DELETIONS):
@@ -199,7 +200,7 @@ def _earliest_known(
 ) -> Place | None:
     """The earliest append that has the first id of one of the parts, unless its ids count as unused."""
     known: Place | None = None
-    expired: Place | None = None
+    expired: Place | None = None  # saves asking again for each part of the same append
     for _, first_id, _ in checked:
         place = log.place_of_append(first_id)
         if place is not None and place != expired and (known is None or place < known):
@@ -365,8 +366,7 @@ def skipped_versions(request: AppendRequest, log: DecisionLog) -> list[NewAppend
     """The appends that must precede an accepted deletion, in its entry, if it skips versions (rule 106).
 
     They are what scavenging leaves of deleted events: a hollow part at the stream's first version, one at
-    its last, and those that the request has `remembered`. Other versions take no positions. A *hollow* part
-    has versions, types and a first id, but no data. It needs no new format, so older nodes replicate it.
+    its last, and those that the request has `remembered`. Other versions take no positions.
     """
     command = deletion_in(request)
     if command is None:
@@ -441,7 +441,7 @@ def size_in_record(new: NewAppend) -> int:
             size += label_bytes([part.labels]) + 2 * len(part.labels)
     for mark in marks:
         size += len(mark.name)
-    if marks:
+    if marks:  # every timer record has a mark
         for record in new.append.timers:
             size += len(record.mark) + len(record.content)
     return size

@@ -86,8 +86,8 @@ def _state_in(
 
 
 class DeletionRecords:
-    """Looks up the states of many streams. One entry can hold the records of a thousand, so the states in
-    the entries that were read last are kept. An instance is valid until the log is truncated."""
+    """Looks up the states of many streams. One entry can hold a thousand deletion records, so the states in
+    recently read entries are cached. An instance is valid until the log is truncated."""
 
     def __init__(self, store: DeletionLookup, partition: int) -> None:
         self._store, self._partition = store, partition
@@ -123,13 +123,13 @@ def _states_in(entry: Entry) -> list[bytes]:
     states share their memory. Raises `Corrupt`."""
     states: list[bytes] = []
     distinct: dict[bytes, bytes] = {}
-    parts, first = entry.located_parts(), 0
+    parts, first_part = entry.located_parts(), 0
     for append in entry.appends:
         state = b""
         if append.parts and (part := append.parts[0]).chunks and part.stream.startswith(DELETIONS):
-            _, _, _, state, _ = unpack_chunk(entry.chunk(part.chunks[0], parts[first].at))[0]
+            _, _, _, state, _ = unpack_chunk(entry.chunk(part.chunks[0], parts[first_part].at))[0]
         states.append(distinct.setdefault(state, state))
-        first += len(append.parts)
+        first_part += len(append.parts)
     return states
 
 
@@ -140,8 +140,8 @@ def _memory_of(states: list[bytes]) -> int:
 def head_of(
     store: DeletionLookup, partition: int, stream: str, records: DeletionRecords | None = None
 ) -> tuple[int, int]:
-    """A stream's `head_version`, and the log index of its last change, committed or not. Raises
-    `Corrupt`."""
+    """A stream's newest version, negated while it is deleted, and the log index of its last change,
+    committed or not. Raises `Corrupt`."""
     head = store.head(partition, stream)
     if head is None:
         return 0, 0
@@ -207,7 +207,7 @@ class DeletionViews:
         newest = store.head(partition, deletions_stream(partition, store.partition_count))
         if newest is None:
             return None
-        bound = min(bound, newest.index)
+        bound = min(bound, newest.index)  # all bounds after the newest deletion share one view
         view = self._views.get(partition)
         if view is None or view.bound != bound:
             view = self._views[partition] = DeletionView(store, partition, bound)

@@ -1,8 +1,10 @@
 """Reads by label: the request of `find`, its pages, and their merge across partitions.
 
-`find` orders events by timestamp, partition and number. The number is the position, or the tag number if
-one tag is searched. Timestamps never decrease within a partition, so each page also says how early the
-partition's remaining events can be, and the merge delivers what precedes all of those bounds.
+A search for `customer:7` asks every partition. One returns events of 10:00 and 10:09, and another says that
+its next page has nothing before 10:05. The merge delivers the first event, and holds the second back until
+no later page can precede it. A page can state such a bound because a partition's timestamps never decrease.
+
+The order is by timestamp, partition and number: the position, or the tag number if one tag is searched.
 
 A read of a tag with a query (`pages.ReadTag`) uses the same engine, and its pages are unpacked in the same
 way (`Found`).
@@ -139,8 +141,8 @@ def matching_events(search: Search, events: list[Event]) -> list[Event]:
 
 
 def seen_up_to(read: ReadTag, last_number: int, next_from: int) -> int:
-    """The highest tag number that a page has covered. An append's condition that began after a higher
-    number would ignore events that the reader has not seen."""
+    """The highest tag number that a page has covered. A condition with a higher `after` would ignore events
+    that the reader has not seen."""
     if read.forward:
         return min(next_from - 1, last_number) if next_from else last_number
     return min(read.from_number or last_number, last_number)
@@ -232,6 +234,7 @@ class MergedFind:
         """The requests to send now; empty when the search is complete or has reached its limit."""
         if not self._remaining:
             return []
+        # A partition is asked again only once all its fetched events are delivered.
         return [read for partition, read in self._next.items() if not self._waiting_counts[partition]]
 
     def answered(self, read: FindEvents, found: Found) -> None:

@@ -1,8 +1,9 @@
 """What an import does to the timer record of a stream (rule 139).
 
-An import first merges the source's past timers into the record (`with_imported`). It then sets a *copy* of
-each pending timer, unless `rejection` finds that the *original* has ended. A later export ends the copies
-whose originals have ended.
+Monday's export lists the pending timer `remind`, the *original*, and its import sets a *copy* here. The
+source then cancels the timer, so the import of Tuesday's export ends the copy. Importing Monday's export
+again must not revive it. So an import first merges the source's past timers into the record
+(`with_imported`), and then sets the copies, unless `rejection` finds that an original has ended.
 
 Throughout, `timers` is the record here, and `export` is what the source remembers. A name appears as its
 *key*, a short hash. A *setting* joins the keys of a timer's name, event id and due time, a *digest* hashes
@@ -19,6 +20,8 @@ the setting, and a *fingerprint* is a hash that a timer shares with all its copi
     omitted                     the pending timers that the export's filter has left out
     cleared                     the source's revision when a deletion last removed all its timers
                   originals     by name, the digest of the source's timer at the last import
+                  copies        where each copy comes from (`_COPY`)
+    reaches       causes        how far consumer groups have changed the timers (`timer_reaches`)
 
 A stream keeps only its last fingerprints, so an old export could revive a forgotten timer. To prevent that,
 the stream also remembers the latest edition from each source. An older edition can change only the timers
@@ -101,8 +104,8 @@ def with_imported(timers: StreamTimers, export: FiredTimers) -> StreamTimers:
 
 
 def _omitted_by_later_edition(timers: StreamTimers, export: FiredTimers) -> dict[bytes, bytes] | None:
-    """None unless a later edition from this source is already imported. Then, the timers that it has
-    omitted, as `{key of the name: key of the event id}`."""
+    """If a later edition from this source is already imported, the timers that it has omitted, as
+    `{key of the name: key of the event id}`. Otherwise None."""
     for each in timers.editions:
         if export.edition and each.source == export.source and export.edition < each.edition:
             return _pairs_in(each.omitted)
@@ -160,6 +163,7 @@ def _without_deleted_copies(timers: StreamTimers, export: FiredTimers) -> Stream
     if not (names := {timer.name for timer in timers.pending if timer.stored_id in ids}):
         return timers
     timers = with_ended(timers, names)
+    # `without_pending` sets `cleared`, which passes the deletion on to clusters that import from here.
     return timers if timers.pending else without_pending(timers)
 
 
@@ -181,7 +185,8 @@ def _rows_to_import(timers: StreamTimers, export: FiredTimers) -> tuple[dict[byt
             if was_changed_here or has_fired_here or is_pending_in_source:
                 continue
         elif digest in timers.former and last_imported not in earlier:
-            continue  # an older export: its timer is past here, and it does not know the last imported one
+            # The export is older: its timer is a former one here, and it lacks the last imported timer.
+            continue
         else:
             originals.pop(name, None)  # so that the name becomes the newest
             originals[name] = digest
@@ -190,14 +195,16 @@ def _rows_to_import(timers: StreamTimers, export: FiredTimers) -> tuple[dict[byt
     return rows, b"".join(pairs[-HISTORY_MAX:])
 
 
-def _inherited_copies(timers: StreamTimers, sources: dict[bytes, HistoryRow]) -> set[bytes]:
+def _inherited_copies(timers: StreamTimers, source_rows: dict[bytes, HistoryRow]) -> set[bytes]:
     """The keys of the pending timers that release 0.4 has probably imported. It did not record its imports,
     so an equal name and due time suffice."""
     pending = {timer.stored_id for timer in timers.pending} if timers.inherited else set()
     return {
         key
         for key, stored_id, due_us in INHERITED.iter_unpack(timers.inherited)
-        if stored_id in pending and key in sources and sources[key].due_key == key_of(due_us, False)
+        if stored_id in pending
+        and key in source_rows
+        and source_rows[key].due_key == key_of(due_us, False)  # False: a time, not a delay
     }
 
 

@@ -91,8 +91,8 @@ def with_rows(history: bytes, new: Sequence[HistoryRow]) -> tuple[bytes, bytes, 
             history = history[:at] + history[at + _ROW.size :]
     history += packed(new)
     excess = max(0, len(history) - HISTORY_MAX * _ROW.size)
-    dropped = _row_at(history, excess - _ROW.size) if excess else None
-    return history[excess:], history[:excess] + b"".join(replaced), dropped
+    newest_evicted = _row_at(history, excess - _ROW.size) if excess else None
+    return history[excess:], history[:excess] + b"".join(replaced), newest_evicted
 
 
 def setting_of(row: HistoryRow) -> bytes:

@@ -52,8 +52,8 @@ class Change(NamedTuple):
 def with_records(
     new: NewAppend, changes: Iterable[Change], log: TimerLog, spare_bytes: int = 0
 ) -> NewAppend | TooLarge:
-    """The append with a record and its marks for each stream whose timers differ. Its entry has room for
-    `spare_bytes` beyond the limit of timers."""
+    """The append with a record and its marks for each stream whose timers differ. The records' histories
+    may exceed the size limit of an append's timer records by `spare_bytes`."""
     changed: list[StreamTimers] = []
     marks, added = list(new.append.marks), 0
     for before, after in changes:
@@ -73,14 +73,15 @@ def with_records(
 
 def restoring(timers: StreamTimers, last_us: int) -> NewAppend:
     """The append with which a restore stores this record, in a log whose last timestamp is `last_us`. It
-    does not move the count."""
+    does not move `COUNT_MARK`, the partition's number of pending timers."""
     timers = with_pending(replace(timers, queued_us=last_us), timers.pending)
     record = TimerRecord(stream_mark(timers.stream), pack(timers))
     return NewAppend(TimedAppend((), marks_of(timers), (record,)), ())
 
 
 def queue_from(time_us: int, log: TimerLog) -> NewAppend | Rejected:
-    """The append that moves the start of the queue, or an error if it is already there."""
+    """The append that moves the start of the queue of due streams (rule 121) to `time_us`, past its stale
+    marks. An error if the start is already there."""
     start = log.mark(FROM_MARK)
     if start is not None and start.position >= time_us:
         return NotFound("the queue of timers has no stale marks before that time")
@@ -88,7 +89,7 @@ def queue_from(time_us: int, log: TimerLog) -> NewAppend | Rejected:
 
 
 def least_size(timers: StreamTimers) -> int:
-    """A lower bound for the bytes of their record."""
+    """A lower bound for the bytes of this record."""
     return len(pack(timers.pending)) + KEY_BYTES * (len(timers.fired) + len(timers.requests))
 
 
@@ -116,7 +117,9 @@ def _records_of(changed: Sequence[StreamTimers], spare_bytes: int) -> tuple[Time
 
 
 def _abridged(timers: StreamTimers, room: int) -> bytes | None:
-    """The record with digests instead of a history, within `room` bytes beyond its core, if any fit."""
+    """The record with digests instead of a history, within `room` bytes beyond its core; None if no digest
+    fits. The digests of past timers (`former`) get the room first, and those of `imported` ones the
+    rest."""
     editions = tuple([each._replace(omitted=b"") for each in timers.editions])
     digests_max = (room - _ABRIDGED_BYTES - len(pack(editions))) // KEY_BYTES
     if digests_max <= 0:
