@@ -5,8 +5,8 @@ file is *archived* if S3 has moved it to cold storage, such as Glacier.
 
 Several commands can use a destination at once, without a lock. The danger is that `prune` removes segments
 on which a new backup builds. So `prune` first removes manifests, and then reads the remaining ones to find
-the unused segments. A backup first writes its manifest, and then checks that its base still exists. At
-least one of the two sees the other.
+the unused segments. A backup first writes its manifest, and then checks that the backup on which
+it builds still exists. At least one of the two sees the other.
 """
 
 from __future__ import annotations
@@ -261,7 +261,7 @@ class Archive:
         if taken_us > time.time_ns() // 1000:  # a clock was ahead, so the backup may precede any deletion
             return Remains(may_hold_deleted=True, clean_before_us=0)
         segments = {segment.name: segment for manifest in kept for segment in manifest.segments()}
-        # Nothing is known about the segments that an unfinished backup has not listed yet.
+        # A segment that an unfinished backup has not listed yet may hold the data of any deletion.
         unlisted = any(map(_SEGMENT.fullmatch, sizes.keys() - segments.keys() - plan.files.keys()))
         if unlisted and any(segment.has_deletion for segment in segments.values()):
             return Remains(may_hold_deleted=True, clean_before_us=0)

@@ -1,8 +1,8 @@
 """Copies each partition's log from its leader into segment files, up to a consistent cut.
 
 The copy proceeds in rounds. Each round finds a cut, and extends every log to it. Another round is needed if
-a leader has failed, or if a copied entry may have been scavenged because of a record after the cut
-(rule 119).
+a leader has failed, or if scavenging has overtaken the cut (rule 119). Suppose that the cut is at index
+100, and a deletion at 105 clears entry 40 before it is copied. The backup must then include that deletion.
 """
 
 from __future__ import annotations
@@ -173,7 +173,7 @@ class LogCopier:
 
     async def suspend(self) -> None:
         """Store the progress for the next command, or leave no trace if there is none. The start of a
-        full backup counts as progress, because the next command would otherwise continue the old chain."""
+        full backup counts as progress, because the next command would otherwise build on an old backup."""
         await self._wait_for_save()
         if self._has_written or self._is_full:
             await asyncio.to_thread(self._archive.save, self._manifest, UNFINISHED)
@@ -281,7 +281,8 @@ class _SegmentBuffer:
     def add(self, page: LogPage, entries: list[Entry]) -> None:
         self.entries += entries
         self.size += sum(len(entry.record) for entry in entries)
-        may_quote_deleted_data = page.keeps_errors and _has_stored_errors(entries)  # rule 107
+        # A node that `keeps_errors`, as in release 0.4, leaves errors that quote deleted events (rule 107).
+        may_quote_deleted_data = page.keeps_errors and _has_stored_errors(entries)
         self._cleared.append(LOG_START if may_quote_deleted_data else Moment(*page.cleared_before))
 
     def cleared_before(self) -> Moment:

@@ -16,8 +16,8 @@ TRY_ANOTHER = "`allsource backup verify` shows which backups are intact, and --b
 
 
 class RestoredLog:
-    """Ends at the time `until_us`, or with the backup if that is None. Whatever reads a segment raises
-    `Corrupt` or `Archived`."""
+    """A log that ends at the time `until_us`, or with the backup if that is None. The constructor and the
+    methods that read entries raise `Corrupt` or `Archived`."""
 
     def __init__(self, archive: Archive, manifest: Manifest, partition: int, until_us: int | None) -> None:
         self._archive = archive

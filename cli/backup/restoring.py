@@ -26,8 +26,11 @@ _ENTRIES_AT_ONCE = 1000
 
 
 class BackupRestore(Restore):
-    """The restore of one backup: by default the newest, or the oldest that reaches `until_us` or the
-    deletion from the stream `before_deletion`. The latter needs `undelete`."""
+    """The restore of one backup, by default the newest.
+
+    `until_us` selects the oldest backup that reaches that time. `before_deletion` names a stream, selects
+    the oldest backup with its deletion (rule 130), and needs `undelete`.
+    """
 
     def __init__(
         self,
@@ -63,6 +66,7 @@ class BackupRestore(Restore):
         self.manifest = manifest = choice.manifest
         self.found = choice.found
         """The deletion that the restore undoes."""
+        # The new cluster starts with this as the time of its newest backup (rule 118).
         self.backup_us = min(manifest.taken_us, time.time_ns() // 1000)
         partitions = len(manifest.logs)
         self.source = Format(
@@ -128,7 +132,7 @@ class BackupRestore(Restore):
 
     @property
     def highest_copy(self) -> int:
-        """The highest replica number in the backup."""
+        """The highest replica number in the backup. The new cluster numbers its replicas above it."""
         return max(segment.highest_copy for segment in self.manifest.segments())
 
     # -- `Restore`

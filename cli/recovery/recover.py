@@ -103,8 +103,7 @@ def unsafe_recover(
     require_platform(settings.storage.traits)
     storage = _open(settings, file, node_id)
     try:
-        # This must come first: in a store that was just migrated, it also records which replicas the node
-        # has.
+        # In a store that was just migrated, this also records the replicas that `LocalReplicas` reads.
         cluster_map = _newest_map(storage, settings, node_id)
         # By partition, the replica's number, which tells a node's successive replicas apart. The extra
         # partition is the *control* partition, which stores the cluster map.
@@ -242,14 +241,17 @@ def _load_replica(storage: Storage, partition: int, replica: str) -> _LocalRepli
 
 
 def _empty_replacements(
-    cluster_map: ClusterMap, node_id: str, kept: Collection[int], lost_nodes: Collection[str]
+    cluster_map: ClusterMap, node_id: str, local_partitions: Collection[int], lost_nodes: Collection[str]
 ) -> list[_LocalReplica]:
     """A new, empty replica for each partition that has none left, if the `lost_nodes` never return."""
     # No map assigns `spare_number`, so the name differs from those of all assigned replicas.
     replica = replica_name(node_id, cluster_map.spare_number)
-    lost = without_replica(cluster_map, [*lost_nodes, node_id]) if lost_nodes else []
+    # The map decides what the other nodes have, and `local_partitions` what this node has.
+    orphaned = without_replica(cluster_map, [*lost_nodes, node_id]) if lost_nodes else []
     return [
-        _LocalReplica(PartitionState(p), replica, damage="", is_new=True) for p in lost if p not in kept
+        _LocalReplica(PartitionState(p), replica, damage="", is_new=True)
+        for p in orphaned
+        if p not in local_partitions
     ]
 
 
@@ -261,9 +263,9 @@ def _listed(items: Iterable[object], between: str = ", ") -> str:
     return between.join(map(str, items))
 
 
-def _show(node_id: str, kept: Sequence[_LocalReplica], cluster_map: ClusterMap) -> None:
+def _show(node_id: str, replicas: Sequence[_LocalReplica], cluster_map: ClusterMap) -> None:
     note(_WARNING)
-    rows = [replica.as_row(cluster_map.control) for replica in kept]
+    rows = [replica.as_row(cluster_map.control) for replica in replicas]
     columns = ("partition", "voters", "term", "index", "unconfirmed", "may be lost: all after")
     echo_table(
         f"replicas on {node_id}, with version {cluster_map.version} of the cluster map", columns, rows
@@ -271,7 +273,7 @@ def _show(node_id: str, kept: Sequence[_LocalReplica], cluster_map: ClusterMap) 
 
 
 def _choose_partitions(
-    kept: Sequence[_LocalReplica], empty: Sequence[_LocalReplica], given: str | None
+    replicas: Sequence[_LocalReplica], empty: Sequence[_LocalReplica], given: str | None
 ) -> list[_LocalReplica]:
     """The partitions to recover; raises `UsageError` or `Abort`. `all` includes none of `empty`."""
     if given is None:
@@ -285,10 +287,10 @@ def _choose_partitions(
             show_default=False,
             err=True,
         )
-    by_number = {replica.state.partition: replica for replica in (*kept, *empty)}
+    by_number = {replica.state.partition: replica for replica in (*replicas, *empty)}
     words = given.replace(",", " ").split()
     if words == ["all"]:
-        words = list(map(str, _partitions_of(kept)))
+        words = list(map(str, _partitions_of(replicas)))
     if unknown := [word for word in words if not word.isdecimal() or int(word) not in by_number]:
         raise click.UsageError(
             f"this node has no replica of partition {unknown[0]!r}; nothing was changed. To restart a"
@@ -338,8 +340,8 @@ def _declared_lost(storage: Storage, cluster_map: ClusterMap) -> list[str]:
     # of the lost directory, or "" while it waits for the node to join.
     return [
         member.id
-        for member, lost in declared
-        if lost is not None and member.replica_id in ("", lost.decode())
+        for member, lost_directory in declared
+        if lost_directory is not None and member.replica_id in ("", lost_directory.decode())
     ]
 
 
@@ -373,13 +375,12 @@ def _still_unavailable(
     cluster_map: ClusterMap,
     lost_nodes: Sequence[str],
     unrecovered: Sequence[_LocalReplica],
-    kept: Collection[int],
+    local_partitions: Collection[int],
 ) -> Iterator[str]:
-    """Describe the partitions that still cannot accept appends without the `lost_nodes`. `kept` has all
-    partitions that this node now stores."""
+    """Describe the partitions that still cannot accept appends without the `lost_nodes`."""
     if stuck := _partitions_of(each for each in unrecovered if not each.has_quorum_without(lost_nodes)):
         yield f"partition {_listed(stuck)} still has no quorum: recover each once, on one node"
-    if empty := _partitions_of(_empty_replacements(cluster_map, node_id, kept, lost_nodes)):
+    if empty := _partitions_of(_empty_replacements(cluster_map, node_id, local_partitions, lost_nodes)):
         # The advice names the same node wherever it is printed, so that no partition is restarted twice.
         first = next((each.id for each in cluster_map.members if each.id not in lost_nodes), node_id)
         selection = ("--partitions", _listed(empty, ","), "--lost", _listed(lost_nodes, ","))

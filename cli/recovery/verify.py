@@ -68,22 +68,22 @@ def verify(file: Path | None, node_id: str | None, data_dir: Path | None, as_jso
         assert node_id is not None
         subject = _node(file, node_id)
     findings: list[Finding] = []
-    unreadable: list[str] = []
+    store_faults: list[str] = []  # those that belong to no partition
     try:
         storage = subject.open()
     except Corrupt as fault:
-        unreadable.append(fault.message)
+        store_faults.append(fault.message)
     else:
         try:
-            unreadable += _faults_of_meta(storage)
+            store_faults += _faults_of_meta(storage)
             findings += _walk(storage, subject.partitions)
         finally:
             storage.close()
-    faults = len(unreadable) + sum(len(finding.faults) for finding in findings)
+    faults = len(store_faults) + sum(len(finding.faults) for finding in findings)
     if as_json:
-        echo_json(_as_json(subject, findings, unreadable))
+        echo_json(_as_json(subject, findings, store_faults))
     else:
-        _print_report(subject, findings, unreadable, faults)
+        _print_report(subject, findings, store_faults, faults)
     return int(faults > 0)
 
 
@@ -121,11 +121,11 @@ def _node(file: Path, node_id: str) -> Subject:
     if others := [node.id for node in stored_nodes(settings, settings.node(node_id))]:
         note(f"note: this checks only {node_id}; its machine also has the stores of {', '.join(others)}")
     return Subject(
-        node_id,
-        {"node": node_id},
-        settings.partitions,
-        lambda: _open_node(settings, file, node_id),
-        _advice(settings, node_id),
+        name=node_id,
+        facts={"node": node_id},
+        partitions=settings.partitions,
+        open=lambda: _open_node(settings, file, node_id),
+        if_broken=_advice(settings, node_id),
     )
 
 
@@ -161,16 +161,16 @@ def _directory(path: Path) -> Subject:
     directory_format = directory.format
     taken = directory_format.checkpoint.taken if directory_format.checkpoint is not None else None
     return Subject(
-        f"{path} ({f'checkpoint taken {taken} of ' if taken else ''}{directory_format.source})",
-        {
+        name=f"{path} ({f'checkpoint taken {taken} of ' if taken else ''}{directory_format.source})",
+        facts={
             "node": directory_format.node_id,
             "cluster_id": directory_format.cluster_id,
             "directory": str(path),
             "checkpoint": taken,
         },
-        directory_format.partitions,
-        lambda: _open(directory),
-        "take another checkpoint" if taken else STORE_ADVICE,
+        partitions=directory_format.partitions,
+        open=lambda: _open(directory),
+        if_broken="take another checkpoint" if taken else STORE_ADVICE,
     )
 
 
@@ -233,17 +233,17 @@ def _count_events(storage: Storage, partition: int, positions: int) -> int:
     return events
 
 
-def _as_json(subject: Subject, findings: list[Finding], unreadable: list[str]) -> dict[str, Any]:
+def _as_json(subject: Subject, findings: list[Finding], store_faults: list[str]) -> dict[str, Any]:
     return {
-        "ok": not unreadable and not any(finding.faults for finding in findings),
+        "ok": not store_faults and not any(finding.faults for finding in findings),
         **subject.facts,
-        "faults": unreadable,
+        "faults": store_faults,
         "partitions": [finding._asdict() for finding in findings],
     }
 
 
-def _print_report(subject: Subject, findings: list[Finding], unreadable: list[str], faults: int) -> None:
-    for sentence in unreadable:
+def _print_report(subject: Subject, findings: list[Finding], store_faults: list[str], faults: int) -> None:
+    for sentence in store_faults:
         say(sentence)
     for finding in findings:
         for sentence in finding.faults[:FAULTS_SHOWN]:

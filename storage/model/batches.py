@@ -72,13 +72,13 @@ class EventBatch(Sequence[NewEvent]):
         ids: Iterable[UUID | bytes] | None = None,
     ) -> None:
         values = _column("data", data)
-        is_valid = encoding is JSON and kernels.all_json(values)
-        if not is_valid:
+        is_all_json = encoding is JSON and kernels.all_json(values)
+        if not is_all_json:
             values = _bytes_column("data", values, _data)
         count = len(values)
         encodings = _encodings(encoding, count)
-        if not is_valid:
-            _check_texts(values, encodings)
+        if not is_all_json:
+            _check_json_rows(values, encodings)
         types, distinct_types = _types(types, count)
         vars(self).update(
             types=types,
@@ -131,7 +131,7 @@ class EventBatch(Sequence[NewEvent]):
         vars(batch).update(_ids(id, None, len(self)), _distinct_types=self._distinct_types)
         return batch
 
-    def _new_columns(self) -> tuple[tuple[Any, ...], ...]:
+    def _new_event_columns(self) -> tuple[tuple[Any, ...], ...]:
         """The columns for the fields of `NewEvent`, in their order."""
         return self.ids, self.types, self.data, self.metadata, self.encodings
 
@@ -139,7 +139,7 @@ class EventBatch(Sequence[NewEvent]):
         return len(self.data)
 
     def __iter__(self) -> Iterator[NewEvent]:
-        return map(new_tuple, repeat(NewEvent), zip(*self._new_columns(), strict=True))
+        return map(new_tuple, repeat(NewEvent), zip(*self._new_event_columns(), strict=True))
 
     @overload
     def __getitem__(self, index: int) -> NewEvent: ...
@@ -148,7 +148,7 @@ class EventBatch(Sequence[NewEvent]):
     def __getitem__(self, index: int | slice) -> NewEvent | Self:
         if isinstance(index, slice):
             return self._slice(index)
-        return new_tuple(NewEvent, [column[index] for column in self._new_columns()])
+        return new_tuple(NewEvent, [column[index] for column in self._new_event_columns()])
 
     def _slice(self, rows: slice) -> Self:
         """Consecutive rows of a validated batch are validated too, and their ids stay joined."""
@@ -162,7 +162,7 @@ class EventBatch(Sequence[NewEvent]):
         return batch
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, EventBatch) and self._new_columns() == other._new_columns()
+        return isinstance(other, EventBatch) and self._new_event_columns() == other._new_event_columns()
 
     def __hash__(self) -> int:
         return hash(self.ids)
@@ -226,6 +226,7 @@ class StoredBatch(EventBatch):
 
     _find_origins: Callable[[], Sequence[RowOrigin]]
 
+    # In the order of the fields of `Event`, on which `of_events` relies.
     _COLUMNS = (
         *("streams", "versions", "partitions", "positions", "timestamps_us"),
         *EventBatch._COLUMNS,
@@ -380,7 +381,7 @@ def _bytes_column(
     return column if set(map(type, column)) == {bytes} else _converted(name, column, convert)
 
 
-def _check_texts(data: tuple[bytes, ...], encodings: tuple[int, ...]) -> None:
+def _check_json_rows(data: tuple[bytes, ...], encodings: tuple[int, ...]) -> None:
     is_text = [encoding == JSON for encoding in encodings]
     if not kernels.all_json(tuple(compress(data, is_text))):
         for row in compress(range(len(data)), is_text):
@@ -399,13 +400,13 @@ def _types(given: object, count: int) -> tuple[tuple[str, ...], tuple[str, ...] 
         single = (_type(given, "types"),)
         return single * count, single
     types = _column("types", given, count)
-    if (distinct := kernels.distinct_strings(types)) is not None:
+    if (distinct := kernels.distinct_strings(types)) is not None:  # all are plain strings
         try:
             for type_ in distinct:
                 check_event_type(type_)
             return types, distinct
         except InvalidRequest:
-            pass
+            pass  # `_converted` names the bad row
     types = _converted("types", types, _type)
     return types, kernels.distinct_strings(types)
 

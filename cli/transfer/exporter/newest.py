@@ -25,7 +25,7 @@ async def before_newest(client: Client, selection: Selection, now: EndPositions,
     Printing `newest_events` could show an effect without its cause, because the ends in `now` were read at
     different moments. An ordered subscription also delivers the cause.
     """
-    # By partition, the position of its oldest event among those, or its end if it has none.
+    # Each partition starts at the oldest of the `count` events that it holds, or else at its end.
     firsts = dict(now.ends)
     for event in reversed(await newest_events(client, selection, now, count)):
         firsts[EventSource("partition", event.partition)] = event.position

@@ -1,7 +1,8 @@
 """Finds the events of an import that the cluster has deleted, and skips or undeletes them (rule 137).
 
-A deleted event cannot be read, so it looks like a new one. In an export of whole streams, it is deleted if
-its version is below the stream's `first_version`. In other input, any of these shows that it is deleted:
+Suppose that A, B, C were imported, their stream was truncated before C, and the input is imported again. A
+and B cannot be read, so they look new. In an export of whole streams, an event is deleted if its version is
+below the stream's `first_version`. In other input, any of these shows that it is deleted:
 
 - An earlier import has stored its line.
 - The stream has an event that follows it in the input.
@@ -101,7 +102,8 @@ class DeletedEvents:
         self.incomplete: set[str] = set()
         """The streams with skipped events whose absence the user does not expect."""
         self.checked_heads: dict[str, int] = {}
-        """The newest version of each renumbered stream that was read since its last `refresh`."""
+        """The newest version of each renumbered stream that was read since its last `refresh`. The
+        stream's next append expects that version."""
         self._destination, self._options, self._counts = destination, options, counts
         self._contents = StreamContents(destination)
         self._reads_all_streams = False
@@ -140,7 +142,8 @@ class DeletedEvents:
         if self._last_skipped.get(stream, NUMBER_MAX) < removal.state.first_version:
             del self._last_skipped[stream]
             self.incomplete.discard(stream)
-        # `--undelete` keeps the earlier events, so the stream cannot skip to the versions after them.
+        # `--undelete` keeps the input's events before this deletion (`earlier`), so the stream cannot skip
+        # to the versions after them.
         if self._undeletes(stream) and removal.earlier:
             self._renumbered.add(stream)
 
@@ -155,7 +158,7 @@ class DeletedEvents:
 
     def is_absent(self, incoming: Stored) -> bool:
         """Whether `without_stored` would certainly return this event unchanged. It uses only the cache."""
-        if (stream := incoming.stream) in self.records.states:
+        if (stream := incoming.stream) in self.records.states:  # it has deleted events
             return False
         if not (self._reads_all_streams or stream in self._renumbered):
             return True
@@ -188,6 +191,7 @@ class DeletedEvents:
         if keeps_versions and not starts_deleted and stream not in self._last_skipped:
             return events
         content = await self._contents.read(stream)
+        # Another event may have reused a deleted event's id, so the content must then match too.
         are_original = [
             content.has_original(each, may_be_reused=self.by_version and each.version < state.first_version)
             for each in events
@@ -263,6 +267,7 @@ class DeletedEvents:
         has_fixed_order = not self.by_field and (incoming.version or is_derived(incoming.event.id))
         if has_fixed_order or await self._is_deleted_by_id(incoming, None, lookup):
             return True
+        # An unknown id shows that the event is new only if the stream keeps the ids of deleted events.
         if incoming.stream not in self._destination.with_kept_ids:
             raise at_line(incoming.place, StreamMismatch(_LOST_MEANWHILE))
         return False
@@ -329,7 +334,7 @@ class DeletedEvents:
             checked = await self.records.checked_for_erasure(incoming, state, unverified=unverified)
             return copy_of(checked, state)
         self._counts.skipped += 1
-        is_truncated = state.first_version > state.deleted_at + 1
+        is_truncated = state.first_version > state.deleted_at + 1  # as opposed to deleted as a whole
         version = incoming.version or NUMBER_MAX  # no deletion in the input covers an event without one
         if is_snapshot_stream(stream):
             self._last_skipped[stream] = version

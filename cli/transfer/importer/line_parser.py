@@ -1,5 +1,7 @@
 """Parses the lines of an import into an `InputPart`, and checks that an export lacks none.
 
+An `InputPart` buffers one export of the input, or input without an export's `header`.
+
 A resumed import skips the events before the export's mark (rule 136), except in streams from which the
 cluster has since deleted events. The mark has a byte offset and the checksum of the line that ends there.
 Both must match, because two copies of an export can be continued differently.
@@ -41,7 +43,8 @@ class LineParser:
         """The fast path: parse and buffer many event lines of an export at once. Returns False if they must
         be read one by one."""
         if part is None or part.header is None or part.resumes_after is not None:
-            return False
+            return False  # not in an export, or still before its mark
+        # With `--undelete`, `LaterLines` must see each event line, to find the undeleted copies.
         if not splitter.can_skip(lines) or self._options.undelete:
             return False
         events = self._reader.read_exported(lines, splitter.line)

@@ -70,12 +70,12 @@ class HeldPipe:
         with suppress(InvalidRequest):  # the import reports an invalid line when it gets there
             for batch in self.batches():
                 check.add(batch)
-                if check.stopped_at_export:
+                if check.stopped_at_export:  # that export is checked later, while it is put in order
                     break
                 await asyncio.sleep(0)  # for signals and the client's connections
         return await check.end(
             destination,
-            # Reads the records that have passed the check again, as one batch.
+            # Rereads the records that have passed, as one batch. `check.records` is their number.
             lambda: [islice(chain.from_iterable(self.batches()), check.records)],
             is_whole=self.has_ended,
         )

@@ -32,7 +32,7 @@ _UNSUPPORTED = {b"BZh": "bzip2", b"\xfd7zX": "xz", b"PK\x03\x04": "zip", b"\x04\
 
 
 def text_of(file: BufferedIOBase, encoding: str | None = None) -> Iterator[bytes]:
-    """Yield the file's text. `encoding` applies unless the text has the marks of a Unicode encoding. Raises
+    """Yield the file's text. `encoding` applies unless the first bytes show a Unicode encoding. Raises
     `InvalidRequest` if the text is corrupt or its compression is cut off."""
     start, blocks = _peek(iter(lambda: file.read1(_BLOCK), b""))
     for magic, name in _UNSUPPORTED.items():
@@ -112,7 +112,7 @@ class ReadAhead:
 
     def __init__(self, source: Iterator[bytes], notify: Callable[[], None]) -> None:
         self.first_text = b""
-        """The beginning of the first text that `take` has returned."""
+        """The beginning of the input, which is read again to suggest a field for `--id`."""
         self._source = source
         self._notify = notify
         self._blocks: list[bytes] = []

@@ -51,7 +51,7 @@ class Verdict(Enum):
     PROBABLY_NEW = auto()
     """It is stored with a warning."""
     PROBABLY_DELETED = auto()
-    """It is skipped, unless the user says that it is new."""
+    """It is skipped, unless the user says that it is new and no lost event is erased."""
     UNDECIDED = auto()
     """The user must decide, with `--assume-deleted` or `--assume-new`."""
     DISPUTED = auto()
@@ -131,7 +131,7 @@ class _Evidence:
     unjudged: bytearray = field(default_factory=bytearray)
     verdicts: dict[bytes, Verdict] = field(default_factory=dict)
     too_late: set[bytes] = field(default_factory=set)
-    """The ids of the first missing rows that are newer than `lost_until_us`, one for each lost event."""
+    """The ids of the first missing rows that are newer than `lost_until_us`; at most `loss.events`."""
     has_derived_ids: bool = False
     has_known_id: bool = False
     """Whether the cluster has recognized one of the rows so far as deleted."""
@@ -171,8 +171,8 @@ class _Evidence:
     ) -> dict[int, Verdict]:
         """By index, the verdicts on the rows before the first present one.
 
-        Some files begin with their newest rows, so the times must agree: a lost row is newer neither than
-        the present row nor than the loss. A row that is newer than one of them is undecided, and a row that
+        Some files begin with their newest rows, so the times must agree: a lost row cannot be newer than
+        the present row, or than the loss. A row that is newer than one of them is undecided, and a row that
         is newer than both gets no verdict here.
         """
         low_us, high_us = sorted((self.lost_until_us, rows[first_present].time_us))
@@ -180,8 +180,8 @@ class _Evidence:
         if len(earlier) > self.loss.events:
             return dict.fromkeys(earlier, Verdict.UNDECIDED)
         first_stored_id = next(iter(stored))
-        is_exact = len(earlier) == self.loss.events and rows[first_present].id == first_stored_id
-        verdict = Verdict.PROBABLY_DELETED if is_exact and self.loss.may_be_forgotten else Verdict.DISPUTED
+        fits_loss = len(earlier) == self.loss.events and rows[first_present].id == first_stored_id
+        verdict = Verdict.PROBABLY_DELETED if fits_loss and self.loss.may_be_forgotten else Verdict.DISPUTED
         return {at: verdict if rows[at].time_us <= low_us else Verdict.UNDECIDED for at in earlier}
 
     def _verdict_by_time(self, row: _Row, precedes_present: bool, *, was_read: bool) -> Verdict:
@@ -249,14 +249,14 @@ class Forgotten:
         """The streams whose events were skipped by assumption."""
 
     async def load(self, destination: Destination, partitions: Collection[int]) -> None:
-        """Find the streams of these partitions that have lost events, and can still take some."""
+        """Find the streams of these partitions that have lost events, and are not deleted forever."""
         start_us = await destination.window_start_us()
         named = {*self._assumptions.deleted, *self._assumptions.new}
 
         async def read(partition: int) -> None:
             records = (await destination.records(partition)).records
             has_recent = bool(records) and records[-1].timestamp_us > start_us
-            lost_earlier = await destination.lost_until(partition, start_us) if has_recent else {}
+            lost_before_window = await destination.lost_until(partition, start_us) if has_recent else {}
             first_erased: dict[str, int] = {}
             for each in records:
                 # The first range of each kind. `erased_deleted` were erased after their deletion.
@@ -271,7 +271,7 @@ class Forgotten:
                         lost,
                         is_stream_deleted=bool(record.state.deleted_at),
                         has_erasures=name in first_erased and first_erased[name] <= lost,
-                        may_be_forgotten=not has_recent or name in lost_earlier,
+                        may_be_forgotten=not has_recent or name in lost_before_window,
                         assumed=self._assumptions.of(name),
                         is_named=name in named,
                     )
@@ -331,6 +331,7 @@ class Forgotten:
             return False
         loss, would_be_kept = evidence.loss, has_kept_ids and not evidence.has_derived_ids
         verdict = evidence.revised(verdict, would_be_kept=would_be_kept)
+        # Not even `--assume-new` stores a probably deleted row if it may be an erased one.
         if verdict is Verdict.PROBABLY_DELETED and (loss.has_erasures or loss.assumed is not Verdict.NEW):
             return True
         is_deleted_by_order = verdict in (Verdict.PROBABLY_DELETED, Verdict.DISPUTED)

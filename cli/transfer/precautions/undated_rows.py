@@ -76,7 +76,7 @@ class _Comparison:
         self.diverges = False
         """Whether an earlier input continued with a different row after those."""
         self._unmatched: list[int] = []
-        """The contents of the events whose derived ids belong to no row."""
+        """The content hashes of the events whose derived ids belong to no row."""
 
     def add(self, event: Event) -> None:
         if (index := self._row_index.of(event)) is not None:
@@ -112,6 +112,7 @@ def _follows(event: Event, previous: bytes) -> bool:
     fields |= {"data": event.data, "labels": json.dumps(list(event.labels)).encode()}
     with suppress(ValueError):  # binary data
         versions = (b"null", b"%d" % event.version)  # the row may have stated its version
+        # The import may have added a schema version to the metadata, which `before_version` undoes.
         texts = [
             text_for_id({**fields, "version": version, "metadata": metadata})
             for version, metadata in product(versions, before_version(event.metadata))

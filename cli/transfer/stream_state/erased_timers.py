@@ -44,16 +44,18 @@ async def erasing_ended(
 ) -> AsyncIterator[None]:
     """Wrap the import of an export's timers, and write the export's new barriers after it. A `partial`
     input may leave some copies pending, so its barriers are not recorded as applied."""
-    count = destination.partitions
+    partition_count = destination.partitions
     marks = await _new_marks(destination, header, barriers) if header else {}
-    affected: Iterable[int] = {source % count for source in marks}
-    if marks and header and header.partitions != count:
-        affected = range(count)  # the streams of a source partition can be anywhere
+    affected: Iterable[int] = {source % partition_count for source in marks}
+    if marks and header and header.partitions != partition_count:
+        affected = range(partition_count)  # the streams of a source partition can be anywhere
     needed = [partition for partition in affected if await _has_had_timers(destination, partition)]
     yield
     try:
         for partition in needed:
-            request = deletion_request(timer_barrier(partition, count), new_event_id(), count)
+            request = deletion_request(
+                timer_barrier(partition, partition_count), new_event_id(), partition_count
+            )
             # `UNDATED_US` does not advance the partition's time, so events with old times still fit.
             request = request._replace(timestamp_us=UNDATED_US if keep_times else None)
             with suppress(NotFound):  # no timer has changed since the last barrier
@@ -65,7 +67,7 @@ async def erasing_ended(
         return
     with suppress(AccessDenied, InvalidRequest):  # the next import then applies them again
         for source, mark in marks.items():
-            await destination.move_marks(source % count, (mark,), keep_times=keep_times)
+            await destination.move_marks(source % partition_count, (mark,), keep_times=keep_times)
 
 
 async def _new_marks(
@@ -73,6 +75,7 @@ async def _new_marks(
 ) -> dict[int, Mark]:
     """By partition of the source, the mark of a barrier that is not applied yet. Exports with different
     filters end different timers, so each filter has its own marks."""
+    # `founding_digest` tells clusters with one `cluster_id` apart, and `header.events` is the filter.
     key = key_of(header.cluster_id, founding_digest(header.export), sorted(header.events.items())).hex()
     marks = {}
     for source, (timestamp_us, version, is_settled) in barriers.items():

@@ -14,7 +14,8 @@ If the source has deleted up to version 5, and the stream ends at version 2 here
 
 `removal.state` describes a stream in the source, and `head` describes it in the destination. In both, the
 events below `first_version` are deleted, and `deleted_at` is the version at which the whole stream was
-deleted, or 0. `head` is None for a stream that is deleted forever.
+deleted, or 0. In `head`, it is 0 again once the stream is reopened. `head` is None for a stream that is
+deleted forever.
 """
 
 from __future__ import annotations
@@ -98,6 +99,7 @@ class Removing:
         """For each stream in which an imported erasure has not found all its events, the last version that
         is deleted here. The missing events may be among the deleted ones."""
         self._input_erasures: dict[str, DeletionState] = {}
+        """By stream, all versions that the input has erased so far."""
 
     def warnings(self) -> Iterator[str]:
         """Say which deleted events may remain, and which of their ids are left out."""
@@ -217,6 +219,7 @@ class Removing:
         supports neither gets the command alone."""
         time_us, window_start_us = removal.timestamp_us, 0
         # `time_us` comes from the events around the deletion, and may be too early to start the window.
+        # It is 0 if the deletion gets the time of the import.
         if time_us and command.operation != "erase":
             now_us = time.time_ns() // 1000
             window_start_us = now_us if parts else min(removal.deleted_us, now_us)
@@ -249,6 +252,7 @@ class Removing:
         if self._renumbers:
             return await self._commands_by_id(removal, head, is_repeated=is_repeated)
         check = SameStreamCheck(self._destination, removal, head, is_repeated=is_repeated)
+        # An *inferred* removal stands for a gap in the input's versions, and not for a deletion line.
         extends_past_gap = removal.is_inferred and head.version >= removal.state.first_version
         if extends_past_gap:
             await check.verify_gap()
@@ -321,6 +325,7 @@ class Removing:
         """Map the version of each copy in the stream to its version in the source. Raises `StreamMismatch`
         if an event is in doubt."""
         deletes_nothing_new = removal.previous_first_version >= removal.state.first_version
+        # `earlier` has the stream's events that precede this removal in the input.
         if not (removal.earlier or removal.state.erased) and deletes_nothing_new:
             return {}
         copies = removal.new_matcher()
@@ -346,7 +351,7 @@ class Removing:
         data needs the commands too, because snapshots and subscribers learn of an erasure only from its
         deletion record."""
         commands = list(erasures(stream, versions))
-        if head.erased < sum(high - low + 1 for low, high in versions):
+        if head.erased < sum(high - low + 1 for low, high in versions):  # too few events are erased
             return commands
         for low, high in versions:
             async for event in self._destination.events(stream, low, high):

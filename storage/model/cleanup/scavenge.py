@@ -1,16 +1,21 @@
 """Physical removal: rewrites a log without what its deletion records and newer mark moves made obsolete.
 
+Suppose that five appends wrote the versions 1 to 5 of a stream, which is then truncated before 5. The parts
+1 to 4 first lose their data, but keep their ids, so that a retry is still recognized. After the
+deduplication *window*, 2 and 3 only occupy their positions. RULES.md defines the terms.
+
 Each replica scavenges the committed entries of its own log (rule 111). There are four passes, each with its
 own cursor (`ScavengeProgress`):
 
 1. **Clear** removes the data of deleted and erased events, and leaves *hollow* parts (rule 112).
 2. **Forget** turns hollow parts into *fillers* and empty entries into *gaps* (rule 113), and removes
-   superseded deletion records (rule 114). A stream's last part before each fork (`history`) stays hollow,
+   superseded deletion records (rule 114). A stream's last part before each fork of the log stays hollow,
    to show what the stream and its tag had reached there. So do the parts with kept ids (rule 137).
 3. **Prune** removes the superseded moves of marks (rule 115).
-4. **Prune timers** removes the superseded timer records and their marks (rule 125). Clearing removes them
-   at once for a deletion that removes timers or the event of one. The empty record of a deletion stays
-   as long as the deletion's own record, because a backup may still hold the timers that it cancelled.
+4. **Prune timers** removes the superseded timer records and their marks (rule 125). If a deletion removes
+   timers, or the event of a fired one, clearing removes those records at once. A deletion that cancels all
+   timers leaves an empty timer record. That stays as long as the deletion record, because a backup may
+   still hold the cancelled timers.
 
 The first two passes stop before a record that waits for a backup (rule 117). The later records that do not
 wait are cleared ahead of the cursor, so that erasures and retention still take effect.
@@ -18,13 +23,8 @@ wait are cleared ahead of the cursor, so that erasures and retention still take 
 Every step is idempotent and stores its progress atomically with its changes, so a crash only repeats work.
 
 Each pass first *collects* the indexes of the affected entries, and then rewrites them with `_scavenged`. A
-`piece` is an index row that locates one part, here usually a deletion record.
-
-A *part* is the events that one append adds to one stream. A hollow part keeps their versions, types and
-first id, so that a retry is recognized during the deduplication *window*. Fillers and gaps only occupy
-positions and log indexes. A *mark* is a named, indexed number in a partition, called its `position`. A
-*move* sets it. An `ordinal` numbers an append within its entry. A *fork* is where a restore or recovery
-continued the log.
+`piece` is an index row that locates one part, here usually a deletion record. An `ordinal` numbers an
+append within its entry.
 """
 
 from __future__ import annotations
@@ -173,9 +173,9 @@ class Scavenge:
         wait: BackupWait | None = None,
         examined: int = 0,
     ) -> None:
-        """Only moves dated `prune_until_us` or earlier displace others, and pruning examines about
-        `prune_entries_max` entries. With `is_thorough`, timer records are pruned like moves. `examined`
-        comes from the previous run, and only saves work."""
+        """Only moves dated `prune_until_us` or earlier supersede others, and pruning examines about
+        `prune_entries_max` entries. Superseded timer records also stay for the window, unless the run
+        `is_thorough` (rule 125). `examined` comes from the previous run, and only saves work."""
         self.examined = examined
         """The last version of the deletion stream that was cleared ahead of the cursor, or left to wait."""
         self.progress = progress_of(store, partition)
@@ -197,21 +197,22 @@ class Scavenge:
             self._until_us["timers"] = max(prune_until_us, self._entry(barrier.index).timestamp_us)
         self._prune_entries_max = prune_entries_max
         self._pruned = {cursor: min(getattr(self.progress, cursor), bound) for cursor in self._until_us}
-        """The moves up to these indexes displace earlier ones."""
+        """The moves up to these indexes supersede earlier ones."""
         self._timers_cleared: dict[str, int] = {}
-        """By a stream's timer mark, the index of a deletion that displaces its earlier timer records."""
+        """By a stream's timer mark, the index of a deletion that supersedes its earlier timer records."""
         self._replaced: set[tuple[int, int]] = set()
         """The index and ordinal of each deletion record that a collected one `replaces`."""
         self._replaced_after: dict[tuple[str, int], int] = {}
-        """By a collected record's mark and index, where its search ended. A later search skips to there."""
+        """By a collected record's mark and index, the index at which `_collect_replaced` stopped for it.
+        The search for a later record skips to there."""
         self._deleted_by_user: dict[str, int] = {}
         """By stream, the first version that the newest collected deletion by a user leaves."""
         self._wait = wait
-        self._current = DeletionView(store, partition, bound)
+        self._clearable = DeletionView(store, partition, bound)
         """The deletion states by which data is cleared: those before the first record that waits for a
         backup."""
         self._ahead: dict[str, DeletionState] = {}
-        """By stream, the state that overrides `_current` during `_clear_ahead`."""
+        """By stream, the state that overrides `_clearable` during `_clear_ahead`."""
         self._expired = DeletionView(store, partition, 0)
         """The states as of the newest record that is outside the deduplication window."""
         self._fork_ends = [fork.after for fork in forks_in(store.load(partition).configurations)]
@@ -232,11 +233,11 @@ class Scavenge:
     # -- finding the affected entries
 
     def _find_waiting(self, wait: BackupWait) -> Iterator[None]:
-        """Move `_current` back to before the first record that waits for a backup."""
+        """Move `_clearable` back to before the first record that waits for a backup."""
         for piece in self._records_after(self.progress.cleared):
             record = self._record_at(piece) if piece.timestamp_us in wait.period_us else None
             if record and wait.holds(*record):
-                self._current = DeletionView(self._store, self._partition, piece.index - 1)
+                self._clearable = DeletionView(self._store, self._partition, piece.index - 1)
                 return
             yield
 
@@ -263,7 +264,7 @@ class Scavenge:
         """Whether this is a truncation by retention that follows a user's waiting deletion of the same
         stream. States are cumulative, so clearing it would also remove the events that wait (rule 109)."""
         # Retention alone has deleted the versions from `expired_from` on, and a user the one before.
-        return state.expired_from > self._current.state_of(command.stream).first_version
+        return state.expired_from > self._clearable.state_of(command.stream).first_version
 
     def _collect_ahead(self, piece: StreamSlice, command: Deletion, indexes: set[int]) -> Iterator[None]:
         """Like `_collect`, for a record ahead of the cursor. Its stream's state goes into `_ahead`."""
@@ -273,7 +274,7 @@ class Scavenge:
             return
         state = self._ahead[stream] = state_at(self._store, self._partition, stream, piece.index)[0]
         if command.operation == "erase":  # it also covers the deleted events that wait
-            first, last = self._current.state_of(stream).first_version, state.first_version - 1
+            first, last = self._clearable.state_of(stream).first_version, state.first_version - 1
             # An erasure without `versions` covers the whole stream.
             ranges = [(max(low, first), min(high, last)) for low, high in command.versions or [(1, last)]]
             indexes.update((yield from self._indexes_of(stream, ranges)))
@@ -302,7 +303,7 @@ class Scavenge:
             due = [
                 piece
                 for piece in self._slices(self._stream, done + 1, _RECORDS_AT_ONCE)
-                if piece.index <= self._current.bound
+                if piece.index <= self._clearable.bound
                 and (not forgets or piece.timestamp_us <= self._forget_until_us)
             ]
             for at, piece in enumerate(due):
@@ -342,7 +343,7 @@ class Scavenge:
                 yield from self._collect_replaced(command, state, piece.index, indexes)
             if state.by_user:
                 if command.stream not in self._deleted_by_user:
-                    yield from self._collect_kept(command.stream, previous_index, indexes)
+                    yield from self._collect_previous_by_user(command.stream, previous_index, indexes)
                 self._deleted_by_user[command.stream] = state.first_version
             # Begin one version early: the previous deletion's last part has stayed hollow until now.
             ranges = [(max(1, previous.first_version - 1), state.first_version - 1)]
@@ -353,6 +354,7 @@ class Scavenge:
         removed = yield from self._indexes_of(command.stream, ranges)
         indexes.update(removed)
         if self._store.has_format_4:
+            # A truncation of events cancels no timer, but may delete the event of a fired one.
             clears_all = not command.only_truncates
             until = piece.index if clears_all else (yield from self._last_firing(command.stream, removed))
             yield from self._collect_timers(stream_mark(command.stream), until, indexes)
@@ -389,7 +391,7 @@ class Scavenge:
             yield
         self._replaced_after[name, index] = bound
 
-    def _collect_kept(self, stream: str, bound: int, indexes: set[int]) -> Iterator[None]:
+    def _collect_previous_by_user(self, stream: str, bound: int, indexes: set[int]) -> Iterator[None]:
         """Add the stream's records from `bound` back to the previous deletion by a user. That record was
         kept for `--before-deletion`, and a newer deletion by a user now supersedes it (rule 114)."""
         first_version = 0
@@ -456,16 +458,16 @@ class Scavenge:
     def _rewrite(self, indexes: Iterable[int]) -> Iterator[None]:
         """Scavenge the entries at these indexes, and store them in steps of bounded work."""
         changed: list[Entry] = []
-        current, expired = self._current, self._expired
+        clearable, expired = self._clearable, self._expired
         # A step ends when the lookup work of both views together exceeds `end`.
-        size, end = 0, current.end_of_step() + expired.work
+        size, end = 0, clearable.end_of_step() + expired.work
         for index in sorted(indexes):
             entry = self._entry(index)
-            for part, view in product(entry.parts, (current, expired)):
+            for part, view in product(entry.parts, (clearable, expired)):
                 self._state_of(part, view)  # this fills the view's cache, and can read another entry
-                if current.work + expired.work > end:
+                if clearable.work + expired.work > end:
                     self._write(changed)
-                    changed, size, end = [], 0, current.end_of_step() + expired.work
+                    changed, size, end = [], 0, clearable.end_of_step() + expired.work
                     yield
             size += entry.memory_bytes
             new = self._scavenged(entry) if entry.kind == EVENTS else entry
@@ -508,12 +510,12 @@ class Scavenge:
 
     def _scavenged(self, entry: Entry) -> Entry:
         """The entry without what is obsolete, or `entry` itself if that is nothing."""
-        every, at = entry.located_parts(), 0
+        all_parts, at = entry.located_parts(), 0
         appends: list[NewAppend] = []
         for ordinal, append in enumerate(entry.appends):
-            located = every[at : at + len(append.parts)]
+            located = all_parts[at : at + len(append.parts)]
             at += len(located)
-            appends.append(self._append(entry, ordinal, append, located))
+            appends.append(self._scavenged_append(entry, ordinal, append, located))
         # An entry without marks whose parts are all fillers becomes a gap.
         if not any(new.append.marks or not all(map(is_filler, new.append.parts)) for new in appends):
             return make_gap(entry, entry.index, entry.first_position)
@@ -530,7 +532,7 @@ class Scavenge:
             rewritten=True,
         )
 
-    def _append(
+    def _scavenged_append(
         self, entry: Entry, ordinal: int, append: Append, located: Sequence[LocatedPart]
     ) -> NewAppend:
         """One append without its obsolete marks, timer records and data."""
@@ -562,19 +564,19 @@ class Scavenge:
             return NewAppend(append_with(tuple(filler(part.count) for part in parts), marks, timers), ())
         cleared = [
             _cleared(
-                entry, each, self._ahead.get(each.part.stream) or self._state_of(each.part, self._current)
+                entry, each, self._ahead.get(each.part.stream) or self._state_of(each.part, self._clearable)
             )
             for each in located
         ]
-        data = tuple(packed for _, every in cleared for packed in every)
+        data = tuple(packed for _, chunks in cleared for packed in chunks)
         return NewAppend(append_with(tuple(part for part, _ in cleared), marks, timers), data)
 
     def _is_superseded(self, name: str, index: int, ordinal: int) -> bool:
         """Whether a later move of the mark, within the range that its pass has reached, replaces this
         one."""
         # All marks of a timer record are superseded together, by its stream's next timer record.
-        if own := stream_mark_of(name):
-            name, bound = own, max(self._pruned["timers"], self._timers_cleared.get(own, 0))
+        if record_mark := stream_mark_of(name):
+            name, bound = record_mark, max(self._pruned["timers"], self._timers_cleared.get(record_mark, 0))
         else:
             bound = self._expired.bound if name.startswith(DELETION_MARKS) else self._pruned["pruned"]
         newest = self._store.mark(self._partition, name, index_max=bound) if index <= bound else None

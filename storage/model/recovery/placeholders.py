@@ -133,8 +133,8 @@ class Placeholders:
             contents: list[_Content] = []
             for located in islice(located_parts, len(append.parts)):
                 contents += self._filled_part(entry, located)
-            heads = append_with(tuple(part for part, _ in contents), append.marks, append.timers)
-            appends.append(NewAppend(heads, tuple(chunk for _, data in contents for chunk in data)))
+            new_append = append_with(tuple(part for part, _ in contents), append.marks, append.timers)
+            appends.append(NewAppend(new_append, tuple(chunk for _, data in contents for chunk in data)))
         if tuple(new.append for new in appends) == entry.appends:
             return [entry]
         return [_entry_like(entry, entry.index, entry.first_position, appends)]
@@ -190,7 +190,7 @@ def placeholders(stream: str, versions: range, tag_number: int) -> Iterator[_Con
     for offset in range(0, len(versions), _PART_EVENTS_MAX):
         first, count = versions[offset], min(_PART_EVENTS_MAX, len(versions) - offset)
         number = tag_number + offset if tag_number else 0
-        yield _erased(Part(stream, first, count, _id_of(stream, first), number, (LOST,), ()))
+        yield _erased(Part(stream, first, count, _id_of(stream, first), number, types=(LOST,), chunks=()))
 
 
 def _erased(hollow: Part) -> _Content:
@@ -225,8 +225,8 @@ class _Need(NamedTuple):
 def _allocate(
     forgotten: Sequence[Forgotten], free: Iterable[range], bounds: Callable[[Forgotten], range]
 ) -> tuple[list[_Allocation], list[Forgotten]]:
-    """Give each version a number within its `bounds`, from the ascending `free` ranges. No bound may lie
-    inside a free range. Returns the allocations, and the versions that get none.
+    """Give each version a number within its `bounds`, from the ascending `free` ranges. Each free range
+    must lie wholly inside or outside those bounds. Returns the allocations, and the versions that get none.
 
     This is earliest-deadline-first scheduling, which succeeds if any allocation does.
     """

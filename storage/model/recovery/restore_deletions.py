@@ -181,7 +181,7 @@ class _RestoredScan:
     def read(self, entry: Entry) -> None:
         if entry.kind == GAP and entry.count:
             self._last_hole = entry.first_position
-        if entry.has_format_5:  # rule 110
+        if entry.has_format_5:  # only such an entry can archive erasures (rule 110)
             for append in entry.appends:
                 self.archive_marks.update(
                     (mark.name, mark) for mark in append.marks if archives(append.marks)
@@ -299,7 +299,8 @@ class LogRepair:
         )
 
     def streams_with_tail(self) -> list[str]:
-        """`missing` omits such a stream if a deletion before the point covers its tail."""
+        """The streams for which `appends` writes a tail. `missing` may not list them all, because a
+        deletion before the point can cover a tail."""
         return sorted(name for name, stream in self._streams.items() if stream.tail)
 
     def filled(self, entry: Entry) -> list[Entry]:
@@ -320,12 +321,12 @@ class LogRepair:
                 outcome = applied(command, state, stream.last_version)
                 if not isinstance(outcome, DeletionState):
                     raise outcome
+                # The restore writes this record, so it must not count as a user's (rule 109).
                 state = replace(outcome, by_user=False) if outcome.by_user else outcome
                 record_number += 1
                 marks = record_marks(name, record_number, state, archive_marks.get)
-                archive_marks.update(
-                    (mark.name, mark) for mark in marks[1:]
-                )  # the first points to the record
+                # The first mark points to the record, and the others are bitmaps.
+                archive_marks.update((mark.name, mark) for mark in marks[1:])
                 yield self._record(marks, next(event_ids), command, state)
 
     def _tail_appends(
@@ -343,7 +344,13 @@ class LogRepair:
             last_tag_numbers[tag] = tag_number + count - 1
         if is_deleted:
             hollow = Part(
-                name, stream.last_version, 1, next(event_ids), tag_number, (stream.last_type,), ()
+                name,
+                first_version=stream.last_version,
+                count=1,
+                first_id=next(event_ids),
+                first_tag_number=tag_number,
+                types=(stream.last_type,),
+                chunks=(),
             )
             yield NewAppend(Append((hollow,)), ())
         else:

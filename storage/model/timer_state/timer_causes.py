@@ -12,7 +12,9 @@ Causes are compared as `Stamp`s. A change for event 5, compared with one for the
     3-7   `overlaps` it: the order of the two changes is unknown
     6-9   `precedes` it, and also `overlaps` it, because event 5 had been delivered by then
 
-`overlaps` needs one event that had been delivered by then. `is_within` and `is_covered_by` need all.
+`a.overlaps(b)` says that any event of `a` had been delivered when `b` was made. `is_within` and
+`is_covered_by` say that all had. `a.including(b)` is `a`, extended to the events that `b` covers. A cause
+`is_in_order` if all earlier events were handled before its call.
 
 A cancellation is skipped if the consumer has already made one for the same or later events, or if the timer
 belongs to a later event and has fired. Other changes are made. Three cases need more:
@@ -142,7 +144,7 @@ class Row(NamedTuple):
         """The row with its stamps ending at `cause`. If event 4 repeats the last change of the batch 1-9,
         that batch has changed nothing for the events 5 to 9."""
         changed = cause.replacing(self.changed)
-        end = changed.including(NEVER)
+        end = changed.including(NEVER)  # the same stamp without the positions before its call
         frontier = end if self.frontier.ends_with(self.changed) else cause.including(self.frontier)
         batch_has_cancelled = self.cancelled.call == self.changed.call
         cancelled = end if batch_has_cancelled and not self.unclaimed else self.cancelled
@@ -316,6 +318,7 @@ class HandlerChange(NamedTuple):
             return row
         if not self.finds_own_timer():
             return row._replace(displaced_other=current.state)
+        # Of several displaced timers of this consumer, the row keeps the one for the latest event.
         if self.may_precede_own_timer() and old.changed.last >= old.displaced_for:
             return row._replace(displaced=current.state, displaced_for=old.changed.last)
         return row

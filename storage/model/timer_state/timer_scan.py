@@ -41,7 +41,7 @@ class StepEnds(Exception):
 
 class TimerScan:
     """Caches the answers of one append's earlier steps. Discard it when the leader changes, because the
-    new leader may write other records at the same log positions."""
+    new leader may write other records at the same log indexes."""
 
     def __init__(self) -> None:
         self._found: dict[tuple[object, str], tuple[MarkAt | None, Any]] = {}
@@ -78,7 +78,7 @@ class TimerScan:
             answers[stream] = answer(stream)
             yield
         for stream in streams:
-            if stream not in answers:
+            if stream not in answers:  # an earlier step has answered
                 mark, found = self._found[question, stream]
                 answers[stream] = found if mark == log.mark(stream_mark(stream)) else answer(stream)
                 yield
