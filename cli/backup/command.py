@@ -215,7 +215,7 @@ def verify(destination: str, wanted: str | None, as_json: bool) -> int:
         newest = intact[-1]
         _warn_of_archived(f"backup {newest}", archive.archived(archive.manifest(newest).segments()))
     if wanted is None:
-        for backup_id in archive.lost():
+        for backup_id in archive.lost():  # these have segments, but no manifest
             findings[backup_id] = Findings(faults=[f"{BACKUPS}/{backup_id}.json is missing"], archived=[])
     is_intact = len(intact) == len(findings)
     if as_json:
@@ -300,7 +300,7 @@ def prune(
     removes_something = plan.backups or plan.unfinished or plan.files or outcome.purged
     if removes_something and not dry_run:
         if not yes:
-            note(f"this removes {_removal(plan, outcome.purged)}")
+            note(f"this removes {_describe_removal(plan, outcome.purged)}")
             confirm("Remove them?")
         plan = archive.prune(plan)
         purged = archive.purge_versions() if purge_versions else 0
@@ -355,8 +355,8 @@ class _Pruned(NamedTuple):
         }
 
     def lines(self, *, dry_run: bool) -> Iterator[str]:
-        yield f"{'would remove' if dry_run else 'removed'} {_removal(self.plan, self.purged)}"
-        yield _describe(self.in_backups)
+        yield f"{'would remove' if dry_run else 'removed'} {_describe_removal(self.plan, self.purged)}"
+        yield _describe_kept_backups(self.in_backups)
         yield from _describe_retained(self.retained, dry_run=dry_run)
 
     def require_clean(self, before_us: int) -> None:
@@ -377,7 +377,7 @@ def _preview(archive: Archive, plan: Pruning, *, purge_versions: bool) -> _Prune
     return _Pruned(plan, purged, retained._replace(versions=staying), archive.remains(plan))
 
 
-def _removal(plan: Pruning, purged: int) -> str:
+def _describe_removal(plan: Pruning, purged: int) -> str:
     versions = f", and {pluralize(purged, 'noncurrent version')}" if purged else ""
     return (
         f"{len(plan.backups)} complete and {pluralize(len(plan.unfinished), 'unfinished backup')}, and"
@@ -403,7 +403,7 @@ def _describe_retained(retained: Retained, *, dry_run: bool) -> Iterator[str]:
         yield f"it is unknown whether the bucket keeps removed data: {reason}"
 
 
-def _describe(remains: Remains) -> str:
+def _describe_kept_backups(remains: Remains) -> str:
     time = rfc3339(remains.clean_before_us)
     if not remains.may_hold_deleted:
         return f"the kept backups hold no data that was deleted before {time}"

@@ -179,13 +179,14 @@ def deleted_since(manifests: Iterable[Manifest]) -> int | None:
 def _clean_before(segment: Segment, backup_id: str, backup_cut: Moment, ahead: set[PeriodAhead]) -> int:
     """The time before which a segment holds no deleted data, or 0 if a wrong clock makes it unknown.
 
-    `cleared_before` is a node's timestamp, so it is trusted only up to the time at which the segment was
-    copied. `backup_id` and `backup_cut` belong to a backup that lists the segment.
+    Suppose that a segment was copied at 10:00, and a node's fast clock dates its `cleared_before` 11:00.
+    The segment still holds what was deleted at 10:30, so the result is at most 10:00.
+    `backup_id` and `backup_cut` belong to a backup that lists the segment.
     """
     clean_us, uncleared_index = segment.cleared_before
-    is_written_by_backup = backup_id in segment.name
-    if segment.cut or is_written_by_backup:
-        copied = segment.cut or backup_cut
+    is_from_this_backup = backup_id in segment.name
+    if segment.cut or is_from_this_backup:
+        copied = segment.cut or backup_cut  # release 0.4 records no cut in a segment
         is_ahead = clean_us > copied.timestamp_us or any(
             period.clock_us < clean_us < period.log_us for period in ahead
         )
@@ -282,7 +283,7 @@ def _entries_in(content: bytes) -> Iterator[Entry]:
 def may_be_rewritten(entry: Entry) -> bool:
     """Whether scavenging may have changed the entry.
 
-    `needs_deletions` is set on gaps, rewritten entries and entries with deletion records. Of those, an
+    `needs_deletions` is set on gaps, rewritten entries and entries with deletion or timer records. Such an
     entry is known to be unchanged only if each of its appends still has the mark of a deletion record.
     """
     return entry.needs_deletions and (

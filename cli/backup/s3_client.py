@@ -90,7 +90,7 @@ class _Incomplete(Exception):
     """A response with the status 200 lacks a part."""
 
 
-_BROKEN = (
+_TRANSPORT_ERRORS = (
     _Incomplete,
     ResponseParserError,
     exceptions.ConnectionError,
@@ -122,7 +122,7 @@ class S3Client:
 
         def whole_page(send: Callable[..., Any]) -> Any:
             page = send()
-            if "IsTruncated" not in page:  # `prune` must never take this for an empty folder
+            if "IsTruncated" not in page:  # `prune` must never take such a response for an empty folder
                 raise _Incomplete("the response is not a listing")
             return page
 
@@ -141,7 +141,7 @@ class S3Client:
         """The content of an object. A download that breaks continues where it stopped."""
         content, etag = bytearray(), None
 
-        def rest(send: Callable[..., Any]) -> bytes:
+        def fetch_rest(send: Callable[..., Any]) -> bytes:
             nonlocal etag
             # Fetch the last byte again. If all bytes have arrived, the range would otherwise be empty,
             # which is an error.
@@ -158,7 +158,7 @@ class S3Client:
                     content.extend(chunk)
             return bytes(content)
 
-        return self._retrying("get_object", {"Key": key}, rest, progress=content.__len__)
+        return self._retrying("get_object", {"Key": key}, fetch_rest, progress=content.__len__)
 
     def _retrying(
         self,
@@ -185,7 +185,7 @@ class S3Client:
                     permission = _PERMISSIONS[operation] + ("Version" if "VersionId" in arguments else "")
                     raise self._refusal(what, permission, status, code, reason) from None
                 advice = "The store is overloaded or failing; try again later"
-            except _BROKEN as error:
+            except _TRANSPORT_ERRORS as error:
                 reason = " ".join(str(error).split()).rstrip(".")[:300]
                 if "CERTIFICATE_VERIFY_FAILED" in str(error):
                     raise OSError(f"{what} failed: {reason}. Name its CA in $AWS_CA_BUNDLE") from None

@@ -22,8 +22,7 @@ from allsource.storage.model.stream_names.groups import (
     mark_of_group,
 )
 
-_MARKS = mark_of_group("")
-"""The common prefix of the names of groups' marks."""
+_GROUP_MARK_PREFIX = mark_of_group("")
 
 
 def groups_in(restored: Iterable[Entry]) -> set[str]:
@@ -66,8 +65,8 @@ class _PartitionScan:
         self._last_missing: dict[str, int] = {}
         """By stream, the position of its last missing event, if the log still has that event's part."""
         self._last_unattributed = 0
-        """The last position in a filler or a gap. These name no stream (rule 113), so this is the highest
-        position that a missing event without a part can have had."""
+        """The last position in a filler or a gap, which name no stream (rule 113). A missing event whose
+        part is gone may have been anywhere up to here."""
         self._parked: dict[str, dict[int, bool]] = {}
         """By group and position, whether the parked event is missing."""
 
@@ -76,7 +75,9 @@ class _PartitionScan:
         if entry.kind == GAP and entry.count:
             self._last_unattributed = entry.next_position - 1
         for append in entry.appends:
-            self._marks.update((mark.name, mark) for mark in append.marks if mark.name.startswith(_MARKS))
+            self._marks.update(
+                (mark.name, mark) for mark in append.marks if mark.name.startswith(_GROUP_MARK_PREFIX)
+            )
         for located in entry.located_parts():
             part = located.part
             _, last = self._missing.get(part.stream, (0, 0))  # no part has version 0
@@ -92,7 +93,6 @@ class _PartitionScan:
                     )
 
     def _is_link_to_missing_event(self, link: Event) -> bool:
-        """Whether this *link*, a record by which a group parks an event, points to a missing event."""
         if (event := parked_event(link)) is None or event.stream not in self._missing:
             return False
         first, last = self._missing[event.stream]

@@ -60,7 +60,7 @@ async def _takes_no_backups(target: Target, cluster: ClusterStatus) -> bool:
 
 
 async def waiting_deletions(target: Target, cluster: ClusterStatus) -> Waiting:
-    """Merge the reports of the nodes that are not down. Each deletion is on several replicas."""
+    """Merge the reports of the nodes that are not down. A deletion on several replicas counts once."""
     reports: list[dict[str, Any]] = []
     failures: dict[str, str] = {}
 

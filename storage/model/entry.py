@@ -7,8 +7,8 @@ and the chunks with their events::
     format         u8    2; 3 for a record that holds a deletion or that scavenging wrote; 4 with labels
                          or timers; 5 with archived erasures
     kind           u8    EVENTS, NOOP, CONFIG or GAP; others are rejected, not skipped
-    flags          u8    0, or 1 for a record of format 4 that would have format 3 without its labels;
-                         1 in format 5
+    flags          u8    0 in formats 2 and 3, and 1 in format 5. In format 4, 1 if the record holds a
+                         deletion or timers, or scavenging wrote it
     partition      u16
     term           u64
     index          u64   from 1; for a GAP, the last index that it stands for
@@ -42,8 +42,8 @@ run of committed entries of one term that hold nothing any more.
 Format 4 adds labels and timer records (`timer_records`), and is used only for records that have one of
 them. A hollow part has no labels. Timer records need scavenging, so they set the flag, as deletions do.
 
-Format 5 has the layout of format 4. It marks a record that archives erased versions (`erasure_archive`),
-which an earlier release would serve again.
+Format 5 has the layout of format 4. It marks a record that archives erased versions (`erasure_archive`).
+An earlier release must reject that record, or it would serve the erased events again.
 
 The same bytes go to disk, to the followers and (the chunks) to readers: an entry is encoded once, by the
 leader. A follower decodes the heads, which its indexes need, never the events.
@@ -94,7 +94,7 @@ EVENTS = 1
 NOOP = 2
 CONFIG = 3
 GAP = 4
-_KINDS = frozenset((EVENTS, NOOP, CONFIG))
+_KINDS = frozenset((EVENTS, NOOP, CONFIG))  # those that format 2 allows
 
 FORMAT = 2
 FORMAT_WITH_DELETIONS = 3
@@ -320,17 +320,17 @@ class Entry(NativeStruct, eq=False, gc=False):
 
     @property
     def needs_deletions(self) -> bool:
-        """Whether only a version that supports deletion can read the record."""
+        """Whether it needs format 3's features: it is a gap, is rewritten, or has deletions or timers."""
         return _needs_deletions(self.record)
 
     @property
     def has_format_4(self) -> bool:
-        """Whether it may have labels or timer records, so that no version before format 4 can read it."""
+        """Whether it may have labels or timer records, so that no release before format 4 can read it."""
         return self.record[_FORMAT_AT] >= FORMAT_WITH_LABELS
 
     @property
     def has_format_5(self) -> bool:
-        """Whether it archives erased versions, so that only a version with format 5 can read it."""
+        """Whether it archives erased versions, so that only a release with format 5 can read it."""
         return self.record[_FORMAT_AT] == FORMAT_WITH_ARCHIVES
 
     @property
@@ -471,7 +471,7 @@ def make_entry(
             if new.append.marks:
                 if type(new.append) is TimedAppend:
                     form, has_format_4 = FORMAT_WITH_DELETIONS, True
-                elif _is_deletion(new.append.marks[0]):
+                elif _is_deletion(new.append.marks[0]):  # a deletion's mark comes first
                     form = FORMAT_WITH_DELETIONS
             chunks += new.data
         payload = pack(heads)
@@ -631,6 +631,7 @@ def _fault_of(appends: tuple[Append, ...], record: bytes, end: int, count: int) 
                 after = at + stored_size
                 if crc32(record[at:after]) != head.crc32:
                     return f"a chunk of {stream!r} fails its CRC"
+                # Only a chunk with a single event may exceed `CHUNK_RAW_MAX`.
                 if (raw_size > CHUNK_RAW_MAX and head.count > 1) or (
                     raw_size != stored_size and head.codec == PLAIN
                 ):

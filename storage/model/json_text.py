@@ -32,7 +32,7 @@ DEPTH_MAX = 10_000
 """The deepest nesting allowed. From Python 3.14 on, only a thread's stack size limits recursion, so
 `limit_depth` must count the levels."""
 _COUNTS_DEPTH = sys.version_info >= (3, 14)
-_SQUARE = bytes.maketrans(b"{}", b"[]")
+_BRACES_TO_BRACKETS = bytes.maketrans(b"{}", b"[]")
 _NOT_STRUCTURE = bytes(set(range(256)) - set(b'"[]{}'))
 
 
@@ -145,7 +145,7 @@ def check_json(raw: bytes, what: str, first_line: int = 1) -> None:
     """Raise `InvalidRequest`, with the error's location, unless the bytes are one JSON value in UTF-8.
     `first_line` is the line of a file on which they begin."""
     if not kernels.is_json(raw):
-        _parse(raw, what, _LENIENT, first_line)  # locates the error, and accepts escaped lone surrogates
+        _parse(raw, what, _SYNTAX_ONLY, first_line)  # locates the error; accepts escaped lone surrogates
 
 
 def limit_depth(value: bytes) -> None:
@@ -158,7 +158,7 @@ def is_too_deep(value: bytes) -> bool:
     """Whether a value that is JSON is deeper than `DEPTH_MAX`. To stay fast, it measures the depth only at
     every thousandth bracket, so up to 500 more levels can pass."""
     # Drop escaped backslashes and quotes. Then keep only quotes and brackets, with braces as brackets.
-    marks = value.replace(b"\\\\", b"").replace(b'\\"', b"").translate(_SQUARE, _NOT_STRUCTURE)
+    marks = value.replace(b"\\\\", b"").replace(b'\\"', b"").translate(_BRACES_TO_BRACKETS, _NOT_STRUCTURE)
     brackets = b"".join(marks.replace(b'""', b"").split(b'"')[::2])  # those outside strings
     # The change of depth over each 1000 brackets: the opening ones minus the closing ones.
     steps = (2 * brackets.count(b"[", at, at + 1000) - 1000 for at in range(0, len(brackets), 1000))
@@ -261,7 +261,7 @@ def _refuse_constant(name: str) -> NoReturn:
 _encode = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False, allow_nan=False).encode
 _encode_quickly = msgspec.json.Encoder().encode
 _STRICT = json.JSONDecoder(object_pairs_hook=_unique, parse_constant=_refuse_constant)
-_LENIENT = json.JSONDecoder(parse_int=str, parse_constant=_refuse_constant)
+_SYNTAX_ONLY = json.JSONDecoder(parse_int=str, parse_constant=_refuse_constant)
 """Accepts repeated keys, and integers of any length, which it leaves as text."""
 _skip = msgspec.json.Decoder(msgspec.Raw).decode
 """Checks the syntax of JSON without building its values."""

@@ -1,6 +1,6 @@
 """What an append's labels add to its validation, to its size, and to the comparison with a retry.
 
-A *part* is the events that one append adds to one stream. Each part has its own labels.
+Each part of an append has its own labels.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ def check_labels(streams: Sequence[str], labels: Sequence[Sequence[str]]) -> Non
 
 
 def check_labels_in_steps(streams: Sequence[str], labels: Sequence[Sequence[str]]) -> Iterator[None]:
-    """Like `check_labels`, but yields after each part."""
+    """Like `check_labels`, but yields after each part, so that the check of a large append can pause."""
     if len(labels) != len(streams):
         raise InvalidRequest(
             f"an append needs one list of labels for each of its {len(streams)} parts, not {len(labels)}"
@@ -81,10 +81,9 @@ def repeats_labels(
         by_event.setdefault(stream, []).extend([labels] * count)
     for part, chunks in zip(stored, content, strict=True):
         unchecked = by_event.get(part.stream, [])
-        # The retry's label lists for this part's events, except those that equal the stored list.
-        others = set(unchecked[: part.count]) - {part.labels}
-        kept = unpack_chunks(chunks) if others else []
-        if not all(may_have_had(part, kept, labels) for labels in others):
+        differing = set(unchecked[: part.count]) - {part.labels}
+        kept = unpack_chunks(chunks) if differing else []
+        if not all(may_have_had(part, kept, labels) for labels in differing):
             return False
         del unchecked[: part.count]
     return True

@@ -36,8 +36,7 @@ AUDIT_STREAM = "$audit"
 DELETIONS = "$deletions/"
 """The prefix of the streams of deletion records, one in each partition (`model.deletion.deletions`)."""
 ARCHIVE_MARKS = "$erased/"
-"""The prefix of the marks that hold erased versions (`model.deletion.erasure_archive`). A mark is a named,
-indexed number in a partition."""
+"""The prefix of the marks that hold erased versions (`model.deletion.erasure_archive`)."""
 DELETION_MARKS = "$deleted/"
 """The prefix of the marks that point to deletion records."""
 TIMER_MARKS = "$timers/"
@@ -163,9 +162,9 @@ def _check_characters(value: str, what: str) -> None:
 
 
 def hash_tag(stream: str) -> str:
-    """The part of the id that is hashed: the first non-empty `{tag}`, else the whole id.
+    """The part of the id that is hashed: the text between the first `{` and the first `}` after it.
 
-    As in Redis Cluster: the first `{` and the first `}` after it; an empty pair does not count.
+    As in Redis Cluster, the whole id is hashed if that text is missing or empty, even in `foo{}{bar}`.
     """
     start = stream.find("{")
     if start >= 0:

@@ -1,7 +1,8 @@
 """Checks that the input of `import` holds whole exports. Pure.
 
-Every section end counts the events and deletions before it, and says whether the export continues. So an
-export is whole if all counts are right, and its last line is a section end that does not continue.
+Every section ends in a cursor line, which counts the events and deletions before it, and says whether the
+export continues. An export is whole if all counts are right, and it ends in a *closing* cursor line: one
+that does not continue.
 """
 
 from __future__ import annotations

@@ -33,7 +33,7 @@ _COMPRESSION_SUFFIXES = frozenset(
 )
 """Suffixes that suggest compression, in lower case."""
 _BLOCK = 1 << 20
-_PACKED_BLOCK = 1 << 14
+_COMPRESSED_BLOCK = 1 << 14
 """The compressed bytes per decompression step. It is small, because 4 bytes can expand to 128 KiB."""
 _LAST_LINE_MAX = 1 << 18
 """An upper bound for the length of a cursor line."""
@@ -164,8 +164,8 @@ def _inspect_plain(file: BinaryIO, size: int) -> ExistingExport | None:
 
 
 def _section_end_offsets(file: BinaryIO, size: int) -> Iterator[int]:
-    """Yield the offsets of lines that look like section ends, last first. Event lines never contain a line
-    break."""
+    """Yield the offsets of lines that look like section ends, last first. An event's data cannot match,
+    because an event's line contains no line break."""
     begin = b'\n{"cursor"'
     end, overlap = size, b""
     while end > 0:
@@ -200,7 +200,7 @@ def _frames(file: BinaryIO) -> Iterator[tuple[bytes, bytes, int]]:
     # were read beyond the end of the previous frame.
     frame, first, last, rest = unpacker.decompressobj(), b"", b"", b""
     end = 0
-    while block := rest or file.read(_PACKED_BLOCK):
+    while block := rest or file.read(_COMPRESSED_BLOCK):
         end += len(block)
         try:
             text = frame.decompress(block)

@@ -1,8 +1,9 @@
 """`allsource export`: writes the events of a running cluster as JSON lines or Parquet files.
 
-A run notes where the partitions end (`now`), subscribes after the file's last cursor, and writes events
+A run notes where the partitions end (`until`), subscribes after the file's last cursor, and writes events
 until it reaches those ends. It then writes the new deletions and the timers (rule 133). Each section's last
-line stores the counts and cursors with which the next run continues.
+line stores the counts and cursors with which the next run continues. A finished run ends in the
+*closing line*: a section end without `continues`.
 """
 
 from __future__ import annotations
@@ -275,16 +276,16 @@ class Export:
             if str(path) == "-":
                 await self.write_to(client, sys.stdout.buffer)
                 return
-            now = await EndPositions.of(client, self._selection)
+            until = await EndPositions.of(client, self._selection)
             header = await self._header(client)
             with self._opened(path) as file:
                 existing = what_is_in(path, file)
                 if existing is None:
-                    await self._start_new(client, now, header, sink_for(path, file))
+                    await self._start_new(client, until, header, sink_for(path, file))
                     return
                 self._check_same(path, existing.header, header)
                 saved = existing.last_line
-                await now.check_history(client, self._selection, saved.after)
+                await until.check_history(client, self._selection, saved.after)
                 async with subscribed(client, self._selection, after=saved.after) as events:
                     self._events_in_file, self._deletions_in_file = saved.count, saved.deletions
                     self._deletion_cursor = dict(saved.deletion_cursor)
@@ -292,26 +293,26 @@ class Export:
                     self._ended_cursor = saved.ended_timers_cursor
                     self._barriers = saved.timer_barriers
                     sink = ResumedSink(path, file, existing.size)
-                    await self._write(client, header, events, now, sink, is_open=saved.continues)
+                    await self._write(client, header, events, until, sink, is_open=saved.continues)
 
     async def write_to(self, client: Client, file: BinaryIO) -> None:
         """Write a new, uncompressed export."""
-        now = await EndPositions.of(client, self._selection)
-        await self._start_new(client, now, await self._header(client), PlainSink(file))
+        until = await EndPositions.of(client, self._selection)
+        await self._start_new(client, until, await self._header(client), PlainSink(file))
 
     async def run_parquet(self, target: Target, path: Path) -> None:
         """Create or continue a Parquet export in a directory."""
         from allsource.cli.transfer.export_format.parquet import Dataset
 
         async with target.connect() as client:
-            now = await EndPositions.of(client, self._selection)
+            until = await EndPositions.of(client, self._selection)
             header = await self._header(client)
             with _locked_directory(path):
                 dataset = Dataset(path)
                 if dataset.header is not None:
                     self._check_same(path, dataset.header, header)
                 for saved in dataset.saved_cursors:
-                    await now.check_history(client, self._selection, saved)
+                    await until.check_history(client, self._selection, saved)
                 if dataset.cursor:
                     subscription = subscribed(client, self._selection, after=dataset.cursor)
                 else:
@@ -321,14 +322,14 @@ class Export:
                     dataset.begin(header, cursor)
                     try:
                         async with reporting_outages(events):
-                            async for exported, _, cursor in self._batches(events, now):
+                            async for exported, _, cursor in self._batches(events, until):
                                 if dataset.add(exported):
                                     self.written += await asyncio.to_thread(dataset.end_section, cursor)
                     finally:
                         self.progress.end()
                     self.written += await asyncio.to_thread(dataset.end_run, cursor, time.time_ns() // 1000)
                 await self._replace_deletions(client, header.partitions, deletions_path(path))
-                found = await pending_at(client, self._selection, now.numbers_in(cursor))
+                found = await pending_at(client, self._selection, until.numbers_in(cursor))
                 self.timers = len(found.timers)
 
     async def _replace_deletions(self, client: Client, partitions: int, path: Path) -> None:
@@ -347,8 +348,8 @@ class Export:
         try:
             await asyncio.to_thread(write_deletions, path, states)
         except OSError as error:
-            is_stale = await asyncio.to_thread(path.exists)
-            if states or is_stale:
+            has_outdated_file = await asyncio.to_thread(path.exists)
+            if states or has_outdated_file:
                 note(f"allsource: deletions are not exported: {path}: {error.strerror}")
         else:
             self.deleted_from = set(states)
@@ -368,12 +369,13 @@ class Export:
                     path.resolve().unlink(missing_ok=True)
                 raise
 
-    async def _start_new(self, client: Client, now: EndPositions, header: Header, sink: Sink) -> None:
+    async def _start_new(self, client: Client, until: EndPositions, header: Header, sink: Sink) -> None:
         async with subscribed(client, self._selection, start=self._start) as events:
             sink.write(other_bytes(header))
-            if now.missing(events.cursor):
+            # Only a file with a section end can be resumed, so write one before the first event.
+            if until.missing(events.cursor):
                 sink.end_section(self._section_end(events.cursor, continues=True))
-            await self._write(client, header, events, now, sink, is_open=True)
+            await self._write(client, header, events, until, sink, is_open=True)
 
     def _check_same(self, path: Path, existing_header: Header, header: Header) -> None:
         """Raise `InvalidRequest` unless this run continues the export in the file."""
@@ -381,6 +383,7 @@ class Export:
         foundings = {founding_digest(existing_header.export), founding_digest(header.export)} - {""}
         if existing_header.cluster_id != header.cluster_id or len(foundings) > 1:
             raise InvalidRequest(f"{path} has events of another store; name another file")
+        # A header's `events` are its filters. JSON has turned their tuples into lists.
         if existing_header.events != msgspec.json.decode(msgspec.json.encode(self._filters)):
             raise InvalidRequest(
                 f"{path} was exported with {_options(existing_header.events)}, but this command has"
@@ -399,23 +402,23 @@ class Export:
         )
 
     async def _batches(
-        self, events: Subscription, now: EndPositions, ids: DeletedIds | None = None
+        self, events: Subscription, until: EndPositions, deleted_ids: DeletedIds | None = None
     ) -> AsyncIterator[tuple[list[Event], list[DeletedEventsLine], str]]:
-        """Read the events up to `now`. For each batch, yield its events outside system streams, the lines
-        with the `ids` of its deleted events (rule 134), and its cursor."""
+        """Read the events up to `until`. For each batch, yield its events outside system streams, the lines
+        with the ids of its deleted events (rule 134), and its cursor."""
         cursor = events.cursor
-        total = now.missing(cursor)  # the distance from the cursor to `now`
+        total = until.missing(cursor)  # the distance from the cursor to `until`
         if not total:
             return
         async for batch in events.batches():
             deleted = []
-            if ids is not None and batch.deleted:
-                deleted = await ids.between(
-                    now.numbers_in(cursor), now.numbers_in(batch.cursor), batch.events
+            if deleted_ids is not None and batch.deleted:
+                deleted = await deleted_ids.between(
+                    until.numbers_in(cursor), until.numbers_in(batch.cursor), batch.events
                 )
             cursor = batch.cursor
             exported = [event for event in batch.events if not _is_system_event(event)]
-            missing = now.missing(batch.cursor)
+            missing = until.missing(batch.cursor)
             self.deleted += batch.deleted
             self.progress.passed(len(exported), 1 - missing / total)
             yield exported, deleted, cursor
@@ -430,11 +433,12 @@ class Export:
         for _, partition, _ in self._selection.sources(partitions):
             version, time_us = self._deletion_cursor.get(partition, (0, 0))
             records, newest, removals = await read_records(client, partition, partitions, version)
+            # After a restore, another record can have the version of the last exported one.
             is_replaced = any(one.version == version and one.timestamp_us != time_us for one in records)
             if newest < version or is_replaced:
                 raise HistoryChanged(f"partition {partition} has lost deletions", partition=partition)
-            selected = partial(self._selected_after, version)
-            yield partition, DeletionRecords(selected(records), newest, selected(removals))
+            select = partial(self._selected_after, version)
+            yield partition, DeletionRecords(select(records), newest, select(removals))
 
     def _selected_after(self, version: int, records: list[DeletionRecord]) -> list[DeletionRecord]:
         """The barriers, and the selected streams' records, after this version of the deletion stream."""
@@ -470,21 +474,21 @@ class Export:
         client: Client,
         header: Header,
         events: Subscription,
-        now: EndPositions,
+        until: EndPositions,
         sink: Sink,
         *,
         is_open: bool,
     ) -> None:
-        """Write one run: the events up to `now`, the deletions, and the timers (rule 133). `is_open` says
+        """Write one run: the events up to `until`, the deletions, and the timers (rule 133). `is_open` says
         that the file lacks its closing line. After a cancellation, the lines written so far stay valid."""
         output = _SectionWriter(sink, partial(self._section_end, continues=True), events.cursor, is_open)
         old_barriers = dict(self._barriers)
-        ids = DeletedIds(client, header.partitions, self._selection)
+        deleted_ids = DeletedIds(client, header.partitions, self._selection)
         if self.mentions_kept_ids and header.has_whole_streams:
-            await ids.advise(self._selection.sources(header.partitions))
+            await deleted_ids.advise(self._selection.sources(header.partitions))
         try:
             async with reporting_outages(events):
-                timers = await self._write_events(client, events, now, ids, output)
+                timers = await self._write_events(client, events, until, deleted_ids, output)
             cancelled = await self._write_deletions(client, header.partitions, timers, output)
             timers = await without_removed(client, timers, cancelled, header.partitions)
         except asyncio.CancelledError:
@@ -500,25 +504,25 @@ class Export:
         self,
         client: Client,
         events: Subscription,
-        now: EndPositions,
-        ids: DeletedIds,
+        until: EndPositions,
+        deleted_ids: DeletedIds,
         output: _SectionWriter,
     ) -> ExportedTimers:
-        """Write the events up to `now`, and return the timers that were pending after the last one. If that
-        event is inside an append that changed timers, `now` moves on to the end of the append."""
+        """Write the events up to `until`, and return the timers that were pending after the last. If that
+        event is inside an append that changed timers, `until` moves on to the end of the append."""
         while True:
-            async for exported, deleted, cursor in self._batches(events, now, ids):
+            async for exported, deleted, cursor in self._batches(events, until, deleted_ids):
                 output.cursor = cursor
                 text = b"".join(map(other_bytes, deleted)) + lines_of(StoredBatch.of_events(exported))
                 self._deletions_in_file += len(deleted)
                 self._events_in_file += len(exported)
                 self.written += len(exported)
-                output.write(text, may_end_section=bool(now.missing(cursor)))
-            numbers = now.numbers_in(output.cursor)
+                output.write(text, may_end_section=bool(until.missing(cursor)))
+            numbers = until.numbers_in(output.cursor)
             timers = await pending_at(client, self._selection, numbers, self._ended_cursor)
             if not timers.unfinished:
                 return timers
-            now.ends.update({source: numbers[source] + 1 for source in timers.unfinished})
+            until.ends.update({source: numbers[source] + 1 for source in timers.unfinished})
 
     async def _write_deletions(
         self, client: Client, partitions: int, timers: ExportedTimers, output: _SectionWriter

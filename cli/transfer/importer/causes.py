@@ -35,7 +35,7 @@ class CausalOrder:
 
     def __init__(self, sources: int, partitions: int) -> None:
         self.times = 0
-        """About how many distinct times the waiting items have."""
+        """About how many distinct times the waiting items have, for the warning about a slow import."""
         self.events = 0
         """How many events wait."""
         self.reused = ReusedIds(partitions)
@@ -44,11 +44,12 @@ class CausalOrder:
         self._partitions = partitions
         self._latest_by_source: dict[int, int] = {}
         self._database = sqlite3.connect("")  # deleted when it is closed, or the process ends
+        # Here, a *run* is consecutive items with one time, and not a run of `export`.
         self._database.execute("CREATE TABLE runs (time, items)")
         self._database.execute("CREATE INDEX by_time ON runs (time)")
 
     def add(self, items: Step) -> None:
-        """Queue items by their original times. `batches` drops the times, so that they get new ones."""
+        """Queue items by their original times. `batches` yields them without times, to get new ones."""
         events = [item for item in items if isinstance(item, Stored)]
         self.reused.add(events)
         self.events += len(events)
@@ -113,9 +114,9 @@ def _unpacked(packed: bytes) -> Step:
 def steps_of(runs: Iterable[tuple[int, Step]], sources: int, partitions: int) -> list[Step]:
     """Group `(time, items)` pairs, sorted by time, into steps.
 
-    Consecutive times share a step if they all go to one partition and fit into one append. An original
-    append is thus not split, which matters because a later import recognizes the events of one append by
-    their common timestamp (`stream_state.deleted_copies`).
+    Consecutive times share a step if they all go to one partition and fit into one append. The events of
+    one time are not split to fill a step: a later import recognizes an original append by its events'
+    common timestamp (`stream_state.deleted_copies`).
     """
     steps: list[Step] = []
     free_bytes = 0  # in the last step

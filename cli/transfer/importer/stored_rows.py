@@ -50,9 +50,7 @@ class StoredRows:
         self.complete: set[str] = set()
         """The streams that have all their rows."""
         self.shared: set[str] = set()
-        """The streams that lack a row of this input, and seem to have a row of another: an event with a
-        derived id that this input lacks. A timer's event has a similar id, so only the input's types
-        count."""
+        """The streams in which this input's new rows join those of another input, for the report."""
         self.late: list[LateRow] = []
         self._ids: dict[str, bytearray] = {}
         self._old: dict[str, bytearray] = {}
@@ -73,19 +71,20 @@ class StoredRows:
         """Read a stream, and match its events with the rows by id. An undeleted event has a new id,
         which begins with the `copy_key` of the row's id."""
         ids, old = set(_split(self._ids.pop(stream))), self._old.pop(stream, b"")
-        found, copied, is_shared = set[bytes](), set[bytes](), False
+        found, undeleted, is_shared = set[bytes](), set[bytes](), False
         with suppress(AccessDenied):
             if (head := await destination.head(stream)) is None:
                 return
             has_deletions = head.first_version > 1
-            copies = {copy_key(stream, each): each for each in ids} if has_deletions else {}
+            ids_by_copy_key = {copy_key(stream, each): each for each in ids} if has_deletions else {}
             async with aclosing(destination.events(stream, head.first_version, head.version)) as events:
                 async for event in events:
                     if event.id in ids:
                         found.add(event.id)
-                    elif original := copies.get(event.id[:COPY_KEY_BYTES]):
-                        copied.add(original)
+                    elif original := ids_by_copy_key.get(event.id[:COPY_KEY_BYTES]):
+                        undeleted.add(original)
                     elif is_derived(event.id) and event.type in self._types:
+                        # A row of another input. A timer's event has a similar id, so the type must fit.
                         is_shared = True
                     # Without old rows, none can be late, so the rest of a shared stream does not matter.
                     if len(found) == len(ids) or (is_shared and not old):
@@ -95,7 +94,7 @@ class StoredRows:
             elif is_shared:
                 self.shared.add(stream)
             partition = partition_of(stream, destination.partitions)
-            if late := _late_row(old, found | copied, partition, has_deletions=has_deletions):
+            if late := _late_row(old, found | undeleted, partition, has_deletions=has_deletions):
                 self.late.append(late)
 
 
@@ -107,7 +106,7 @@ def _split(ids: bytearray) -> Iterator[bytes]:
 def _late_row(
     old: bytes | bytearray, found: set[bytes], partition: int, *, has_deletions: bool
 ) -> LateRow | None:
-    """The stream's first late row. With deletions, a missing row before a stored one is not late."""
+    """The stream's first late row. With deletions, a missing row before a stored one counts as deleted."""
     rows = list(_OLD_ROW.iter_unpack(old))  # each is (id, time, line, item)
     present = [at for at, (id_, _, _, _) in enumerate(rows) if id_ in found]
     start = max(present, default=0) if has_deletions else 0

@@ -44,8 +44,8 @@ def field_id(stream: str, type_: str, row: Fields, field: str) -> bytes:
 
 
 def possible_ids(stream: str, type_: str, row: Fields) -> dict[bytes, str]:
-    """Maps each id that some `--id` could give the row to that field. Only `_FIELDS_MAX` fields are
-    tried."""
+    """Maps each id that some `--id` could give the row to that field, to detect a changed `--id`. Only
+    `_FIELDS_MAX` fields are tried."""
     found = {}
     # `scalars` adds nested strings and numbers by their dotted paths. Deeply nested ones are tried last.
     values = {**row, **scalars(row), **scalars(row, depth=_FIELDS_MAX)}

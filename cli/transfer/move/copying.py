@@ -43,7 +43,7 @@ async def copy_events(
         behind=False,
         skip_timers=True,
         keep_times=True,
-        sort=not has_same_partitions,
+        sort=not has_same_partitions,  # times must not decrease where partitions merge
         keep_ids=keeps_ids or None,  # None is the default, whereas False means `--forget-ids`
     )
     try:
@@ -64,6 +64,7 @@ async def copy_timers(file: BufferedReader, cluster: Client) -> None:
     """Import only the timers, because the streams may have changed since `copy_events`."""
     file.seek(0)
     timers = InputTimers(header_in(file.readline().rstrip()), partial=False)
+    # `events` tells the timer lists of several runs apart. This export has one run, so 0 will do.
     for number, line in enumerate(file, 2):
         if line.startswith(TIMER_LINES):
             timers.add(Record(line.rstrip(), Place(number)), events=0)

@@ -4,8 +4,7 @@ A group is created paused before the events are copied, and started after them. 
 but a read model's table still holds the old ones. So the group's definition gets an *origin*: the old and
 new ends of the partitions, with which a member converts the table's positions.
 
-A *mark* is a named position in a partition, with a generation. A member *claims* a partition by raising the
-generation of the group's marks there. A partition's *lineage* lists the restores and recoveries of its log.
+A member *claims* a partition by raising the generation of the group's marks there.
 """
 
 from __future__ import annotations
@@ -66,7 +65,7 @@ class MovedGroup:
         unless it was paused in the database."""
         client, name = self._cluster.client, self._name
         if await self._cluster.retrying(read_origin, client, name) is not None:
-            return
+            return  # an earlier run has started it
         await self._set_positions(ends, self._generation)
         new = [NewPartition(end, await _lineage(client, partition)) for partition, end in enumerate(ends)]
         origin = Origin(self._generation, await self._old_partitions(), new)
@@ -106,8 +105,8 @@ class MovedGroup:
             note(f"allsource: group {name!r} has {count}, which only the database lists")
         commits, skips = map(self._source.marks_named, (committed_mark(name), skip_mark(name)))
         for partition, _, position, end in self._state.partitions:
-            # `commits` mirrors the positions in the table. Once the group has committed or skipped events,
-            # its own `position` can be ahead of the table's.
+            # `commits` mirrors the positions in the table, and has generation 0 until it is first set. The
+            # group's own `position` is further if its last events were skipped or left the table unchanged.
             if commits[partition].generation or skips[partition].position:
                 position = min(position, commits[partition].position)
             discards = [event.position for event in discarded if event.partition == partition]

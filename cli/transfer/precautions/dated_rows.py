@@ -72,14 +72,14 @@ class _Match(NamedTuple):
     candidates: list[Candidate]
     """The unmatched events that are erased, or have the content of a missing row."""
     derived_ids: list[bytes]
-    """Those of the stream's events, in order."""
+    """All derived ids in the stream, in order."""
     has_lost: bool
-    has_rows: bool
-    """Whether the stream has one of the rows."""
+    """Whether the stream's first events are deleted."""
+    has_any_row: bool
 
     @property
     def may_have_lost_rows(self) -> bool:
-        return self.has_lost and not self.has_rows
+        return self.has_lost and not self.has_any_row
 
     @property
     def is_suspect(self) -> bool:
@@ -97,6 +97,7 @@ class DatedRows:
         self._suspects: dict[str, list[int]] = {}
         """By stream, the offsets of its rows in the temporary file."""
         self._has_stored_rows = False
+        """Whether any stream has a row of this input."""
         self._earliest_row_us = NUMBER_MAX
         self._warnings: dict[str, Stored] = {}
         """By message, a row that counts as new although it resembles a stored event."""
@@ -112,7 +113,7 @@ class DatedRows:
     async def find_suspects(self, destination: Destination) -> None:
         async def examine(stream: str) -> None:
             if match := await self._match(destination, stream):
-                self._has_stored_rows |= match.has_rows
+                self._has_stored_rows |= match.has_any_row
                 if match.is_suspect:
                     self._suspects[stream] = []
 
@@ -226,7 +227,7 @@ async def _match_events(destination: Destination, stream: str, head: Head, rows:
     missing = [at for at in range(start, len(row_ids)) if row_index.by_id[row_ids[at]] not in found]
     missing_ids, missing_contents = {row_ids[at] for at in missing}, {row_contents[at] for at in missing}
     candidates = [each for each in candidates if each.is_erased or each.content in missing_contents]
-    return _Match(missing_ids, unmatched_ids, candidates, derived_ids, has_lost, has_rows=bool(found))
+    return _Match(missing_ids, unmatched_ids, candidates, derived_ids, has_lost, has_any_row=bool(found))
 
 
 async def _check_deleted(destination: Destination, rows: list[Row], *, is_sorted: bool) -> None:

@@ -1,8 +1,9 @@
 """Recognizes a stream's missing rows among its stored events, after the input has changed (rule 140). Pure.
 
-An id cannot be reversed, but a guess can be tested. If `derived_id(guess, row)` is an event's id, that
-event came from the row, even if it is erased. `first_stored` guesses the row's earlier *predecessor*: the
-id before it. `EditedRows` looks for rows whose content has changed.
+Suppose that row A was imported as `derived_id(NO_ID, A)`, and the input is now X, A. A's id has changed
+with its *predecessor*, the id before it. `first_stored` guesses the old predecessor: if
+`derived_id(guess, A)` is an event's id, that event came from A, even if it is erased.
+`EditedRows` looks for rows whose content has changed.
 """
 
 from __future__ import annotations
@@ -72,7 +73,9 @@ def first_stored(
     for index, event in _pairs_by_content(rows, events):
         row = rows[index]
         is_proven = event.previous is not None and row.id_after(event.previous) == event.id
-        if is_proven or (may_guess and _time_fits(event, row, is_only_candidate=len(events) == 1)):
+        if is_proven or (
+            may_guess and _time_suggests_match(event, row, is_only_candidate=len(events) == 1)
+        ):
             stored_indexes.add(index)
         elif not event.is_erased and len(unproven) < _HASHES_MAX:
             unproven.add((index, event))
@@ -111,7 +114,7 @@ def _first_and_last(items: list[_Item]) -> list[_Item]:
     return items if len(items) <= 2 * _FROM_EACH_END else items[:_FROM_EACH_END] + items[-_FROM_EACH_END:]
 
 
-def _time_fits(event: Candidate, row: Row, *, is_only_candidate: bool) -> bool:
+def _time_suggests_match(event: Candidate, row: Row, *, is_only_candidate: bool) -> bool:
     if event.previous is None and is_only_candidate:  # no id can decide, so any later time counts too
         return event.time_us >= row.item.timestamp_us
     return not event.is_erased and event.time_us == row.item.timestamp_us

@@ -52,10 +52,10 @@ class Erasures:
         partition = partition_of(stream, self._destination.partitions)
         if partition not in self._deleted_counts:
             self._deleted_counts[partition] = {}
-            with suppress(AccessDenied):  # the report warns of undeleted labels
+            with suppress(AccessDenied):  # the report still warns of undeleted events with labels
                 if erased_us := await self._last_by_label_us():
-                    # Deletion records from before the deduplication window may be gone, so count the
-                    # deleted events no earlier than at its start.
+                    # Scavenging may have removed the records from before the deduplication window. For an
+                    # older erasure, count what was deleted when the window began.
                     until_us = max(erased_us, await self._destination.window_start_us())
                     self._deleted_counts[partition] = await self._destination.lost_until(
                         partition, until_us

@@ -1,9 +1,8 @@
 """The ids of deleted appends, as an export and an import carry them to another cluster (rule 134).
 
-A *part* is the events that one append adds to one stream. An export lacks deleted events, so the import
-sends a deletion that *skips* their versions (rule 106), and attaches the deleted parts. The leader writes
-them as *hollow* parts, which have versions, types and a first id, but no data. The destination then
-recognizes a retry of a deleted append, as the source does.
+An export lacks deleted events, so the import sends a deletion that *skips* their versions (rule 106), and
+attaches the deleted parts. The leader writes them as *hollow* parts, which have versions, types and a first
+id, but no data. The destination then recognizes a retry of a deleted append, as the source does.
 """
 
 from __future__ import annotations
@@ -47,8 +46,8 @@ class Remembered(NamedTuple):
     """The deleted parts that an imported deletion carries. They ascend, and lie in the versions that it
     skips.
 
-    The ids identify retries for a limited time after the deletion. An import can backdate the deletion,
-    and that time then counts from `from_us` instead.
+    The ids identify retries during the deduplication window, which normally starts at the deletion. If an
+    import backdates the deletion, the window starts at `from_us` instead.
     """
 
     parts: Annotated[tuple[DeletedPart, ...], Meta(max_length=PARTS_MAX)]

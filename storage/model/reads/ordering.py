@@ -75,8 +75,7 @@ class _Page:
     """The last round in which none of them existed, or 0."""
 
     @property
-    def is_gap(self) -> bool:
-        """Whether it has deleted events and no others."""
+    def has_only_deleted(self) -> bool:
         return self.deleted > 0 and not self.events
 
 
@@ -100,7 +99,7 @@ class _Partition:
         self.drained_in = 0
         """The last round whose read reached the partition's end."""
         self.known_end = self.known_in = 0
-        """A position, and the round by which it was known to be committed."""
+        """The positions up to `known_end` were known to be committed by round `known_in`."""
         self.first_end: int | None = None
         """Its last position when the reader began."""
 
@@ -108,8 +107,9 @@ class _Partition:
         """The lowest timestamp at which this partition may have an outstanding cause of the events known by
         round `known_in`; `_NEVER` if it can have none. Events that sort after the barrier must wait.
         Deleted events count as causes, so that they are reported before their effects."""
+        # Pages known by that round are sorted together with the effects, so they need no barrier.
         for page in self.pages:
-            if page.known_in > known_in or page.is_gap:
+            if page.known_in > known_in or page.has_only_deleted:
                 return _NEVER if is_later_round(page.absent_in, known_in) else page.from_us
         return _NEVER if is_later_round(self.drained_in, known_in) else self.floor_us
 
@@ -120,7 +120,7 @@ class _Partition:
         # At the bound's own timestamp, the partition number breaks the tie.
         cut = bisect_right if self.number <= bound_partition else bisect_left
         deleted = 0
-        while self.pages and not (page := self.pages[0]).is_gap:
+        while self.pages and not (page := self.pages[0]).has_only_deleted:
             count = cut(page.events, bound_us, key=_timestamp_of) if page.known_in <= known_in else 0
             if page.events and not count:
                 break
@@ -222,6 +222,7 @@ class OrderedMerge:
             size = size_of(span.events)
             if span.events:
                 partition.event_bytes = max(1, size // (len(span.events) + span.omitted))
+            # A span with deleted events stays whole, because `_cut` cannot divide their count.
             is_too_large = size > self._page_bytes and len(span.events) > 1 and not span.deleted
             if is_too_large:  # the events are larger than those before, so the rest is read again
                 span = _cut(span, self._page_bytes)
@@ -254,7 +255,7 @@ class OrderedMerge:
         if not holding:
             return None
         for partition in holding:
-            if partition.pages[0].is_gap:
+            if partition.pages[0].has_only_deleted:
                 page = partition.pop()
                 return Delivery([], {partition.number: page.next}, page.deleted)
         before = [each.released for each in holding]
@@ -266,7 +267,7 @@ class OrderedMerge:
         events: list[Event] = []
         deleted = 0
         # Release the events known by that round, and then those of the oldest held round, each up to the
-        # lowest barrier.
+        # lowest barrier. The second pass lets an old event overtake newer ones from a slower clock.
         for known_in in (confirmed, oldest) if oldest < confirmed else (oldest,):
             bound = min([(each.barrier_us(known_in), each.number) for each in self._all])
             taken: list[Event] = []

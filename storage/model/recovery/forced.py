@@ -48,9 +48,9 @@ def forced(
 ) -> PartitionWrite:
     """Return the write that makes `voters` the only voters of the log that `state` describes.
 
-    `why` is a text for the log. `term` is the highest term that an old voter may have reached. If the log
-    may have lost entries, pass the id of a new `history`, so that readers can detect reused positions.
-    `cause` says why that history begins: `FOUNDED` for a new store, or `CONTINUED` for an existing log.
+    `why` is a note that is stored in the entry. `term` is the highest term that an old voter may have
+    reached. If the log may have lost entries, pass the id of a new `history`, so that readers can detect
+    reused positions. That history's `cause` is `FOUNDED` for a new store, and otherwise `CONTINUED`.
     """
     term = max(term, state.hard.term, state.last_term) + 1
     fork = Fork(_last_certain_index(state), history, cause) if history else None

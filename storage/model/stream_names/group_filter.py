@@ -1,9 +1,9 @@
 """The filter that is stored with a consumer group, and what it allows a member to do.
 
-A member passes over the events that its filter excludes, and the group's position moves with it. So only a
-member whose filter covers the stored one may hold partitions. A wider filter replaces the stored one at
-once. Any other filter is stored only while no member is at work. A filter that a wider one has replaced is
-never stored again, because the restart of an old worker must not undo a deployment.
+Suppose that a group handles types A and B, and an old worker that selects only A restarts. It would move
+the group's position past the Bs. So only a member whose filter covers the stored one may hold partitions.
+A wider filter replaces the stored one at once. Any other filter is stored only while no member is at work.
+A filter that a wider one has replaced is never stored again, so the old worker cannot undo a deployment.
 
 A group also stores whether it is ordered. It becomes ordered only while no member is at work, and stays so
 until its filter is reset.
@@ -93,8 +93,8 @@ class FilterDecision(NamedTuple):
     """What a member does about the stored definition."""
 
     action: Literal["work", "wait", "conflict", "order_conflict", "superseded"]
-    """With `superseded`, the member waits because its filter was replaced by a wider one, although no other
-    member is at work."""
+    """The member fails with either conflict. With `superseded`, it waits even in a vacant group, because a
+    wider filter has replaced its own."""
     definition: Definition | None = None
     """The new definition that the member must store before it works, if any."""
 
@@ -112,8 +112,8 @@ def decide_filter(
     is_waiting: bool,
     is_ordered: bool,
 ) -> FilterDecision:
-    """Decide whether a member with the `wanted` filter and order may work. `is_waiting` says that it is
-    already waiting because of a wider filter, whose members may still be at work after a reset."""
+    """Decide whether a member with the `wanted` filter and order may work. If the filter is reset while the
+    member `is_waiting`, it waits until the group is vacant: members with a wider filter may be at work."""
     changes_order = stored.filter is not None and stored.ordered != is_ordered
     # An ordered group stays ordered, and an unordered one cannot change while others are at work.
     if changes_order and (stored.ordered or others == "busy"):
@@ -139,7 +139,7 @@ def _decide_by_filter(
         return FilterDecision(
             "work", Definition(member, wanted, (*stored.widened_from, current)[-WIDENINGS_MAX:])
         )
-    if others == "busy" and not current.covers(wanted):
+    if others == "busy" and not current.covers(wanted):  # neither filter covers the other
         return FilterDecision("conflict")
     if others != "vacant":
         return FilterDecision("wait")

@@ -74,7 +74,8 @@ class Reach(NamedTuple):
         return _event_at(self.point).position
 
     def action_for(self, cause: Stamp, consumer_partition: int) -> Action:
-        """The action for a change by another consumer of the group."""
+        """The action for a change by another consumer of the group. `DIVIDE` means that the reach may end
+        inside the batch, whose events must then be handled singly."""
         spans_partitions = cause.is_batch and consumer_partition == ALL_PARTITIONS
         if spans_partitions and self.partition != ALL_PARTITIONS:
             # It is unknown which events of the batch are in the partition of this reach.
@@ -144,6 +145,7 @@ def _superseded_key(row: Row) -> bytes:
 
 
 def _partition_in(key: bytes) -> int:
+    """A row's key is a digest of the group and the name, followed by the consumer's partition."""
     return int.from_bytes(key[GROUP_KEY_BYTES:]) & ~_IMPORTED
 
 
@@ -171,7 +173,7 @@ def exported(rows: Rows, *, may_have_forgotten: bool) -> bytes:
 def salvaged(rows: Rows, is_settled: Callable[[bytes], bool]) -> bytes:
     """The packed reaches that a restore can take from rows written after its point. `is_settled` says, by
     name key, that the name's timer has not changed since that point. Any later cancellation of that name
-    has then found no timer, so it can safely count as made."""
+    has then found no timer, so it can safely count as made. Imported rows (`NO_NAME`) are all taken."""
     unpacked = map(unpacked_row, rows.values())
     return packed_reaches(
         _reaches_of(row for row in unpacked if row.name_key == NO_NAME or is_settled(row.name_key))
