@@ -7,8 +7,8 @@ from typing import TypeAlias
 import msgspec
 
 NativeStruct: TypeAlias = msgspec.Struct
-"""The base of structs that are never packed, decoded, `replace`d or hashed by msgspec. In a compiled node
-they are C structs."""
+"""Marks a struct that the compiled build turns into a C struct. `node.compiled.lowering` finds this base
+by name. The result is no msgspec struct, so msgspec must never pack, decode, `replace` or hash it."""
 
 
 class PackedStruct(msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):

@@ -162,20 +162,23 @@ class Edition(NamedTuple):
 
 
 class FiredTimers(NamedTuple):
-    """What the source remembers of a stream's timers, as an import sends it (rule 139). Despite the name,
-    it also covers cancelled and replaced timers. In a request that sets copies, it only identifies their
-    source."""
+    """What the source remembers of a stream's fired, cancelled and replaced timers (rule 139).
+
+    Suppose that an import has copied the timer "remind", which then fires in the source. The next import
+    sends that name in `keys` and the timer in `ended`, which ends the copy. A request that sets
+    copies fills in only `stream`, `source`, `cleared` and `edition`.
+    """
 
     stream: str
     keys: NameKeys
-    """The names whose newest timer has fired."""
+    """The keys of the names whose newest timer has fired."""
     former_keys: NameKeys
     """The names that an earlier run of the export listed as fired, but the latest run does not."""
     number: Natural
     """Numbers the stream's successive states in the export. Without it, a state that equals an earlier one
     would be mistaken for a retry."""
     ended: SettingKeys
-    """The newest timer of each name, even if it is still pending. The import then also sets a copy."""
+    """The source's history: the newest timer of each name, even one that has not ended."""
     earlier: FormerKeys
     """The digests of older timers, which have left the source's history."""
     cancelled: NameKeys = ()
@@ -187,10 +190,10 @@ class FiredTimers(NamedTuple):
     the copies of timers that were exported before that deletion."""
     reaches: Reaches = b""
     edition: Edition | None = None
-    """Once this edition is imported, an older one can change only the `omitted` timers."""
+    """Keeps an older export from reviving timers: it can change only those that this one has `omitted`."""
     omitted: OmittedKeys = b""
     retired: FormerKeys = b""
-    """For each timer that is no longer pending, a digest that it shares with all its copies."""
+    """For each ended timer, a digest that it shares with its copies. The import ends those copies."""
 
 
 class Firing(NamedTuple):
@@ -267,7 +270,7 @@ def check_timers(timers: Sequence[SetTimer], cancelled: Sequence[CancelTimer], b
         if len(timer.chunks) != 1 or timer.chunks[0].count != 1:
             raise InvalidRequest(f"timer {timer.name!r} must have exactly one event")
         check_chunks(timer.chunks, events_max=1, event_bytes_max=bytes_max)
-        # A copy of an erased event cannot have labels. The firing would fail, so reject it now.
+        # A caller may pass an erased event that it has read. With labels, the firing would be rejected.
         check_not_erased([(timer.stream, 0, timer.chunks)], [timer.labels])
         _check_due(timer.name, timer.due_us)
 

@@ -15,7 +15,7 @@ LAST_US = (datetime.max.replace(tzinfo=UTC) - _EPOCH) // _MICROSECOND
 """The end of the year 9999."""
 
 # A date, an optional time, and an optional zone. A space counts as the offset's sign only after a time.
-_TYPED = re.compile(
+_TIME_TEXT = re.compile(
     r"(?P<date>\d{4}-\d\d-\d\d)(?:(?:T| +)(?P<time>\d\d?:\d\d(?::\d\d(?:[.,]\d+)?)?))?"
     r"(?: *(?:Z|UTC|GMT)| *(?P<sign>(?(time)[-+ ]|[-+]))(?P<offset>\d\d(?::?\d\d)?))?",
     re.ASCII | re.IGNORECASE,
@@ -32,7 +32,7 @@ def read_time(text: str) -> datetime:
     same text selects the same events on every machine. A space before the offset is a `+` that a URL
     decoded.
     """
-    match = _TYPED.fullmatch(text.strip())
+    match = _TIME_TEXT.fullmatch(text.strip())
     if match is not None:
         hour, _, rest = (match["time"] or "00:00").partition(":")
         zone = f"{match['sign'].strip() or '+'}{match['offset']}" if match["offset"] else "Z"
@@ -71,9 +71,9 @@ def _second(seconds: int) -> str:
 def time_of_append(
     partition: int, given_us: int | None, newest_us: int, now_us: int, after_us: int = 0
 ) -> int:
-    """The timestamp of an append to a partition whose newest one is `newest_us`: the time that the append
-    gives, or else now, but later than `after_us`. Raises `InvalidRequest` unless a given time lies between
-    the newest one and now."""
+    """The timestamp of an append: `given_us`, or else now. It never precedes `newest_us`, the partition's
+    newest timestamp. Without a given time, it also follows `after_us`, the newest that the writer has seen.
+    Raises `InvalidRequest` unless a given time lies between `newest_us` and now."""
     if given_us is None:
         return max(now_us, newest_us, after_us + 1)
     # Even in an empty partition, a timestamp must be positive.

@@ -208,7 +208,8 @@ class Dataset:
         return count
 
     def _table_for(self, events: list[Event]) -> pa.Table:
-        """Polars rejects files with different columns, so a column is added only to avoid losing data."""
+        """The events with the oldest file's columns, because Polars rejects files whose columns differ.
+        `labels` is added nevertheless if an event has some, which would otherwise be lost."""
         table = table_of(StoredBatch.of_events(events)) if events else SCHEMA.empty_table()
         if "labels" not in self._columns and not any(event.labels for event in events):
             table = table.drop_columns("labels")

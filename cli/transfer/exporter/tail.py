@@ -154,14 +154,14 @@ class Tail:
     async def _continue(self, client: Client, begin: Begin, now: EndPositions) -> None:
         """Print events from `begin` up to `now`, or indefinitely when following."""
         events = subscribed(client, self._selection, after=begin.after, start=begin.start)
-        events.counts_all_deleted = False  # only an export needs that
+        events.counts_all_deleted = False  # "passed over" need not count deleted snapshots
         # A subscription checks that no restore has invalidated its cursor. One from `before_newest` lacks
         # the data for that check, and does not need it, because it was just computed.
         events.trusts_cursor = begin.last is not None and self._selection.ordered
         async with events:
             self.cursor = events.cursor
             events.on_waiting = lambda partitions: None  # `reporting_outages` prints the warning
-            if not self._follow and not now.missing(self.cursor):
+            if not self._follow and not now.missing(self.cursor):  # the cursor has already reached `now`
                 return
             async with reporting_outages(events):
                 async for batch in events.batches():

@@ -97,12 +97,12 @@ def _flat(fields: Fields, given: Mapping[str, str]) -> Fields:
 
 
 def _event_arrays(document: bytes, under: str | None, *, may_be_empty: bool = False) -> dict[str, Fields]:
-    """The arrays that look most like events, with their first items."""
+    """The arrays that look most like events, with their first items. An empty array has an empty item."""
     prefix = f"{under}." if under else ""
     arrays = {
         prefix + path: item
         for path, item in first_items(document).items()
-        if _can_be_typed(path)
+        if _fits_command_line(path)
         and (item or (may_be_empty and _EMPTY_ARRAY_NAMES.fullmatch(_letters_of(path))))
     }
     # Prefer the arrays that are named like events, and among those the ones whose item has a type.
@@ -130,8 +130,11 @@ def _for_arrays(
         return f"{purpose}, pass {option}"
 
     def rows() -> Iterator[Record]:
+        """The array's items. `document` is already inside `under`, so the path drops that prefix."""
         key, splitter = path.removeprefix(f"{under}." if under else ""), Splitter(len(document))
-        return chain.from_iterable(map(splitter.feed, arrays_under(key, iter([document]), lambda _: None)))
+        return chain.from_iterable(
+            map(splitter.feed, arrays_under(key, blocks=iter([document]), warn=lambda _: None))
+        )
 
     return _for_object(_flat(item, given), given, purpose, [option], rows)
 
@@ -186,7 +189,8 @@ def _unique_fields(fields: Fields, given: Mapping[str, str], rows: Rows) -> list
             count += 1
             for path, seen in values.items():
                 with suppress(InvalidRequest):
-                    seen.add(field_id("", "", row, path))
+                    # The id that `--id` would give, if all rows had the same stream and type.
+                    seen.add(field_id(stream="", type_="", row=row, field=path))
     # Each row must have a value of its own, and a single row proves nothing.
     return [path for path, seen in values.items() if len(seen) == count > 1]
 
@@ -199,8 +203,7 @@ def _letters_of(path: str) -> str:
     return re.sub("[^a-z]", "", path.lower())
 
 
-def _can_be_typed(path: str) -> bool:
-    """Whether a user can enter the path on a command line."""
+def _fits_command_line(path: str) -> bool:
     return 0 < len(path) <= 200 and printable(path) == path
 
 
@@ -213,11 +216,12 @@ def _candidates(fields: Fields, key: str, given: Mapping[str, str]) -> list[str]
 
 
 def _free_paths(fields: Fields, given: Mapping[str, str]) -> list[str]:
-    return [path for path in fields if _can_be_typed(path) and path not in given.values()]
+    return [path for path in fields if _fits_command_line(path) and path not in given.values()]
 
 
 def _likeliest(key: str, paths: Sequence[str]) -> list[str]:
-    """The outermost paths that match the best pattern of `_USUAL_NAMES[key]`."""
+    """The outermost paths that match the best pattern of `_USUAL_NAMES[key]`. The first match sets the
+    depth, because `paths` begins with the top-level fields."""
     for pattern in _USUAL_NAMES[key]:
         if matches := [path for path in paths if re.fullmatch(pattern, _letters_of(path))]:
             return [path for path in matches if path.count(".") <= matches[0].count(".")]

@@ -1,10 +1,11 @@
 """Rejects a missing row whose data is stored under another id, or another stream name (rule 140).
 
-The search is costly, so it needs one of two reasons:
+Suppose that a file was imported as windows-1252, and is now read as UTF-8. The rows of `Müller` seem to be
+missing, but `MÃ¼ller` has their data. The search is costly, so it needs one of two reasons:
 
 - The `InputMark` shows that the options have changed. Any match then counts.
-- A new stream's name is not ASCII, so another `--encoding` may have read it differently. A weak match then
-  only causes a warning.
+- A new stream's name is not ASCII, so another `--encoding` may have read it differently. A match then only
+  causes a warning if it is *weak*: the names differ in one letter, no id is equal, and few rows are.
 """
 
 from __future__ import annotations
@@ -64,12 +65,13 @@ _NO_OWN_ID = hash(None)
 
 
 class _Row(NamedTuple):
-    """What other options can have stored of a row, as `_ROW` packs it."""
+    """An input row, with a hash for each form in which an earlier import may have stored it."""
 
     id: bytes
     wrapped_hash: int
     unwrapped_hash: int
     own_id_hash: int
+    """The hash of the UUID in the row's field `id`, or `_NO_OWN_ID`."""
     line: int
     item: int
 
@@ -111,7 +113,8 @@ async def check_equal_data(
     # For each stream, the streams in which other options may have stored its rows.
     earlier = {stream: [stream] for stream in streams} if options_changed else {}
     names = StreamNames(streams, mark.codec, is_any_codec=options_changed)
-    async for other in destination.streams("" if earlier else names.common_prefix, names.prefixes):
+    # With changed options, list all streams. `narrower` is the fallback if the listing is denied.
+    async for other in destination.streams("" if earlier else names.common_prefix, narrower=names.prefixes):
         for stream in names.read_as(other):
             earlier.setdefault(stream, []).append(other)
     if not earlier:
@@ -155,6 +158,7 @@ class _Search:
 
     def __init__(self, destination: Destination, codec: str, *, options_changed: bool) -> None:
         self._destination, self._codec, self._options_changed = destination, codec, options_changed
+        # Without changed options, compare non-ASCII letters too, or unrelated rows would match.
         self._ignored_bytes = _NOT_COMPARED if options_changed else END_BYTES
         self.streams: dict[str, bytearray] = {}
 
@@ -163,6 +167,7 @@ class _Search:
         own_id = None
         with suppress(InvalidRequest):
             own_id = id_in(given)
+        # Unwrapped, a row keeps its own id. That id suffices to find it if only the encoding may differ.
         if "data" in given and (self._options_changed or own_id is None):
             with suppress(InvalidRequest):  # no options store it as an event
                 # Only the event's data is used, so its type and id are placeholders.
@@ -194,6 +199,8 @@ class _Search:
         for row in rows:
             is_equal_id = row.own_id_hash in hashes or hash(row.id) in hashes
             is_equal = is_equal_id or row.wrapped_hash in hashes or row.unwrapped_hash in hashes
+            # An erased event with a derived id may be any row. But without changed options, a row with its
+            # own id would have been stored under that id.
             may_be_erased = contents.has_erased and (self._options_changed or row.own_id_hash == _NO_OWN_ID)
             if first is None and (is_equal or may_be_erased):
                 first = _Match(Place(row.line, row.item), stream, earlier, is_erased=not is_equal)
@@ -204,6 +211,7 @@ class _Search:
         return first._replace(is_weak=differ_in_one_letter(stream, earlier))
 
     def _hash(self, raw: bytes) -> int:
+        """Hash data without what depends on the options, such as the spaces and quotes around a cell."""
         return hash(PADDING.sub(b"", raw).translate(None, self._ignored_bytes))
 
     async def _contents(self, stream: str) -> _Contents | None:

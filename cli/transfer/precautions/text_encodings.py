@@ -18,8 +18,8 @@ from itertools import takewhile
 
 SPACE_BYTES = b"\x85\x9a\xa0\xc2\xca\xff"
 """Bytes that are spaces in one encoding (UTF-8, ISO, Windows, DOS, Mac OS or KOI8), and letters in another.
-A cell is stripped, so it keeps them only under some encodings. The names of stored marks depend on this
-value."""
+An import strips the spaces around a cell, so the encoding decides whether these bytes remain. Do not change
+the value: `InputMark` removes these bytes from a row before it hashes the row into a stored mark's name."""
 END_BYTES = SPACE_BYTES + b" \x40\x80\x81\xa1\xe3"
 """The bytes to ignore at the ends of a name: also those of the ASCII and the ideographic space."""
 _NOT_ASCII = re.compile(r"[^\x00-\x7f]")
@@ -120,6 +120,7 @@ class StreamNames:
             name
             for raw in _encoded(other, self._codecs_fitting)
             for name in self._by_bytes.get(raw.strip(END_BYTES), ())
+            # `END_BYTES` can be parts of letters. Confirm that only spaces were stripped from a name.
             if raw.decode(self._codec, "replace").strip() == name or self._loses_spaces(name, other)
         }
 

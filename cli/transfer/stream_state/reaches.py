@@ -2,8 +2,9 @@
 
 Suppose that a group cancelled the timer "remind" when it handled event E, and the timer was set again
 later. After an import, the group handles E again, and must not cancel the new timer. So a stream remembers,
-for each group and timer name, the last event for which the group has made a change: its *reach*. A reach
-covers the earlier events of that event's partition, or those of all partitions.
+for each group and timer name, the last event for which the group has made a change: its *reach*, here E.
+The group's changes for earlier events of E's partition count as made too. A reach covers all partitions if
+the group is ordered and has batches, or if an import has changed the number of partitions.
 
 A timer record identifies the event by its time and position, and an import changes both. So:
 
@@ -73,14 +74,15 @@ class ExportedEvents:
         """Convert a stream's packed reaches, except those that precede all exported events."""
         found = []
         for reach in reaches_in(reaches):
-            is_for_all = reach.partition == ALL_PARTITIONS
+            # `partition` is what the reach covers, and `event_partition` is where its event is stored.
+            covers_all = reach.partition == ALL_PARTITIONS
             last = await self._last_until(reach.event_partition, reach.timestamp_us)
             # If the reach's own event is not exported, its nearest predecessor may be in any partition.
-            if is_for_all and (last is None or last.timestamp_us < reach.timestamp_us):
+            if covers_all and (last is None or last.timestamp_us < reach.timestamp_us):
                 candidates = [await self._last_until(each, reach.timestamp_us) for each in self._positions]
                 last = max(filter(None, candidates), key=_point_of, default=None)
             if last is not None:
-                found.append(ExportedReach(reach.key, last.stream, last.version, last.uuid, is_for_all))
+                found.append(ExportedReach(reach.key, last.stream, last.version, last.uuid, covers_all))
         return tuple(found)
 
     async def _last_until(self, partition: int, timestamp_us: int) -> Event | None:

@@ -1,8 +1,9 @@
 """Checks that a stream is the source's, before an import removes its events by version (rule 138).
 
-The input offers two kinds of evidence: the id of its last event before the removal, and its *deleted
-parts*, each with the first id, the count and the types of a deleted append. The stream must have those
-events at their original versions.
+Suppose that the input deletes versions 1 to 5 of a stream. The destination may have its own events at those
+versions, which must stay. The input offers two kinds of evidence: the id of its last event before the
+removal, and its *deleted parts*, each with the first id, the count and the types of a deleted append. The
+stream must have those events at their original versions.
 """
 
 from __future__ import annotations
@@ -48,8 +49,8 @@ class SameStreamCheck:
         """Those whose beginning the destination has not truncated."""
 
     async def verify_gap(self) -> None:
-        """Check a stream that has events beyond a gap in the input's versions. If the first of those is not
-        the input's, this passes, because the import compares that event next."""
+        """Check a stream that already has version 6, say, when the input skips from version 2 to 6. If the
+        two events at version 6 differ, this passes, because the import compares them next."""
         if await self._has_event(self._removal.state.first_version, self._removal.id_after_gap):
             await self._reject_other_events()
 
@@ -60,6 +61,7 @@ class SameStreamCheck:
         first_readable = self._head.first_version
         last_listed, event_id = next(self._removal.earlier_events(), (0, b""))
         verified = 0
+        # `last_listed` may be 0, or deleted here. It then cannot be read, and verifies no readable event.
         if await self._has_event(max(last_listed, first_readable), event_id):
             verified = last_listed
         if verified < self._last_to_delete and await self._parts_verify_deletion():
@@ -78,11 +80,12 @@ class SameStreamCheck:
         Matching ids after them prove nothing: `--behind` can hit an event's original version by chance."""
         if not self._deletes_events:
             return False
+        # Skip the mark if a deletion line follows listed events: their ids can identify the kept events.
         if self._removal.is_inferred or not self._removal.earlier:
             last_kept = (await stream_mark(self._destination, "kept", self._removal.stream)).position
             if last_kept >= self._head.first_version:
                 return True
-        return self._is_repeated
+        return self._is_repeated  # the events have outlasted this same removal, so they are no copies
 
     async def _parts_verify_deletion(self) -> bool:
         """Whether the deleted parts extend to the last version to delete, and the stream has them."""
@@ -104,6 +107,7 @@ class SameStreamCheck:
         begins_within_part = start > first_part.first_version
         async for event in self._destination.events(self._removal.stream, start, end):
             if begins_within_part and event.version == start:
+                # The event with the part's id is deleted here. The others can match by its timestamp.
                 matcher.begin_within(first_part, start, await self._time_of(first_part, event))
             matcher.add(event)
         return all(

@@ -1,9 +1,10 @@
-"""The marks in which an import records a version of a stream for later imports. There are three kinds:
+"""The marks in which an import records a version of a stream for later imports. An example of each kind:
 
-- `kept`: the last event of the stream's own that `--behind` has kept at a version which the input deletes.
-  An import without `--behind` must not take that event for an imported one.
-- `spared`: the version at which the input deletes the stream, if `--undelete` has skipped that deletion.
-- `erased`: the last deleted version that an imported erasure may cover.
+- `kept`: the input deletes versions 1 to 5, but `--behind` keeps 1 to 3, which are the destination's own
+  events. The mark is 3, so that a later import without `--behind` does not delete them as copies.
+- `spared`: the input deletes the stream at version 5, but `--undelete` skips that deletion. The mark is 5.
+- `erased`: an imported erasure has not found all its events, and versions 1 to 3 are deleted here. They may
+  be the missing events. The mark is 3, so that `--undelete` knows that their data may be erased.
 """
 
 from __future__ import annotations

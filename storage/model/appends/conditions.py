@@ -1,12 +1,11 @@
-"""The condition and the checks of an append: expectations about events that it does not write.
+"""Validates an append's condition (`fail_if`), and defines the results of the search for a conflict.
 
-A *check* is an expected version of another stream. A *condition* fails if an event under the append's tag
-matches its query (`matching`) and has a number above `after`. `decision.decide` applies both.
+Suppose that a writer has read a tag's events up to number 40, and books a seat unless a later event has
+booked it. The condition has a query for such events, and `after=40`. `decision.decide` searches for them.
 
-The search for a matching event is done in steps of bounded work, so that a condition far behind the tag's
-end does not stop a node. A step that ends early is not a conflict: it reports its progress (`Unfinished`),
-and the caller decides the append again from there. That is equivalent to one long search, because an event
-that does not match never starts to. Only the last step, which reaches the tag's end, accepts the append.
+If the tag has many later events, one long search would block the node. So it runs in bounded steps. A step
+that ends early returns `Unfinished`, and the caller decides the append again from there. That is safe,
+because an event that does not match never starts to. Only a step that reaches the tag's end can accept.
 """
 
 from __future__ import annotations
@@ -28,8 +27,8 @@ class Matched(NamedTuple):
 
 
 class Unfinished(NamedTuple):
-    """No event up to the tag number `checked_to` matches, and later ones were not examined. The caller may
-    rely on that once all entries that the log has now are committed and durable."""
+    """No event up to the tag number `checked_to` matches, and later ones were not examined. Continue only
+    once the log's current entries are committed and durable: until then, a new leader can replace them."""
 
     checked_to: int
 

@@ -71,7 +71,7 @@ class FoundAppend(NamedTuple):
 
     @classmethod
     def of(cls, result: AppendResult, parts: Iterable[tuple[int, int, int]]) -> FoundAppend:
-        # Scavenging replaces a long-deleted part with a placeholder whose stream name is empty.
+        # Leave out fillers (rule 113), whose stream name is empty.
         streams = tuple([each for each in result.streams if each.stream])
         location = result.index, result.first_position, result.last_position
         return cls(*location, streams, result.tag_number, result.timestamp_us, tuple(parts))
@@ -86,8 +86,8 @@ class FoundAppend(NamedTuple):
 class IdsPage(NamedTuple):
     """The response for the first `answered` ids of a `LookupIds`; it answers at least one.
 
-    `began_kept` says that the stream has deleted events, and that its first append had `keeps_ids`
-    (rule 137). It is set only if the request has `keeps_ids`.
+    `began_kept` helps an import to tell a new row from one that was deleted long ago (rule 137). It is
+    set if the stream has deleted events, and both its first append and this request have `keeps_ids`.
     """
 
     partition: Natural

@@ -51,8 +51,8 @@ class StreamChanges:
     cancelled: list[str] = field(default_factory=list)
     new: dict[str, SetTimer] = field(default_factory=dict)
     repeated: dict[str, SetTimer] = field(default_factory=dict)
-    """The `new` timers that an earlier delivery may have set. A request with events has some only if part
-    of its events were already stored."""
+    """The `new` timers that an earlier delivery may have set. The client lists them when it finds events of
+    a batch already stored, and sends the append again without those events."""
     imported: FiredTimers | None = None
     """For an import, the source and what it remembers of past timers."""
     ignores_metadata: bool = False
@@ -81,9 +81,10 @@ class StreamChanges:
         unknown = [timer for name, timer in self.new.items() if name not in already_made]
         if (error := timer_imports.rejection(timers, unknown, export)) is not None:
             return error
-        timers = timer_imports.remembering_import(timers, keys)
+        timers = timer_imports.remembering_import(timers, keys)  # to recognize a repeated import
+        # This only records the source of the copies. `_apply` sets them.
         timers = timer_imports.with_copies(timers, self.new.values(), export)
-        if not self.new:
+        if not self.new:  # merge the source's past timers
             timers = timer_imports.with_imported(timers, export)
         return self._apply(timers, already_made)
 
@@ -105,8 +106,10 @@ class StreamChanges:
         return timer_updates.with_set(after, new, are_exported=bool(self.imported and self.imported.source))
 
     def _set_by_earlier_delivery(self, timers: StreamTimers) -> set[str]:
+        """The names of the `new` timers that a handler has set before, in another request."""
         names: set[str] = set()
         if self.repeated:
+            # With events, the request is the rest of a partly stored append, and so certainly a repetition.
             names = past_timers.was_set(timers, self.repeated.values(), is_repetition=self.has_events)
         if self.cause is None or self.has_events:
             return names
@@ -116,7 +119,8 @@ class StreamChanges:
         return names
 
     def _plan(self, cause: Cause, timers: StreamTimers, already_made: set[str]) -> Plan | Rejected:
-        """Decide each change of a handler by its cause."""
+        """Decide which of a handler's changes to make. `plan.set` and `plan.cancel` return False if they
+        cannot decide that for a whole batch."""
         plan = Plan(timers, cause, self.new.values(), has_events=self.has_events)
         cancelled = dict.fromkeys(self.cancelled)
         for name, timer in self.new.items():
@@ -125,13 +129,14 @@ class StreamChanges:
             elif not plan.set(timer, cancels=name in cancelled):
                 return _overlap(timers.stream, name)
         for name in cancelled:
+            # The first loop has dealt with the names that are both cancelled and set.
             if name not in self.new and not plan.cancel(name, is_known=name in already_made):
                 return _overlap(timers.stream, name)
         return plan
 
     def overlap(self, timers: StreamTimers, *, has_stored_events: bool) -> Rejected | None:
         """The error for a batch with a change that may belong either to a redelivered event or to a new
-        one. If some events of the append are stored, that holds for every change that has an effect."""
+        one. With `has_stored_events`, every change that has an effect is ambiguous in this way."""
         assert self.cause is not None
         plan = Plan(timers, self.cause, (), has_events=False)
         candidates = self.new.values() if has_stored_events else ()
@@ -146,21 +151,27 @@ class StreamChanges:
     # -- if the request repeats an earlier one
 
     def repetition_has_effect(self, timers: StreamTimers) -> bool:
-        """Whether a handler's remembered request must still change the record, as when the redelivery has
-        cancelled its timer."""
+        """Whether a handler's remembered request must still change the record. For example, event 1 cancels
+        a timer and event 2 sets it. If a redelivery of 1 cancels it again, that of 2 must set it again."""
         if self.cause is None:
             return False
         plan = Plan(timers, self.cause, self.new.values(), has_events=False)
-        if any(plan.repeat(timer) for timer in self.new.values()):
+        if any(plan.repeat(timer) for timer in self.new.values()):  # True if it would change the record
             return True
         return any(
             plan.cancelling_again_has_effect(name) for name in self.cancelled if name not in self.new
         )
 
     def moved_timer(self, timers: StreamTimers, later_requests: int, digests_max: int) -> str | None:
-        """The name of a timer that this request has set, and that was then *moved*: set again with the same
-        event, but another time or other labels. A stored event's id hashes the revision of the record that
-        set it, so recognizing the event takes a digest for each possible revision, up to `digests_max`."""
+        """The name of a timer that this request has set, and that a later request has *moved*.
+
+        Suppose that a timer was set, and then set again with the same event, but a new time or new labels.
+        If the first request arrives again, it may be a late retry or a move back, so the caller rejects it.
+
+        A pending event's id hashes the requested id with the revision that set the timer. That is unknown,
+        so this tries the recent revisions, about `digests_max` in all. `later_requests` counts
+        the requests that the stream remembers after this one.
+        """
         pending_by_name = {timer.name: timer for timer in timers.pending}
         for name in self.new:
             if name not in pending_by_name or digests_max < 0:
@@ -169,12 +180,12 @@ class StreamChanges:
             requested = self._requested_for(pending)
             has_same_labels = pending.labels == requested.labels
             if has_same_labels and setting_of(row) == setting_of(history_row_of(requested)):
-                continue
+                continue  # the pending timer is this request's own
             if has_same_labels and requested.is_delay:
                 # A delay cannot be compared with a stored time, so any later request may have moved it.
                 revision_count = later_requests
             elif has_same_labels and requested.due_us == pending.due_us:
-                continue
+                continue  # neither the time nor the labels have changed
             else:
                 revision_count = REQUESTS_MAX
             revisions = range(max(0, timers.revision - revision_count), timers.revision)
@@ -192,11 +203,11 @@ class StreamChanges:
             pending, row = pending_by_name.get(name), row_in(timers.history, key_of(name))
             exists = pending is not None or row.name_key in fired
             changed_at = _last_change_by_caller(timers, row)
-            if name not in self.new:
+            if name not in self.new:  # only cancelled
                 is_made = not exists
             elif name in self.repeated:  # an append before `original` may have set it
                 is_made = pending is None or not _differs(self._requested_for(pending), pending, row)
-            else:
+            else:  # `original` itself must have set the timer, and not cancelled it
                 is_made = changed_at == original and (exists or row.has_fired)
             if changed_at <= original and not is_made:
                 yield name

@@ -1,15 +1,14 @@
 """Reconstructs the timers at a restore point, if scavenging has removed their records (rule 131).
 
-A stream's timer records have consecutive *revisions*. If a revision is missing just before the first record
-after the point, the state at the point may be lost. That later record's history says where each name was
-last set and ended. The restore combines it with the last surviving record before the point, and appends the
-result. A timer is *doubtful* if it is restored as pending, but may have been cancelled by then.
+Suppose that revision 4 of a stream's timer record set a timer, and revision 5 cancelled it, both before the
+restore point. Revision 6 followed after the point, and scavenging removed revision 5. The restored log then
+ends with revision 4, whose timer would fire. But the history in revision 6 says where each name was last
+set and ended. So `ScavengedTimers` combines revisions 4 and 6 into a record that the restore appends. A
+timer is *doubtful* if it is restored as pending, but may have been cancelled before the point.
 
-`ErasedTimers` finds the timers that a restore would bring back although their data was erased later. An
-erasure by label, tag or prefix leaves a *timer barrier* in the log for that purpose (rule 126).
+`ErasedTimers` finds the timers that a restore would bring back although their data was erased (rule 126).
 
-A stream's *mark* is the name under which its records are indexed, and a *key* is the digest of a timer's
-name.
+A stream's records are indexed under the name of its *mark*. A *key* is the digest of a timer's name.
 """
 
 from __future__ import annotations
@@ -38,18 +37,18 @@ class ScavengedTimers:
     there are `gaps`, `read` with the entries up to `end`. Both raise `Corrupt`."""
 
     def __init__(self, end: int, end_us: int, until_us: int) -> None:
-        """`until_us` is the restore point, and `end_us` the timestamp of the entry at `end`. That entry can
-        be later than the point only if it is a gap of scavenged entries that spans the point."""
+        """`until_us` is the restore point, and `end_us` the timestamp of the entry at `end`."""
         self._end, self._end_us = end, end_us
-        self._is_inside_gap = end_us > until_us
+        self._end_spans_point = end_us > until_us
+        """Whether scavenging has merged entries from both sides of the point into the entry at `end`."""
         self._certain = end
-        """The last index that is known not to be after the restore point."""
+        """The last index that is certainly not after the point. Merged entries may be on either side."""
         self._revisions: dict[str, tuple[int, bool]] = {}
         """By a stream's mark, its last revision up to `end`, and whether timers were pending."""
         self._with_later_record: set[str] = set()
         """The marks that have a record after `end`."""
         self.gaps: dict[str, StreamTimers] = {}
-        """By a stream's mark, its first record after `end`, if the previous revision is missing."""
+        """The gaps in revisions: by mark, the first record after `end`, if its predecessor is missing."""
         self._before: dict[str, StreamTimers] = {}
         """For the same marks, the last record up to `end`."""
         self._has_fired: dict[bytes, bool] = {}
@@ -57,30 +56,31 @@ class ScavengedTimers:
 
     @property
     def lacks_records(self) -> bool:
-        """Whether a stream has pending timers at `end`, and `find` has not seen a later record of it."""
+        """Whether a stream has pending timers at `end`, but no later record so far. If the rest of the log
+        is unreadable, the restore then cannot rule out a scavenged cancellation."""
         return any(
-            has_pending and name not in self._with_later_record
-            for name, (_, has_pending) in self._revisions.items()
+            has_pending and mark not in self._with_later_record
+            for mark, (_, has_pending) in self._revisions.items()
         )
 
     def find(self, entry: Entry) -> None:
         """The first pass: look for missing revisions in the next entry."""
-        if entry.index == self._end and self._is_inside_gap:
+        if entry.index == self._end and self._end_spans_point:
             self._certain = entry.first_index - 1
-        for name, timers, place in _records_in(entry):
+        for mark, timers, place in _records_in(entry):
             if entry.index <= self._end:
-                self._revisions[name] = timers.revision, bool(timers.pending)
-            elif name not in self._with_later_record:
-                self._with_later_record.add(name)
-                last_revision, _ = self._revisions.get(name, (0, False))
+                self._revisions[mark] = timers.revision, bool(timers.pending)
+            elif mark not in self._with_later_record:
+                self._with_later_record.add(mark)
+                last_revision, _ = self._revisions.get(mark, (0, False))
                 if timers.revision > last_revision + 1:
-                    self.gaps[name] = timer_records.placed(timers, place)
+                    self.gaps[mark] = timer_records.placed(timers, place)
 
     def read(self, entry: Entry) -> None:
         """The second pass: collect the last surviving records, and the firings of their timers."""
-        for name, timers, place in _records_in(entry):
-            if name in self.gaps:
-                self._before[name] = timer_records.placed(timers, place)
+        for mark, timers, place in _records_in(entry):
+            if mark in self.gaps:
+                self._before[mark] = timer_records.placed(timers, place)
                 self._has_fired.update({timer.stored_id: False for timer in timers.pending})
         # A firing has a timer record, so its entry has the format flag `needs_deletions`.
         for append in entry.appends if self._has_fired and entry.needs_deletions else ():
@@ -89,9 +89,9 @@ class ScavengedTimers:
                     self._has_fired[part.first_id] = True
 
     def streams(self) -> Iterator[tuple[str, NewAppend, bool]]:
-        """Each stream with a gap, the append of its state at `end`, and whether a timer is doubtful."""
-        for name, later in sorted(self.gaps.items()):
-            before = self._before.get(name, StreamTimers(later.stream))
+        """Each stream in `gaps`, the append of its state at `end`, and whether a timer is doubtful."""
+        for mark, later in sorted(self.gaps.items()):
+            before = self._before.get(mark, StreamTimers(later.stream))
             timers, is_doubtful = self._at_end(before, later)
             yield later.stream, timer_writes.restoring(timers, self._end_us), is_doubtful
 
@@ -102,8 +102,9 @@ class ScavengedTimers:
         earlier_rows = {row.name_key: row for row in rows_in(before.history)}
 
         def is_settled(key: bytes) -> bool:
-            """Whether the name has not changed between the restore point and the later record."""
+            """Whether the name last changed before the point, so that `later` has its state there."""
             row = later_rows.get(key)
+            # A name without a row has not changed since the history began.
             last_change = later.history_after if row is None else max(row.set_at, row.ended_at)
             return last_change.index <= self._certain
 
@@ -112,7 +113,7 @@ class ScavengedTimers:
 
         def is_outdated(key: bytes) -> bool:
             """Whether `later` has a newer state of the name than `before`, up to the restore point."""
-            # The name was set after the timer in `before`, but not after the restore point.
+            # Even for an unsettled name, the timer in `before` may have been replaced before the point.
             was_set_again = (
                 set_at(key, earlier_rows) < set_at(key, later_rows) < Place(self._certain + 1, 0)
             )
@@ -128,7 +129,8 @@ class ScavengedTimers:
                 fired.append(key)
                 continue
             pending.append(timer)
-            # It was certainly pending at the point only if it ended afterwards, or is still pending.
+            # It was certainly pending at the point only if it is still pending, or ended after `_end`.
+            # An end between `_certain` and `_end` may precede the point.
             is_same_timer = NOWHERE != set_at(key, later_rows) == set_at(key, earlier_rows)
             has_ended_later = is_same_timer and later_rows[key].ended_at.index > self._end
             is_doubtful |= not (has_ended_later or timer.stored_id in later_ids)
@@ -139,6 +141,8 @@ class ScavengedTimers:
             pending=tuple(sorted(pending, key=attrgetter("due_us"))),
             fired=tuple(fired[-FIRED_MAX:]),
             history=packed(settled),
+            # For the settled names, keep what `later` knows of handlers' cancellations (`causes`) and of
+            # replaced timers (`salvaged`), so that a redelivery does not repeat those changes.
             causes=timer_reaches.with_imported(
                 before.causes, timer_reaches.salvaged(later.causes, is_settled)
             ),
@@ -194,5 +198,5 @@ def _contents(timers: StreamTimers) -> set[bytes]:
 def _records_in(entry: Entry) -> Iterator[tuple[str, StreamTimers, Place]]:
     # Every entry with a timer record has the format flag `needs_deletions`.
     for ordinal, append in enumerate(entry.appends if entry.needs_deletions else ()):
-        for name, content in append.timers:
-            yield name, timers_in(content), Place(entry.index, ordinal)
+        for mark, content in append.timers:
+            yield mark, timers_in(content), Place(entry.index, ordinal)
