@@ -8,7 +8,7 @@ frames as one text.
 
 from __future__ import annotations
 
-import io
+import errno
 import os
 from collections.abc import Iterator
 from functools import cached_property
@@ -120,8 +120,10 @@ def sync(file: BinaryIO) -> None:
     file.flush()
     try:
         fsync(file.fileno())
-    except (OSError, io.UnsupportedOperation):  # a pipe has nothing to sync
-        return
+    except OSError as error:
+        # Other errors say that the file cannot be synced, like a pipe. They differ between platforms.
+        if error.errno in (errno.EIO, errno.ENOSPC, errno.EDQUOT):
+            raise
 
 
 def is_misnamed(path: Path) -> bool:

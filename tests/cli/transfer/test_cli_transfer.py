@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import errno
 import json
 from collections.abc import AsyncIterator
 from contextlib import closing
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import structlog
@@ -15,6 +17,7 @@ import structlog
 from allsource.cli.app import run
 from allsource.cli.options import start_of
 from allsource.cli.targets import DEFAULT_CONFIG, Target
+from allsource.cli.transfer.export_format import sections
 from allsource.cli.transfer.export_format.lines import new_export_id
 from allsource.cli.transfer.exporter.export import Export
 from allsource.cli.transfer.exporter.tail import Begin, Tail, shown_as
@@ -124,6 +127,16 @@ async def imported(target: Target, path: Path, *, behind: bool = False, again: b
     with closing(command), path.open("rb") as file:
         await command.run(target, file)
     return command.report.summary()
+
+
+@pytest.mark.parametrize("name", ["all.jsonl", "all.jsonl.zst"])
+async def test_a_failed_sync_fails_the_export(tmp_path, target, monkeypatch, name):
+    await append(target, 0, 3)
+    monkeypatch.setattr(sections, "fsync", Mock(side_effect=OSError(errno.EIO, "bad disk")))
+    with pytest.raises(OSError, match="bad disk"):
+        await exported(target, tmp_path / name)
+    monkeypatch.setattr(sections, "fsync", Mock(side_effect=OSError(errno.EINVAL, "a pipe")))
+    assert await exported(target, tmp_path / name) == 3
 
 
 @pytest.mark.parametrize("name", ["all.jsonl", "all.jsonl.zst"])
