@@ -69,8 +69,8 @@ async def read_records(
             if event.version < first or event.timestamp_us > until_us or state.errors_only:
                 continue
             is_superseded = command.stream in seen_streams and command.operation != "erase"
-            # A truncation before version 1 removes no event, and concerns only timers.
-            may_cancel = bool(state.deleted_at) or command.operation != "truncate" or command.before == 1
+            # A truncation of events leaves the timers, but may supersede the stream's deletion.
+            may_cancel = not command.only_truncates or bool(state.deleted_at)
             record = DeletionRecord(
                 event.version, event.timestamp_us, command.stream, state, event.position, may_cancel
             )
@@ -116,8 +116,8 @@ def _with_archives(records: list[DeletionRecord]) -> list[DeletionRecord]:
 
 def with_erasures_merged(records: list[DeletionRecord]) -> list[DeletionRecord]:
     """Merge each stream's superseded erasures. Their states are cumulative, so they mostly repeat each
-    other. Those before the stream's first deletion stay apart from the later ones, because only the later
-    ones can concern an undeleted copy."""
+    other. Those before the stream's first deletion stay apart from the later ones: a later one may have
+    erased an undeleted copy, and `import --undelete` then refuses to bring back its original."""
     newest = {record.stream: record for record in records}
     groups: dict[tuple[str, bool], list[DeletionRecord]] = {}
     for record in records:

@@ -208,7 +208,7 @@ class EndedTimers(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The revision of the stream's timer record at which a deletion last removed all timers, or 0."""
     reaches: Annotated[tuple[ExportedReach, ...], msgspec.Meta(max_length=HISTORY_MAX)] = ()
     edition: Edition | None = None
-    """The version of the stream's timer record, by which an import recognizes an older export."""
+    """How recent this history is, so that an import recognizes an older export."""
     omitted: OmittedKeys = b""
     """The pending timers that the export's filter leaves out."""
     retired: FormerKeys = b""

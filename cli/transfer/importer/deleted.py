@@ -11,8 +11,10 @@ below the stream's `first_version`. In other input, any of these shows that it i
 Without such evidence, `precautions.forgotten` gives a *verdict* from the order and the times.
 
 `--undelete` appends a deleted event to its stream as a *copy* with a new id. The stream is then
-*renumbered*: its further events go to its end, and no longer to their original versions. A deleted snapshot
-never comes back: it is only a cache, and may hold data that was erased since.
+*renumbered*: its further events go to its end, and no longer to their original versions. Input without whole
+streams is always renumbered.
+
+A deleted snapshot never comes back: it is only a cache, and may hold data that was erased since.
 """
 
 from __future__ import annotations
@@ -209,7 +211,7 @@ class DeletedEvents:
         is_stream_deleted = content.version == state.deleted_at
         outcomes: list[Stored | None] = []
         for at, incoming in enumerate(events):
-            # An event that should be at its original version is left to the append, which verifies that.
+            # Drop a present event, unless it must be at its original version: the append verifies that.
             if are_present[at] and (stream in self.checked_heads or incoming.version < state.first_version):
                 self._counts.known += 1
                 if are_original[at] and content.has_other_content(incoming):
