@@ -11,8 +11,8 @@ below the stream's `first_version`. In other input, any of these shows that it i
 Without such evidence, `precautions.forgotten` gives a *verdict* from the order and the times.
 
 `--undelete` appends a deleted event to its stream as a *copy* with a new id. The stream is then
-*renumbered*: its further events go to its end, and no longer to their original versions. Input without whole
-streams is always renumbered.
+*renumbered*: its further events go to its end, and no longer to their original versions. Input without
+whole streams is always renumbered.
 
 A deleted snapshot never comes back: it is only a cache, and may hold data that was erased since.
 """
