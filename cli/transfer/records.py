@@ -115,15 +115,21 @@ def _with_archives(records: list[DeletionRecord]) -> list[DeletionRecord]:
 
 
 def with_erasures_merged(records: list[DeletionRecord]) -> list[DeletionRecord]:
-    """Merge each stream's superseded erasures. Their states are cumulative, so they mostly repeat each
-    other. Those before the stream's first deletion stay apart from the later ones: a later one may have
-    erased an undeleted copy, and `import --undelete` then refuses to bring back its original."""
+    """Merge each stream's superseded erasures, whose cumulative states mostly repeat each other.
+
+    An erasure after a deletion may concern an undeleted copy, so an import must see that order. The first
+    such erasure therefore stays as it is, between the merged earlier and the merged later ones.
+    """
     newest = {record.stream: record for record in records}
-    groups: dict[tuple[str, bool], list[DeletionRecord]] = {}
+    groups: dict[tuple[str, str], list[DeletionRecord]] = {}
     for record in records:
-        if record is not newest[record.stream]:
-            follows_deletion = record.state.first_version > 1
-            groups.setdefault((record.stream, follows_deletion), []).append(record)
+        if record is newest[record.stream]:
+            continue
+        if record.state.first_version == 1:
+            kind = "earlier"
+        else:
+            kind = "later" if (record.stream, "first") in groups else "first"
+        groups.setdefault((record.stream, kind), []).append(record)
     result = list(newest.values())
     for group in groups.values():
         erased = {versions for record in group for versions in record.state.erased}

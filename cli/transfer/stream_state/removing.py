@@ -117,6 +117,9 @@ class Removing:
         has_changed = False
         if removal.state.deleted_at and self._spares(removal):
             self.spared[removal.stream] = removal
+        known = self._input_erasures.get(removal.stream, INTACT)
+        if removal.state.erased:
+            known = self._input_erasures[removal.stream] = known.with_erased(removal.state.erased)
         while (head := await self._destination.head(removal.stream)) is not None:
             try:
                 unsent_parts = removal.parts
@@ -125,6 +128,10 @@ class Removing:
                     has_changed = True
                     if command.skip_to:  # it has carried the parts beyond the stream's end
                         unsent_parts = [part for part in unsent_parts if part.first_version <= head.version]
+                        # Skipped versions are the source's even with `--behind`, and so are their erasures.
+                        await self._erase(
+                            removal, _clipped(known.erased, head.version + 1, command.skip_to)
+                        )
                 if unsent_parts and not is_repeated:
                     await self._warn_if_unknown(removal.stream, unsent_parts[-1])
                 break
@@ -139,15 +146,16 @@ class Removing:
         Otherwise `--undelete` could bring their data back from an older file. `state` and `erased` are the
         stream's deletions and erasures in the cluster. Returns whether the cluster changed."""
         stream = removal.stream
-        if removal.state.erased:
-            earlier = self._input_erasures.get(stream, INTACT)
-            self._input_erasures[stream] = earlier.with_erased(removal.state.erased)
         wanted = _clipped(self._input_erasures.get(stream, INTACT).erased, 1, state.first_version - 1)
         # `blanks_all` says whether a state covers every version of a range.
         lacking = tuple(span for span in wanted if not erased.blanks_all(*span))
-        while lacking and (head := await self._destination.head(stream)) is not None:
+        return await self._erase(removal, lacking)
+
+    async def _erase(self, removal: Removal, versions: Ranges) -> bool:
+        """Erase these deleted versions, and return whether the cluster changed."""
+        while versions and (head := await self._destination.head(removal.stream)) is not None:
             try:
-                for command in erasures(stream, lacking):
+                for command in erasures(removal.stream, versions):
                     await self._destination.remove(command, head, removal.timestamp_us)
             except WrongExpectedVersion:  # somebody has appended
                 continue

@@ -54,8 +54,8 @@ def as_74fe1e89_writes(lines):
 # -- the deletions of the source
 
 
-@pytest.mark.parametrize("rounds", [3, 12])
-def test_alternating_erasures_and_truncations_take_three_lines(source, target, rounds):
+@pytest.mark.parametrize("rounds", [4, 12])
+def test_alternating_erasures_and_truncations_take_four_lines(source, target, rounds):
     source.add("s", *range(1, 41))
     source.export()
     before_the_erasures = source.lines()
@@ -65,12 +65,44 @@ def test_alternating_erasures_and_truncations_take_three_lines(source, target, r
         source.db.erase("s", [version])
         source.db.truncate("s", before=2 * version // 3 + 1)
     source.export()
-    assert sum("deletion" in line for line in source.lines()) == 3
+    assert sum("deletion" in line for line in source.lines()) == 4
     target.load()
     assert target.state("s") == source.state("s")
     target.write(before_the_erasures)
     target.load("--undelete", "--undelete-unverified")
     assert {each.json() for each in target.db.stream("s") if each.data} == set(range(1, 41)) - set(erased)
+
+
+@pytest.mark.parametrize("before", [1, 2])
+def test_behind_records_an_erasure_of_the_versions_that_it_skips(source, target, before):
+    source.add("s", 1, 2, 3, 4)
+    source.export()
+    before_the_erasure = source.lines()
+    source.db.truncate("s", before=before)
+    source.db.erase("s", [3])
+    source.db.delete("s")
+    source.file.unlink()
+    source.export()
+    target.load("--behind")
+    target.write(before_the_erasure)
+    target.load("--undelete")
+    assert [each.data for each in target.db.stream("s")] == [b"1", b"2", b"", b"4"]
+
+
+def test_a_merged_erasure_of_a_copy_protects_its_original(source, target):
+    source.add("s", 1, 2, 3)
+    source.export()
+    before_the_erasure = source.lines()
+    source.db.truncate("s", before=2)
+    source.load("--undelete")
+    source.db.erase("s", [3])
+    source.db.erase("s", [4])  # the copy of version 1
+    source.db.truncate("s", before=3)
+    source.export()
+    target.load()
+    target.db.delete("s")
+    target.write(before_the_erasure)
+    assert "--undelete-unverified" in target.load("--undelete", status=1)
 
 
 @pytest.mark.parametrize(
