@@ -489,7 +489,7 @@ class Export:
         try:
             async with reporting_outages(events):
                 timers = await self._write_events(client, events, until, deleted_ids, output)
-            cancelled = await self._write_deletions(client, header.partitions, timers, output)
+            cancelled = await self._write_deletions(client, header, timers, output)
             timers = await without_removed(client, timers, cancelled, header.partitions)
         except asyncio.CancelledError:
             if output.is_open:
@@ -525,17 +525,19 @@ class Export:
             until.ends.update({source: numbers[source] + 1 for source in timers.unfinished})
 
     async def _write_deletions(
-        self, client: Client, partitions: int, timers: ExportedTimers, output: _SectionWriter
+        self, client: Client, header: Header, timers: ExportedTimers, output: _SectionWriter
     ) -> set[str]:
         """Write the deletions that the file lacks. Returns the streams in which a deletion may have
         cancelled some of the `timers` after they were read."""
         cancelled: set[str] = set()
         try:
-            async for partition, (records, _, removals) in self._new_deletions(client, partitions):
+            async for partition, (records, _, removals) in self._new_deletions(client, header.partitions):
                 self._update_barrier(partition, removals, timers)
                 if not records:
                     continue
-                lines = _deletion_lines(with_erasures_merged(records))
+                # With a filter, any of the truncations can be the first that deletes an exported event.
+                listed = with_erasures_merged(records) if header.has_whole_streams else records
+                lines = _deletion_lines(listed)
                 self._deletions_in_file += len(lines)
                 self._deletion_cursor[partition] = records[-1].version, records[-1].timestamp_us
                 self.deleted_from.update(record.stream for record in records)

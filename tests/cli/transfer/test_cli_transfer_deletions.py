@@ -89,6 +89,16 @@ def test_behind_records_an_erasure_of_the_versions_that_it_skips(source, target,
     assert [each.data for each in target.db.stream("s")] == [b"1", b"2", b"", b"4"]
 
 
+def test_a_filtered_export_has_a_line_for_each_erasure(source):
+    source.add("s", *range(1, 10))
+    for version in range(1, 6):
+        source.db.erase("s", [version])
+        source.db.truncate("s", before=version + 1)
+    source.export("--type", "T")
+    erased = [line["deletion"].get("erased") for line in source.lines() if "deletion" in line]
+    assert erased == [*([[version, version]] for version in range(1, 6)), None]
+
+
 def test_a_merged_erasure_of_a_copy_protects_its_original(source, target):
     source.add("s", 1, 2, 3)
     source.export()
