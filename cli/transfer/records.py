@@ -12,6 +12,7 @@ from allsource.storage.model.deletion.deletions import DeletionState, Ranges, me
 from allsource.storage.model.partition import deletions_stream, partition_of
 
 _PAGE = 1000
+_ALL_VERSIONS = ((1, NUMBER_MAX),)
 
 
 class DeletionRecord(NamedTuple):
@@ -79,7 +80,7 @@ async def read_records(
             if not (is_superseded or state.is_barrier):
                 seen_streams.add(command.stream)
                 if command.operation == "erase" and state.first_version > 1:
-                    erased = _deleted_among(command.versions, state)
+                    erased = clipped(command.versions or _ALL_VERSIONS, 1, state.first_version - 1)
                     erased_after_deletion.setdefault(command.stream, []).extend(erased)
                 records.append(record)
     # `pop` gives the ranges only to each stream's newest record.
@@ -89,10 +90,10 @@ async def read_records(
     return DeletionRecords(_with_archives(records[::-1]), newest, list(timer_removals.values()))
 
 
-def _deleted_among(erased: Ranges | None, state: DeletionState) -> list[tuple[int, int]]:
-    """The deleted versions that an erasure covers. An erasure without ranges covers all versions."""
-    last = state.first_version - 1
-    return [(low, min(high, last)) for low, high in erased or [(1, last)] if low <= last]
+def clipped(ranges: Ranges, first: int, last: int) -> Ranges:
+    """What the ranges cover of the versions from `first` to `last`."""
+    narrowed = ((max(low, first), min(high, last)) for low, high in ranges)
+    return tuple((low, high) for low, high in narrowed if low <= high)
 
 
 def _with_archives(records: list[DeletionRecord]) -> list[DeletionRecord]:

@@ -26,6 +26,7 @@ from contextlib import suppress
 
 from allsource.cli.output import note
 from allsource.cli.transfer.destination import Destination, Head, StreamMismatch, at_line
+from allsource.cli.transfer.records import clipped
 from allsource.cli.transfer.stream_state.deletions import Removal
 from allsource.cli.transfer.stream_state.old_copies import possible_copies
 from allsource.cli.transfer.stream_state.same_stream import SameStreamCheck
@@ -129,9 +130,7 @@ class Removing:
                     if command.skip_to:  # it has carried the parts beyond the stream's end
                         unsent_parts = [part for part in unsent_parts if part.first_version <= head.version]
                         # Skipped versions are the source's even with `--behind`, and so are their erasures.
-                        await self._erase(
-                            removal, _clipped(known.erased, head.version + 1, command.skip_to)
-                        )
+                        await self._erase(removal, clipped(known.erased, head.version + 1, command.skip_to))
                 if unsent_parts and not is_repeated:
                     await self._warn_if_unknown(removal.stream, unsent_parts[-1])
                 break
@@ -146,7 +145,7 @@ class Removing:
         Otherwise `--undelete` could bring their data back from an older file. `state` and `erased` are the
         stream's deletions and erasures in the cluster. Returns whether the cluster changed."""
         stream = removal.stream
-        wanted = _clipped(self._input_erasures.get(stream, INTACT).erased, 1, state.first_version - 1)
+        wanted = clipped(self._input_erasures.get(stream, INTACT).erased, 1, state.first_version - 1)
         # `blanks_all` says whether a state covers every version of a range.
         lacking = tuple(span for span in wanted if not erased.blanks_all(*span))
         return await self._erase(removal, lacking)
@@ -269,7 +268,7 @@ class Removing:
 
     async def _commands_by_version(self, removal: Removal, head: Head, verified: int) -> list[Deletion]:
         """The commands for a stream that equals the source's up to version `verified`."""
-        to_erase = _clipped(removal.state.erased, head.first_version, verified)
+        to_erase = clipped(removal.state.erased, head.first_version, verified)
         commands = await self._erase_commands(removal.stream, head, to_erase)
         deletes_events = head.has_events and head.first_version < removal.state.first_version
         if deletes_events and self._spares(removal):
@@ -382,12 +381,6 @@ def _delete_or_truncate(stream: str, source: DeletionState, head: Head) -> list[
     if head.first_version < first or lacks_deleted_at:
         return [Deletion("truncate", stream, before=first, skip_to=skip_to, deleted_at=deleted_at)]
     return []
-
-
-def _clipped(ranges: Ranges, first: int, last: int) -> Ranges:
-    """What the ranges cover of the versions from `first` to `last`."""
-    clipped = ((max(low, first), min(high, last)) for low, high in ranges)
-    return tuple((low, high) for low, high in clipped if low <= high)
 
 
 def _covers(versions: Iterable[int], ranges: Ranges) -> bool:
