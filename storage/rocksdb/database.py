@@ -168,6 +168,19 @@ class Database:
         files = sorted(tuple(map(int, fields)) for fields in _BLOB_FILE.findall(listing))
         return [BlobFile(self.path / f"{number:06}.blob", size, garbage) for number, size, garbage in files]
 
+    def delete_obsolete_files(self) -> None:
+        """Start deleting the inputs of finished compactions that nothing reads any more.
+
+        If a point read is running when a compaction ends, RocksDB keeps the inputs until its next flush or
+        compaction, which an idle store never runs. It has no call that deletes them. But it also deletes
+        them when an outdated iterator is released, and setting any option outdates an iterator.
+        """
+        if self.db.property_int_value("rocksdb.obsolete-sst-files-size"):
+            cursor = self.db.iter()
+            with suppress(Exception):  # a full disk only prevents saving the option, which has this value
+                self.db.set_options({"report_bg_io_stats": "false"})
+            del cursor
+
     # -- replacing a column family with a copy (`repair`)
 
     def begin_copy(self, family: str) -> Any:

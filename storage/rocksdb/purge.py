@@ -43,6 +43,8 @@ TOMBSTONES_MAX = 250_000
 """So many are merged whatever their share, in the families that are read with seeks."""
 DELETION_WAIT_S = 30.0
 _POLL_S = 0.02
+_POLL_S_MAX = 0.5
+"""The pause grows to this, because each poll may write RocksDB's options file."""
 _JOB_BYTES_MIN = 32 << 20
 _BASE_LEVEL_BYTES = 256 << 20
 """What a compaction of level 0 rewrites besides level 0, whatever the limit on its size."""
@@ -163,10 +165,11 @@ class Purge:
         self._check()
         if _property(self._database.db, "background-errors") > errors:
             raise StorageFault(f"a compaction failed; {self._database.path / 'LOG'} has the reason")
+        self._database.delete_obsolete_files()
 
     def _await_deletion(self, files: set[Path]) -> None:
         """Wait until each file is deleted or live. The output of a running compaction becomes live."""
-        database, end = self._database, time.monotonic() + DELETION_WAIT_S
+        database, end, pause_s = self._database, time.monotonic() + DELETION_WAIT_S, _POLL_S
         while True:
             files -= {database.path / table["name"].lstrip("/") for table in database.db.live_files()}
             files -= {file.path for file in database.blob_files()}
@@ -175,7 +178,9 @@ class Purge:
                 return
             if time.monotonic() > end:
                 raise Overloaded(f"{min(files)} is still in use; the purge will be repeated")
-            time.sleep(_POLL_S)
+            database.delete_obsolete_files()
+            time.sleep(pause_s)
+            pause_s = min(2 * pause_s, _POLL_S_MAX)
             self._check()
 
     def _files(self, pattern: str) -> set[Path]:

@@ -157,6 +157,7 @@ class Reclaimer:
             options = CompactOptions()
             options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
             self._database.families[family].compact_range(begin, end, options)
+            self._database.delete_obsolete_files()
 
     def _retry_later(self) -> None:
         if self._retry is not None:
