@@ -183,6 +183,18 @@ def test_the_bars_are_proportional_to_the_medians_and_labelled():
     assert len(failover.findall(f"{SVG}rect")) == 1
 
 
+def test_the_chart_marks_a_weaker_guarantee():
+    def marked(*results):
+        texts = ElementTree.fromstring(report.chart(results)).iter(f"{SVG}text")
+        return [text.text for text in texts if "*" in text.text]
+
+    strong = Results("strong", "", {"writer": [1.0]})
+    name, footnote = marked(strong, Results("weak", "", {"writer": [2.0]}, syncs_on_majority=False))
+    assert name == "weak*"
+    assert "fsync" in footnote
+    assert not marked(strong)
+
+
 def test_a_chart_of_zeros_has_empty_bars():
     chart = ElementTree.fromstring(report.chart([Results("stalled", "", {"writer": [0.0]})]))
     assert chart.find(f"{SVG}g/{SVG}rect").get("width") == "0.0"

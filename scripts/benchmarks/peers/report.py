@@ -16,6 +16,7 @@ BLOCK = "peers"
 CHART = "peers.svg"
 MAJORITY = "These systems acknowledge an append after an fsync on a majority:"
 WEAKER = "These systems have a weaker guarantee, because they do not wait for a replica's fsync:"
+_FOOTNOTE = "* A weaker guarantee: it does not wait for a replica's fsync."
 _UNFINISHED = "A rate of 0 is no measurement: no request finished in time. Raise `--seconds`."
 
 _PANEL_WIDTH, _LABEL_WIDTH, _BAR_WIDTH, _ROW_HEIGHT, _MARGIN = 400, 125, 195, 20, 16
@@ -94,7 +95,8 @@ def chart(results: Sequence[Results]) -> str:
     """A panel of bars for each workload, in two columns. Each panel has its own linear scale from zero."""
     keys, panel_height = _measured(results), _ROW_HEIGHT * (len(results) + 2)
     width = _MARGIN + 2 * _PANEL_WIDTH
-    height = _MARGIN + panel_height * math.ceil(len(keys) / 2)
+    has_footnote = not all(one.syncs_on_majority for one in results)
+    height = _MARGIN + panel_height * math.ceil(len(keys) / 2) + _ROW_HEIGHT * has_footnote
     lines = [
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}"'
         f' viewBox="0 0 {width} {height}" role="img">',
@@ -105,6 +107,8 @@ def chart(results: Sequence[Results]) -> str:
     for number, key in enumerate(keys):
         x, y = _MARGIN + number % 2 * _PANEL_WIDTH, _MARGIN + number // 2 * panel_height
         lines += [f'<g transform="translate({x} {y})">', *_panel(key, results), "</g>"]
+    if has_footnote:
+        lines.append(f'<text class="unit" x="{_MARGIN}" y="{height - _MARGIN}">{_FOOTNOTE}</text>')
     return "\n".join([*lines, "</svg>", ""])
 
 
@@ -114,7 +118,7 @@ def _panel(key: str, results: Sequence[Results]) -> Iterator[str]:
     yield f'<text class="title" y="12">{title} <tspan class="unit">({unit})</tspan></text>'
     for row, one in enumerate(results, 1):
         y = row * _ROW_HEIGHT + 2
-        yield f'<text y="{y + 11}">{escape(one.name)}</text>'
+        yield f'<text y="{y + 11}">{escape(one.name)}{"" if one.syncs_on_majority else "*"}</text>'
         if one.name not in medians:
             yield f'<text class="unit" x="{_LABEL_WIDTH}" y="{y + 11}">not measured</text>'
             continue
