@@ -17,7 +17,7 @@ If only condition 3 is unknown, the event is *unsure*, and is reported as a `Dou
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from allsource.client import Event
@@ -98,6 +98,8 @@ class DeletedCopies:
         self._parts_by_id = {part.first_id: part for part in parts}
         self._complete_types = complete_types
         self._match: _PartMatch | None = None
+        self._in_parts: dict[DeletedPart, list[tuple[int, bool]]] = {}
+        """For each part, the versions of the events that match it, and whether each is erased."""
         self._unsure: dict[int, int] = {}
         """Like `originals`, for the events whose condition 3 is still unknown."""
         self._other_types: set[str] = set()
@@ -132,6 +134,8 @@ class DeletedCopies:
             self._add_continuation(match, event)
         elif not event.erased:
             self._other_types.add(event.type)
+        if self._match is not None:
+            self._in_parts.setdefault(self._match.part, []).append((event.version, event.erased))
 
     def _add_copy(self, version: int, original: int) -> None:
         """Record a certain copy. If the source has deleted everything before its original, that proves
@@ -160,6 +164,27 @@ class DeletedCopies:
         # Only the first part in doubt is reported. Each further event of that part extends the doubt.
         if match.first_version and (self.doubt is None or self.doubt.first == match.first_version):
             self.doubt = Doubt(match.first_version, event.version)
+
+    def missed_by(self, erased: DeletionState) -> Iterator[int]:
+        """The versions of the unerased events that match a deleted part, and whose originals may be
+        `erased`.
+
+        Only a part's first event has a certain original. If a filter has dropped the X of the parts A X B
+        and X C, then B and C match the first part, at lower versions than their originals.
+        """
+        end = 0  # the last version of the unmatched parts, such as X C, that follow this one
+        for part in sorted(self._parts_by_id.values(), reverse=True):
+            last = part.last_version
+            if len(set(part.types)) > 1:  # a filter by type can have dropped some of its events
+                last = end = max(end, last)
+            events = self._in_parts.get(part, ())
+            dropped = last + 1 - part.first_version - len(events)
+            for lowest, (version, is_erased) in enumerate(events, part.first_version):
+                highest = lowest if lowest == part.first_version else lowest + dropped
+                if not is_erased and erased.blanks(lowest, highest):
+                    yield version
+            if events:
+                end = 0
 
     @property
     def may_keep_erased(self) -> bool:

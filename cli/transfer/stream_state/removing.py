@@ -27,6 +27,7 @@ from contextlib import suppress
 from allsource.cli.output import note
 from allsource.cli.transfer.destination import Destination, Head, StreamMismatch, at_line
 from allsource.cli.transfer.records import clipped
+from allsource.cli.transfer.stream_state.deleted_copies import DeletedCopies
 from allsource.cli.transfer.stream_state.deletions import Removal
 from allsource.cli.transfer.stream_state.old_copies import possible_copies
 from allsource.cli.transfer.stream_state.same_stream import SameStreamCheck
@@ -97,8 +98,8 @@ class Removing:
         """The same for erased events, according to the stream's last removal."""
         self._lacks_kept_mark: set[str] = set()
         self._unmatched_erasures: dict[str, int] = {}
-        """For each stream in which an imported erasure has not found all its events, the last version that
-        is deleted here. The missing events may be among the deleted ones."""
+        """For each stream in which an imported erasure has not found all its events, the last version here
+        that may have held a missing one."""
         self._input_erasures: dict[str, DeletionState] = {}
         """By stream, all versions that the input has erased so far."""
 
@@ -277,7 +278,8 @@ class Removing:
 
     async def _commands_by_id(self, removal: Removal, head: Head, *, is_repeated: bool) -> list[Deletion]:
         """The commands for a stream whose copies may have any versions."""
-        originals = await self._originals(removal, head, is_repeated=is_repeated)
+        copies = await self._copies(removal, head, is_repeated=is_repeated)
+        originals = copies.originals
         if not removal.state.erased or _covers(originals.values(), removal.state.erased):
             self._unmatched_erasures.pop(removal.stream, None)
         if self._has_whole_streams and not self._undelete:
@@ -287,8 +289,19 @@ class Removing:
         has_only_copies = len(originals) == head.version + 1 - head.first_version
         has_moved = any(at != original for at, original in originals.items())
         if self._has_whole_streams and has_only_copies and not has_moved:
-            return await self._commands_by_version(removal, head, verified=head.version)
-        return await self._commands_for_moved(removal, head, originals)
+            commands = await self._commands_by_version(removal, head, verified=head.version)
+        else:
+            commands = await self._commands_for_moved(removal, head, originals)
+        self._note_missed(removal.stream, copies, commands)
+        return commands
+
+    def _note_missed(self, stream: str, copies: DeletedCopies, commands: list[Deletion]) -> None:
+        """Note the copies that the input's earlier erasures have missed, unless the commands erase them.
+        The ids of deleted events come only with the later line that deletes them."""
+        erased_now = INTACT.with_erased([span for command in commands for span in command.versions or ()])
+        missed = copies.missed_by(self._input_erasures.get(stream, INTACT))
+        if last := max((at for at in missed if not erased_now.blanks(at, at)), default=0):
+            self._unmatched_erasures[stream] = last
 
     async def _record_kept(self, removal: Removal, head: Head, originals: dict[int, int]) -> None:
         """Record the last event that is no copy, and so stays although the input deletes its version."""
@@ -328,14 +341,13 @@ class Removing:
             commands.append(Deletion("truncate", stream, before=first_to_keep, deleted_at=deleted_at))
         return commands
 
-    async def _originals(self, removal: Removal, head: Head, *, is_repeated: bool) -> dict[int, int]:
-        """Map the version of each copy in the stream to its version in the source. Raises `StreamMismatch`
-        if an event is in doubt."""
+    async def _copies(self, removal: Removal, head: Head, *, is_repeated: bool) -> DeletedCopies:
+        """Identify the copies in the stream. Raises `StreamMismatch` if an event is in doubt."""
+        copies = removal.new_matcher()
         deletes_nothing_new = removal.previous_first_version >= removal.state.first_version
         # `earlier` has the stream's events that precede this removal in the input.
         if not (removal.earlier or removal.state.erased) and deletes_nothing_new:
-            return {}
-        copies = removal.new_matcher()
+            return copies
         async for event in self._destination.events(removal.stream, head.first_version, head.version):
             copies.add(event)
         if not self._spares(removal):
@@ -347,7 +359,7 @@ class Removing:
                 self._may_keep_deleted.add(removal.stream)
         if copies.may_keep_erased and not is_repeated:
             self._may_keep_erased.add(removal.stream)
-        return copies.originals
+        return copies
 
     def _spares(self, removal: Removal) -> bool:
         """Whether `--undelete` skips this deletion. Snapshots may hold erased data, so stay deleted."""

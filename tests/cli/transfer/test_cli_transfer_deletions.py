@@ -769,3 +769,55 @@ def test_undelete_stops_after_an_imported_erasure_of_deleted_events(source, targ
     source.file.write_bytes(older)
     assert "--undelete-unverified" in target.load(option, "--undelete", status=1)
     assert "secret" not in target.data("s").values()
+
+
+@pytest.mark.parametrize(
+    ("appends", "erased", "exporting", "importing", "stops"),
+    [
+        ("T T T", 2, ("--type", "T"), (), True),
+        ("TXT", 3, ("--type", "T"), (), True),
+        ("TXT XT", 5, ("--type", "T"), (), True),
+        ("TT X", 3, ("--type", "T"), (), False),
+        ("T X T", 2, ("--type", "T"), (), False),
+        ("TX", 2, ("--type", "T"), (), False),
+        ("TTT", 2, (), ("--partial",), True),
+        ("TTT", 1, (), ("--behind",), True),
+    ],
+)
+def test_undelete_stops_if_a_new_export_has_erased_and_deleted_a_copy(
+    source, target, appends, erased, exporting, importing, stops
+):
+    for types in appends.split():
+        source.db.append("s", [NewEvent.json(type_, 0) for type_ in types])
+    source.export(*exporting)
+    older = source.lines()
+    target.load(*importing)
+    source.db.erase("s", [erased])
+    source.db.delete("s")
+    source.file.unlink()
+    source.export(*exporting)
+    target.load(*importing)
+    target.write(older)
+    printed = target.load(*importing, "--undelete", status=int(stops))
+    assert ("--undelete-unverified" in printed) == stops
+    if stops:
+        assert target.state("s") == appends.count("T")
+    else:
+        assert len(target.data("s")) == appends.count("T")
+
+
+def test_undelete_continues_if_the_import_has_erased_the_copy_instead_of_deleting_it(source, target):
+    for number in (1, 2):
+        source.add("s", number)
+        source.export("--type", "T")
+        target.load()
+        target.add("s", 0)
+    older = source.lines()
+    source.db.erase("s", [2])
+    source.db.delete("s")
+    source.file.unlink()
+    source.export("--type", "T")
+    target.load()
+    target.write(older)
+    target.load("--undelete")
+    assert [event.data for event in target.db.stream("s")] == [b"0", b"", b"0", b"1"]
