@@ -113,7 +113,11 @@ class KnownDeletions:
         # export. An erasure that an import has applied may concern it too.
         at_other_version = self._lowest_erased.get(stream, NUMBER_MAX) < state.first_version
         as_copy_after_export = self._erased_late.get(stream, 0) > self._later.last_version(incoming)
-        if at_other_version or as_copy_after_export or await self._erasures.is_imported(stream):
+        if (
+            at_other_version
+            or as_copy_after_export
+            or await self._erasures.is_imported(stream, incoming.version)
+        ):
             raise at_line(incoming.place, _may_be_erased(stream))
         lowest_version = incoming.version if self._by_version else 1
         # The last erasure by label could not find the versions up to `missed_by_label`: they were deleted.

@@ -218,11 +218,12 @@ class Storing:
     async def _apply_removal(self, partition: int, removal: Removal) -> None:
         stream, records = removal.stream, self.deleted.records
         self.deleted.note_removal(removal)
-        if await self.removing.apply(removal, is_repeated=self.deleted.was_imported(removal.place)):
+        is_repeated = self.deleted.was_imported(removal.place)
+        if has_changed := await self.removing.apply(removal, is_repeated=is_repeated):
             await self._after_removal(partition, stream)
         # The input may erase events that the cluster has only deleted. `--undelete` must not restore them.
         if not self.deleted.by_version:
-            await self.removing.record_unmatched(removal)
+            await self.removing.record_unmatched(removal, has_changed=has_changed)
         elif await self.removing.erase_deleted(
             removal, records.state_of(stream), records.erased_in(stream)
         ):

@@ -17,7 +17,7 @@ If only condition 3 is unknown, the event is *unsure*, and is reported as a `Dou
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator, Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from typing import NamedTuple
 
 from allsource.client import Event
@@ -77,7 +77,8 @@ class DeletedCopies:
 
     `state` and `parts` say what the source has deleted. `versions` maps the id or copy key of each input
     event to its version in the source. For the `complete_types`, the input lists every event that is not
-    deleted. Earlier deletion lines have covered the versions below `previous_first_version`.
+    deleted. Earlier deletion lines have covered the versions below `previous_first_version`. `part_keys`
+    has the copy keys of the parts' first events.
     """
 
     def __init__(
@@ -87,6 +88,7 @@ class DeletedCopies:
         parts: Sequence[DeletedPart],
         complete_types: Container[str],
         previous_first_version: int,
+        part_keys: Container[bytes],
     ) -> None:
         self.originals: dict[int, int] = {}
         """Maps each copy's version in the destination to its version in the source. If an earlier filter
@@ -96,10 +98,11 @@ class DeletedCopies:
         self._state, self._versions_by_id = state, versions
         self._newly_deleted = range(previous_first_version, state.first_version)
         self._parts_by_id = {part.first_id: part for part in parts}
+        self._part_keys = part_keys
+        self._has_undeleted = False
+        """Whether a part's first event has an undeleted copy. That stays: the source may have made it."""
         self._complete_types = complete_types
         self._match: _PartMatch | None = None
-        self._in_parts: dict[DeletedPart, list[tuple[int, bool]]] = {}
-        """For each part, the versions of the events that match it, and whether each is erased."""
         self._unsure: dict[int, int] = {}
         """Like `originals`, for the events whose condition 3 is still unknown."""
         self._other_types: set[str] = set()
@@ -134,8 +137,7 @@ class DeletedCopies:
             self._add_continuation(match, event)
         elif not event.erased:
             self._other_types.add(event.type)
-        if self._match is not None:
-            self._in_parts.setdefault(self._match.part, []).append((event.version, event.erased))
+            self._has_undeleted |= event.id[:COPY_KEY_BYTES] in self._part_keys
 
     def _add_copy(self, version: int, original: int) -> None:
         """Record a certain copy. If the source has deleted everything before its original, that proves
@@ -165,27 +167,6 @@ class DeletedCopies:
         if match.first_version and (self.doubt is None or self.doubt.first == match.first_version):
             self.doubt = Doubt(match.first_version, event.version)
 
-    def missed_by(self, erased: DeletionState) -> Iterator[int]:
-        """The versions of the unerased events that match a deleted part, and whose originals may be
-        `erased`.
-
-        Only a part's first event has a certain original. If a filter has dropped the X of the parts A X B
-        and X C, then B and C match the first part, at lower versions than their originals.
-        """
-        end = 0  # the last version of the unmatched parts, such as X C, that follow this one
-        for part in sorted(self._parts_by_id.values(), reverse=True):
-            last = part.last_version
-            if len(set(part.types)) > 1:  # a filter by type can have dropped some of its events
-                last = end = max(end, last)
-            events = self._in_parts.get(part, ())
-            dropped = last + 1 - part.first_version - len(events)
-            for lowest, (version, is_erased) in enumerate(events, part.first_version):
-                highest = lowest if lowest == part.first_version else lowest + dropped
-                if not is_erased and erased.blanks(lowest, highest):
-                    yield version
-            if events:
-                end = 0
-
     @property
     def may_keep_erased(self) -> bool:
         """Whether an unidentified event can be the copy of an erased one that the input does not name."""
@@ -201,6 +182,8 @@ class DeletedCopies:
         unidentified_types, parts = self._other_types | self._unsure_types, self._parts_by_id.values()
         if not unidentified_types:
             return False
+        if self._has_undeleted:
+            return True
         identified = {*self._versions_by_id.values(), *self.originals.values()}  # the source's versions
         # It may belong to a part, which names only its first event.
         for part in parts:

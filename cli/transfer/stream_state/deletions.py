@@ -85,8 +85,9 @@ class Removal(NamedTuple):
         events = chain(_EVENT.iter_unpack(self.after_gap), self.earlier_events())
         versions = {event_id: version for version, event_id in events}
         versions |= {copy_key(self.stream, event_id): version for event_id, version in versions.items()}
+        part_keys = {copy_key(self.stream, part.first_id) for part in self.parts}
         return DeletedCopies(
-            self.state, versions, self.parts, self.complete_types, self.previous_first_version
+            self.state, versions, self.parts, self.complete_types, self.previous_first_version, part_keys
         )
 
 

@@ -6,12 +6,14 @@ from a file would bring back data that was meant to be erased.
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
 
 from allsource.cli.transfer.destination import Destination
-from allsource.cli.transfer.stream_state.stream_marks import stream_mark
+from allsource.cli.transfer.stream_state.stream_marks import LAST, stream_mark
 from allsource.client import AccessDenied
 from allsource.storage.model.deletion.deletions import LABEL_ERASURE_MARK
+from allsource.storage.model.deletion.erasure_archive import BLOCK_VERSIONS
 from allsource.storage.model.partition import partition_of
 
 
@@ -20,7 +22,8 @@ class Erasures:
 
     def __init__(self, destination: Destination) -> None:
         self._destination = destination
-        self._has_imported_erasure: dict[str, bool] = {}
+        self._marks: dict[tuple[str, str], int] = {}
+        """The positions of the `erased` marks, by stream and suffix."""
         self._deleted_counts: dict[int, dict[str, int]] = {}
         """The results of `missed_by_label`, by partition and stream."""
         self._erased_streams: dict[int, set[str]] = {}
@@ -36,15 +39,26 @@ class Erasures:
                     each.stream for each in records if each.state.erased or each.erased_deleted
                 }
             is_recorded = stream in self._erased_streams[partition]
-            return bool(is_recorded or await self._last_by_label_us() or await self.is_imported(stream))
+            return bool(is_recorded or await self._last_by_label_us() or await self._mark(stream))
         return True
 
-    async def is_imported(self, stream: str) -> bool:
-        """Whether an import has applied an erasure that may concern the stream's deleted events."""
-        if stream not in self._has_imported_erasure:
-            mark = await stream_mark(self._destination, "erased", stream)
-            self._has_imported_erasure[stream] = mark.position > 0
-        return self._has_imported_erasure[stream]
+    async def is_imported(self, stream: str, version: int) -> bool:
+        """Whether an imported erasure may concern the deleted event that had this version in the source.
+        The version is 0 if it is unknown."""
+        if (stream, LAST) not in self._marks:
+            await asyncio.gather(self._mark(stream), self._mark(stream, LAST))  # in one round trip
+        if await self._mark(stream):
+            return True
+        if max(version, 1) > await self._mark(stream, LAST):
+            return False
+        block, bit = divmod(version, BLOCK_VERSIONS)
+        return not version or bool(await self._mark(stream, f"/{block}") >> bit & 1)
+
+    async def _mark(self, stream: str, suffix: str = "") -> int:
+        if (stream, suffix) not in self._marks:
+            mark = await stream_mark(self._destination, "erased", stream, suffix)
+            self._marks[stream, suffix] = mark.position
+        return self._marks[stream, suffix]
 
     async def missed_by_label(self, stream: str) -> int:
         """An upper bound for how many of the stream's first events were already deleted at the last erasure

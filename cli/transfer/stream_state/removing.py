@@ -27,11 +27,10 @@ from contextlib import suppress
 from allsource.cli.output import note
 from allsource.cli.transfer.destination import Destination, Head, StreamMismatch, at_line
 from allsource.cli.transfer.records import clipped
-from allsource.cli.transfer.stream_state.deleted_copies import DeletedCopies
 from allsource.cli.transfer.stream_state.deletions import Removal
 from allsource.cli.transfer.stream_state.old_copies import possible_copies
 from allsource.cli.transfer.stream_state.same_stream import SameStreamCheck
-from allsource.cli.transfer.stream_state.stream_marks import advance_mark, stream_mark
+from allsource.cli.transfer.stream_state.stream_marks import advance_mark, record_erased, stream_mark
 from allsource.client import AccessDenied, InvalidRequest, WrongExpectedVersion
 from allsource.storage.model.deletion.deleted_parts import PARTS_MAX, DeletedPart, Remembered
 from allsource.storage.model.deletion.deletions import (
@@ -98,8 +97,8 @@ class Removing:
         """The same for erased events, according to the stream's last removal."""
         self._lacks_kept_mark: set[str] = set()
         self._unmatched_erasures: dict[str, int] = {}
-        """For each stream in which an imported erasure has not found all its events, the last version here
-        that may have held a missing one."""
+        """For each stream in which an imported erasure has not found all its events, the last version that
+        is deleted here. The missing events may be among the deleted ones."""
         self._input_erasures: dict[str, DeletionState] = {}
         """By stream, all versions that the input has erased so far."""
 
@@ -119,9 +118,9 @@ class Removing:
         has_changed = False
         if removal.state.deleted_at and self._spares(removal):
             self.spared[removal.stream] = removal
-        known = self._input_erasures.get(removal.stream, INTACT)
         if removal.state.erased:
-            known = self._input_erasures[removal.stream] = known.with_erased(removal.state.erased)
+            known = self._input_erasures.get(removal.stream, INTACT)
+            self._input_erasures[removal.stream] = known.with_erased(removal.state.erased)
         while (head := await self._destination.head(removal.stream)) is not None:
             try:
                 unsent_parts = removal.parts
@@ -130,8 +129,6 @@ class Removing:
                     has_changed = True
                     if command.skip_to:  # it has carried the parts beyond the stream's end
                         unsent_parts = [part for part in unsent_parts if part.first_version <= head.version]
-                        # Skipped versions are the source's even with `--behind`, and so are their erasures.
-                        await self._erase(removal, clipped(known.erased, head.version + 1, command.skip_to))
                 if unsent_parts and not is_repeated:
                     await self._warn_if_unknown(removal.stream, unsent_parts[-1])
                 break
@@ -149,13 +146,9 @@ class Removing:
         wanted = clipped(self._input_erasures.get(stream, INTACT).erased, 1, state.first_version - 1)
         # `blanks_all` says whether a state covers every version of a range.
         lacking = tuple(span for span in wanted if not erased.blanks_all(*span))
-        return await self._erase(removal, lacking)
-
-    async def _erase(self, removal: Removal, versions: Ranges) -> bool:
-        """Erase these deleted versions, and return whether the cluster changed."""
-        while versions and (head := await self._destination.head(removal.stream)) is not None:
+        while lacking and (head := await self._destination.head(stream)) is not None:
             try:
-                for command in erasures(removal.stream, versions):
+                for command in erasures(stream, lacking):
                     await self._destination.remove(command, head, removal.timestamp_us)
             except WrongExpectedVersion:  # somebody has appended
                 continue
@@ -171,10 +164,19 @@ class Removing:
             removal = self.spared[stream]
             await advance_mark(self._destination, "spared", removal, removal.state.deleted_at)
 
-    async def record_unmatched(self, removal: Removal) -> None:
-        """After `apply`, record if the input's erasures may concern events that the cluster has deleted."""
-        last = self._unmatched_erasures.pop(removal.stream, 0)
-        if last and not await advance_mark(self._destination, "erased", removal, last):
+    async def record_unmatched(self, removal: Removal, *, has_changed: bool) -> None:
+        """After `apply`, whose result is `has_changed`, record the input's erasures that may have missed
+        their copies. They miss those that the cluster has deleted, and those that this removal deletes if
+        the input does not list their events."""
+        stream, is_recorded = removal.stream, True
+        if last := self._unmatched_erasures.pop(stream, 0):
+            is_recorded = await advance_mark(self._destination, "erased", removal, last)
+        elif has_changed or stream in self._may_keep_deleted or stream in self._may_keep_erased:
+            erased = self._input_erasures.get(stream, INTACT).erased
+            deleted = clipped(erased, removal.previous_first_version, removal.state.first_version - 1)
+            if deleted and not _covers((version for version, _ in removal.earlier_events()), deleted):
+                is_recorded = await record_erased(self._destination, removal, deleted)
+        if not is_recorded:
             note(f"allsource: {removal.place}: {_ERASURE_NOT_RECORDED}")
 
     # -- sending a command
@@ -278,8 +280,7 @@ class Removing:
 
     async def _commands_by_id(self, removal: Removal, head: Head, *, is_repeated: bool) -> list[Deletion]:
         """The commands for a stream whose copies may have any versions."""
-        copies = await self._copies(removal, head, is_repeated=is_repeated)
-        originals = copies.originals
+        originals = await self._originals(removal, head, is_repeated=is_repeated)
         if not removal.state.erased or _covers(originals.values(), removal.state.erased):
             self._unmatched_erasures.pop(removal.stream, None)
         if self._has_whole_streams and not self._undelete:
@@ -289,19 +290,8 @@ class Removing:
         has_only_copies = len(originals) == head.version + 1 - head.first_version
         has_moved = any(at != original for at, original in originals.items())
         if self._has_whole_streams and has_only_copies and not has_moved:
-            commands = await self._commands_by_version(removal, head, verified=head.version)
-        else:
-            commands = await self._commands_for_moved(removal, head, originals)
-        self._note_missed(removal.stream, copies, commands)
-        return commands
-
-    def _note_missed(self, stream: str, copies: DeletedCopies, commands: list[Deletion]) -> None:
-        """Note the copies that the input's earlier erasures have missed, unless the commands erase them.
-        The ids of deleted events come only with the later line that deletes them."""
-        erased_now = INTACT.with_erased([span for command in commands for span in command.versions or ()])
-        missed = copies.missed_by(self._input_erasures.get(stream, INTACT))
-        if last := max((at for at in missed if not erased_now.blanks(at, at)), default=0):
-            self._unmatched_erasures[stream] = last
+            return await self._commands_by_version(removal, head, verified=head.version)
+        return await self._commands_for_moved(removal, head, originals)
 
     async def _record_kept(self, removal: Removal, head: Head, originals: dict[int, int]) -> None:
         """Record the last event that is no copy, and so stays although the input deletes its version."""
@@ -341,13 +331,14 @@ class Removing:
             commands.append(Deletion("truncate", stream, before=first_to_keep, deleted_at=deleted_at))
         return commands
 
-    async def _copies(self, removal: Removal, head: Head, *, is_repeated: bool) -> DeletedCopies:
-        """Identify the copies in the stream. Raises `StreamMismatch` if an event is in doubt."""
-        copies = removal.new_matcher()
+    async def _originals(self, removal: Removal, head: Head, *, is_repeated: bool) -> dict[int, int]:
+        """Map the version of each copy in the stream to its version in the source. Raises `StreamMismatch`
+        if an event is in doubt."""
         deletes_nothing_new = removal.previous_first_version >= removal.state.first_version
         # `earlier` has the stream's events that precede this removal in the input.
         if not (removal.earlier or removal.state.erased) and deletes_nothing_new:
-            return copies
+            return {}
+        copies = removal.new_matcher()
         async for event in self._destination.events(removal.stream, head.first_version, head.version):
             copies.add(event)
         if not self._spares(removal):
@@ -359,7 +350,7 @@ class Removing:
                 self._may_keep_deleted.add(removal.stream)
         if copies.may_keep_erased and not is_repeated:
             self._may_keep_erased.add(removal.stream)
-        return copies
+        return copies.originals
 
     def _spares(self, removal: Removal) -> bool:
         """Whether `--undelete` skips this deletion. Snapshots may hold erased data, so stay deleted."""

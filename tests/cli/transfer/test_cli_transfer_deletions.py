@@ -16,6 +16,7 @@ from allsource import AccessDenied, BlockingClient, NewEvent, RetentionPolicy, T
 from allsource.cli.event_text import records
 from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.importer import importing, piped
+from allsource.cli.transfer.stream_state import stream_marks
 from allsource.storage.model.partition import deletions_stream
 from tests.node.users import grant, token_of
 from tests.support.transfers import in_database, starting
@@ -85,8 +86,8 @@ def test_behind_records_an_erasure_of_the_versions_that_it_skips(source, target,
     source.export()
     target.load("--behind")
     target.write(before_the_erasure)
-    target.load("--undelete")
-    assert [each.data for each in target.db.stream("s")] == [b"1", b"2", b"", b"4"]
+    assert "--undelete-unverified" in target.load("--undelete", status=1)
+    assert target.state("s") == 4
 
 
 def test_a_filtered_export_has_a_line_for_each_erasure(source):
@@ -777,9 +778,11 @@ def test_undelete_stops_after_an_imported_erasure_of_deleted_events(source, targ
         ("T T T", 2, ("--type", "T"), (), True),
         ("TXT", 3, ("--type", "T"), (), True),
         ("TXT XT", 5, ("--type", "T"), (), True),
-        ("TT X", 3, ("--type", "T"), (), False),
-        ("T X T", 2, ("--type", "T"), (), False),
-        ("TX", 2, ("--type", "T"), (), False),
+        ("XT", 2, ("--type", "T"), (), True),
+        ("TTX", 3, ("--type", "T"), (), False),
+        ("TXT", 2, ("--type", "T"), (), False),
+        pytest.param("T" + "X" * 70 + "T", 72, ("--type", "T"), (), True, id="second block"),
+        pytest.param("T" + "X" * 70 + "T", 61, ("--type", "T"), (), False, id="same bit"),
         ("TTT", 2, (), ("--partial",), True),
         ("TTT", 1, (), ("--behind",), True),
     ],
@@ -792,11 +795,9 @@ def test_undelete_stops_if_a_new_export_has_erased_and_deleted_a_copy(
     source.export(*exporting)
     older = source.lines()
     target.load(*importing)
-    source.db.erase("s", [erased])
-    source.db.delete("s")
-    source.file.unlink()
-    source.export(*exporting)
-    target.load(*importing)
+    erase_and_delete_in_a_new_export(source, [erased], *exporting)
+    if "may remain" in target.load(*importing):
+        target.db.delete("s")
     target.write(older)
     printed = target.load(*importing, "--undelete", status=int(stops))
     assert ("--undelete-unverified" in printed) == stops
@@ -813,11 +814,43 @@ def test_undelete_continues_if_the_import_has_erased_the_copy_instead_of_deletin
         target.load()
         target.add("s", 0)
     older = source.lines()
-    source.db.erase("s", [2])
-    source.db.delete("s")
-    source.file.unlink()
-    source.export("--type", "T")
+    erase_and_delete_in_a_new_export(source, [2], "--type", "T")
     target.load()
     target.write(older)
     target.load("--undelete")
     assert [event.data for event in target.db.stream("s")] == [b"0", b"", b"0", b"1"]
+
+
+def erase_and_delete_in_a_new_export(source, versions, *exporting):
+    source.db.erase("s", versions)
+    source.db.delete("s")
+    source.file.unlink()
+    source.export(*exporting)
+
+
+@pytest.mark.parametrize("further_blocks", [0, 1])
+def test_undelete_ignores_the_erasure_of_later_events_unless_it_is_too_large(
+    source, target, further_blocks
+):
+    source.add("s", 1, 2)
+    source.export()
+    older = source.lines()
+    target.load("--behind")
+    blocks = stream_marks._BLOCKS_MAX + further_blocks
+    for _ in range(blocks):
+        source.add("s", *range(60))
+    erase_and_delete_in_a_new_export(source, list(range(3, 60 * blocks, 60)))
+    assert "cannot record" not in target.load("--behind")
+    target.write(older)
+    printed = target.load("--behind", "--undelete", status=further_blocks)
+    assert ("--undelete-unverified" if further_blocks else "2 undeleted") in printed
+
+
+def test_a_new_export_warns_of_the_undeleted_copies_of_its_deleted_events(source, target):
+    source.add("s", 1)
+    source.export("--type", "T")
+    target.load()
+    target.db.delete("s")
+    target.load("--undelete")
+    erase_and_delete_in_a_new_export(source, [1], "--type", "T")
+    assert "may remain" in target.load()
