@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import threading
 from contextlib import suppress
 
 from allsource.client import Client
@@ -20,18 +21,45 @@ from allsource.worker.targets import Job
 BLOCKED_S = 1.0
 """The time that the members get to record a stop themselves."""
 
+_Endings = dict[Client, list[tuple[int, MarksIn]]]
+
 _log = logging.getLogger("allsource.worker")
 
 
-def record_stop(jobs: list[Job]) -> None:
-    """End the attempts that are still unfinished. Call it in a thread without an event loop."""
-    endings: dict[Client, list[tuple[int, MarksIn]]] = {}
+class StopRecorder:
+    """Ends the attempts that are still unfinished, once and in a thread of its own."""
+
+    def __init__(self, jobs: list[Job]) -> None:
+        self._jobs = jobs
+        self._lock = threading.Lock()
+        self._thread: threading.Thread | None = None
+
+    def start(self) -> None:
+        """Any thread may call it. Cancel the jobs only after it has returned, because a cancelled job
+        forgets its attempts and closes its client."""
+        with self._lock:
+            if self._thread is None:
+                self._thread = threading.Thread(target=_record, args=[_endings(self._jobs)], daemon=True)
+                self._thread.start()
+
+    def join(self, timeout_s: float) -> None:
+        if self._thread is not None and self._thread.is_alive():
+            self._thread.join(timeout_s)
+
+
+def _endings(jobs: list[Job]) -> _Endings:
+    """The marks to store, by an unopened copy of each client."""
+    endings: _Endings = {}
     for consumer in filter(None, (job.consumer for job in jobs)):
         if isinstance(client := consumer._access.store, Client) and (own := endings_of_attempts(consumer)):
             endings.setdefault(client, []).extend(own)
+    return {unopened_copy(client): marks for client, marks in endings.items()}
+
+
+def _record(endings: _Endings) -> None:
     for client, marks in endings.items():
         try:
-            asyncio.run(_store(unopened_copy(client), marks))
+            asyncio.run(_store(client, marks))
         except AllsourceError as error:
             _log.warning("the stop was not recorded, so other members may take it for a crash: %s", error)
 

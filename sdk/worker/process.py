@@ -28,7 +28,7 @@ from allsource.config.schema import LogSettings
 from allsource.storage.concurrency.event_loop import new_event_loop
 from allsource.storage.model.arguments import describe_value, seconds
 from allsource.storage.model.errors import AllsourceError, InvalidRequest
-from allsource.worker.blocked_loop import BLOCKED_S, record_stop
+from allsource.worker.blocked_loop import BLOCKED_S, StopRecorder
 from allsource.worker.health import health_address, reasons_of, serving
 from allsource.worker.log import worker_log
 from allsource.worker.metrics import WorkerMetrics
@@ -238,22 +238,27 @@ class _Worker:
         if reason:
             self._log.info("worker stopping", reason=reason)
         self._set(self._stop)
-        recording = threading.Timer(min(BLOCKED_S, self._timeout_s), record_stop, [self._jobs])
-        recording.daemon = True
-        recording.start()
-        self._bound_stop(reason)
-        if self._exit_at is not None:  # a blocking handler still runs, and its member has not left
-            recording.join(self._exit_at - EXIT_MIN_S - time.monotonic())
-        recording.cancel()
+        recorder = StopRecorder(self._jobs)
+        timer = threading.Timer(BLOCKED_S, recorder.start)
+        timer.daemon = True
+        timer.start()
+        self._bound_stop(reason, recorder)
+        timer.cancel()
 
-    def _bound_stop(self, reason: str) -> None:
+    def _bound_stop(self, reason: str, recorder: StopRecorder) -> None:
         if self._ends_within(self._timeout_s, ("SIGTERM", "SIGINT") if reason.startswith("SIG") else ()):
             return
+        try:
+            recorder.start()
+        except Exception as error:  # the bound must hold, even if no thread can start
+            self.fail("the stop was not recorded", error)
         self._set(self._abort)
         self._exit_at = time.monotonic() + EXIT_S
         if not self._ends_within(EXIT_S, ()):
             self._log.critical("exiting, because cancelled work or a cleanup does not end")
             os._exit(FAILED)
+        # A blocking handler may still run, and then its member has not left.
+        recorder.join(self._exit_at - EXIT_MIN_S - time.monotonic())
 
     def _bound_exit(self) -> None:
         """End a process that is exiting, and waits for a thread. A program that goes on is left alone."""

@@ -283,6 +283,9 @@ def test_a_stop_is_no_crash_whatever_the_handler_does(node, tmp_path, kind):
     source = dedent(f"""
         import asyncio, os, time
         from allsource import {client_class}
+        from allsource.worker import blocked_loop
+        endings = blocked_loop.endings_of_attempts  # slow, as on a busy machine
+        blocked_loop.endings_of_attempts = lambda consumer: time.sleep(0.1) or endings(consumer)
         client = {client_class}({node.address!r}, secret=os.environ["ALLSOURCE_SECRET"], timeout_s=60)
         @client.consumer("billing")
         {define} bill(event, context):
@@ -306,9 +309,9 @@ def test_a_stop_is_no_crash_whatever_the_handler_does(node, tmp_path, kind):
 def test_a_worker_waits_for_a_slow_record_of_its_stop(tmp_path):
     source = dedent("""
         import threading, time, types
-        from allsource.worker import process
+        from allsource.worker import blocked_loop, process
         process.EXIT_S, process.BLOCKED_S, process.LINGER_S = 60, 0, 0
-        process.record_stop = lambda jobs: time.sleep(0.5) or print("recorded", flush=True)
+        blocked_loop._record = lambda endings: time.sleep(0.5) or print("recorded", flush=True)
         def run():
             print("running", flush=True)
             threading.Event().wait()
