@@ -116,9 +116,8 @@ class Pool:
         cost a task, two timers and three loop iterations."""
         self._timer: asyncio.TimerHandle | None = None
 
-    async def open(self, prepare: Callable[[Any], Awaitable[object]]) -> None:
-        """Run `prepare` in a transaction without a time limit, and create the pool. Its connections are
-        opened on demand."""
+    async def set_up(self, prepare: Callable[[Any], Awaitable[object]]) -> None:
+        """Run `prepare` in a transaction without a time limit. The pool need not be open."""
         settings = session_settings(self._target)
         connection, _ = await dial(
             self._target, {}, writable=self._target.wants_primary, statement_cache_size=0
@@ -136,6 +135,10 @@ class Pool:
             raise explain(error, self._target) from error
         finally:
             connection.terminate()
+
+    async def open(self, prepare: Callable[[Any], Awaitable[object]]) -> None:
+        """Call `set_up`, and create the pool. Its connections are opened on demand."""
+        await self.set_up(prepare)
         self._opened_in, self._loop = os.getpid(), asyncio.get_running_loop()
         # A pool may be opened again, in another event loop.
         self._lock_waits, self._liveness = self._new_lock_waits(), Liveness(self._target)

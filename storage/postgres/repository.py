@@ -52,6 +52,7 @@ from allsource.storage.model.chunks import CheckedEvents, unpack_chunks
 from allsource.storage.model.deletion.retention import RESUMED, SUSPENDED, Policies
 from allsource.storage.model.errors import (
     CheckpointsUnsupported,
+    InvalidRequest,
     NotFound,
     Overloaded,
     StorageFault,
@@ -180,7 +181,13 @@ class PostgresEventStreamRepository(EventStreamRepository):
         if self._is_clock_bounded:
             clock_us = self._bounded_us
         super().__init__(limits=limits, clock_us=clock_us, deduplication_window_s=deduplication_window_s)
-        url = unwrapped(url)
+        if not isinstance(given := unwrapped(url), str):  # its value may have a password
+            raise InvalidRequest(
+                f"url must be a string, not a {type(given).__name__}: pass the database's address, as in"
+                " postgresql://user:password@host/database. The repository opens a pool of its own, with"
+                " up to pool_size connections"
+            )
+        url = given
         self.target = parse_target(url, schema)
         self._ignored_path = ignored_search_path(url) if schema == SCHEMA else ""
         self._pool = self._pool_class(
@@ -232,6 +239,11 @@ class PostgresEventStreamRepository(EventStreamRepository):
         self._scavenger.open(is_needed=is_needed)
         self._firing.open(is_needed=may_fire)  # another process may set timers at any time
         return self
+
+    async def migrate(self) -> None:
+        """Create or upgrade the schema, as `async with` does, for example in a step of a deployment. The
+        repository need not be open. Repeated and concurrent calls are safe."""
+        await self._pool.set_up(self._prepare)
 
     async def _prepare(self, connection: Any) -> None:
         await prepare(

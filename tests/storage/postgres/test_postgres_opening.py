@@ -9,7 +9,7 @@ from typing import Any
 import asyncpg
 import pytest
 
-from allsource.storage.model.errors import StorageFault
+from allsource.storage.model.errors import InvalidRequest, StorageFault
 from allsource.storage.model.events import NewEvent
 from allsource.storage.postgres import migrate
 from allsource.storage.postgres.driver import connect
@@ -55,6 +55,26 @@ async def test_repositories_open_together(own_url: str, admin: Any, exists: bool
         await use_unrevised(own_url)
     assert max(await asyncio.gather(*[use(own_url) for _ in range(6)])) == 6 + exists
     assert await admin.fetchval(REVISED) == 1
+
+
+@pytest.mark.parametrize("exists", [False, True], ids=["new", "to be revised"])
+async def test_migrate_works_before_and_after_opening(own_url: str, admin: Any, exists: bool) -> None:
+    if exists:
+        await use_unrevised(own_url)
+    events = PostgresEventStreamRepository(own_url)
+    await asyncio.gather(events.migrate(), events.migrate())
+    assert await admin.fetchval(REVISED) == 1
+    async with events:
+        await events.append("b", NewEvent.json("T"), 0)
+        await events.migrate()
+        await events.append("b", NewEvent.json("T"), 1)
+    assert await admin.fetchval("SELECT count(*) FROM events") == 2 + exists
+
+
+async def test_a_pool_in_the_place_of_the_address_is_refused(own_url: str) -> None:
+    async with asyncpg.create_pool(parse_target(own_url).dsn, min_size=0) as pool:
+        with pytest.raises(InvalidRequest, match=r"not a Pool.*postgresql://"):
+            PostgresEventStreamRepository(pool)
 
 
 @pytest.mark.parametrize("before", ["nothing", "an empty schema", "tables", "unrevised tables"])
