@@ -19,6 +19,8 @@ timeout is extended by the time that these bytes need on the slowest usable netw
 A connection that is broken although heartbeats arrive is *renewed*: closed and dialled again. Renewals back
 off exponentially, because some paths deliver only handshakes.
 
+Echoes also measure each link's round trip, so a busy link gets one per suspicion timeout too.
+
 All times are microseconds of the node's clock, which the caller passes in.
 """
 
@@ -36,6 +38,8 @@ RENEW_DOUBLINGS_MAX = 4
 """The interval between renewals grows from one suspicion timeout to sixteen."""
 BACKOFF_RESET_SUSPICIONS = 64
 """The backoff resets after this many suspicion timeouts without a renewal."""
+ROUND_TRIPS_KEPT = 3
+"""A link's round trip is the shortest of this many measurements, so that one delayed echo has no effect."""
 
 NEVER = -(1 << 62)
 
@@ -64,7 +68,7 @@ class _Link:
     first_asked: int = 0
     """The number of that echo."""
     sent_us: int = NEVER
-    """When the newest echo was sent."""
+    """When the newest echo was sent, or the connection was established."""
     received_bytes: int = 0
     """Bytes of entries received from the peer since `asked_us`."""
     arriving_bytes: int = 0
@@ -77,6 +81,11 @@ class _Link:
     """Whether a message has arrived since the link was last found broken. A handshake proves nothing."""
     renewed_us: int = NEVER
     renewals: int = 0
+    timed_number: int = 0
+    """The echo that is being timed; 0 if none is. One at a time, so that a stall is measured only once."""
+    timed_us: int = 0
+    """When that echo was sent."""
+    round_trips_us: tuple[int, ...] = ()
 
 
 class LinkHealth:
@@ -106,12 +115,14 @@ class LinkHealth:
 
     def connected(self, peer: str, now: int) -> None:
         """A new connection to the peer is established."""
-        self._links[peer].moved_us = now
+        link = self._links[peer]
+        link.moved_us = link.sent_us = now
         self.forget_echoes(peer)
 
     def forget_echoes(self, peer: str) -> None:
         """Stop waiting for the echoes in flight, which may have been lost for a known reason."""
-        self._links[peer].asked_us = None
+        link = self._links[peer]
+        link.asked_us, link.timed_number = None, 0
 
     def moved(self, peer: str, now: int) -> None:
         """A message has reached the peer."""
@@ -123,8 +134,12 @@ class LinkHealth:
         self._links[peer].is_proven = False
 
     def echoed(self, peer: str, number: int, now: int) -> bool:
-        """Record an echo reply. False if it is stale or a duplicate."""
+        """Record an echo reply. False if no doubt about the link was waiting for it."""
         link = self._links[peer]
+        if 0 < link.timed_number <= number:
+            if number == link.timed_number:
+                link.round_trips_us = (*link.round_trips_us, now - link.timed_us)[-ROUND_TRIPS_KEPT:]
+            link.timed_number = 0
         if link.asked_us is None or number < link.first_asked:
             return False
         link.heard_us, link.asked_us, link.is_proven = now, None, True
@@ -154,6 +169,7 @@ class LinkHealth:
         for link in self._links.values():
             link.moved_us = min(now, link.moved_us + gap)
             link.heard_us = min(now, link.heard_us + gap)
+            link.timed_number = 0
             if link.asked_us is not None:
                 link.asked_us = min(now, link.asked_us + gap)
 
@@ -175,6 +191,11 @@ class LinkHealth:
         size = inflight_bytes + received + (link.waiting_bytes or 0)
         return now - link.asked_us < self._suspicion_us + time_for(size)
 
+    def round_trip_us(self, peer: str) -> int:
+        """The time from an echo to its reply; 0 if it has not been measured."""
+        link = self._links.get(peer)
+        return min(link.round_trips_us) if link is not None and link.round_trips_us else 0
+
     def is_proven(self, peer: str) -> bool:
         """Whether a message has arrived since the link was last `broken`."""
         return self._links[peer].is_proven
@@ -186,10 +207,17 @@ class LinkHealth:
     # -- outputs
 
     def ask(self, peer: str, now: int) -> None:
-        """Queue an echo for the peer, if one is due."""
+        """Queue an echo for the peer, if one is due to test the link or to measure it."""
+        link = self._links[peer]
         number = self.echo_due(peer, now)
-        if number is not None:
-            self._out[peer] = number
+        if number is None:
+            if now - link.sent_us < self._suspicion_us:
+                return
+            self.newest += 1
+            number, link.sent_us = self.newest, now
+        self._out[peer] = number
+        if not link.timed_number:
+            link.timed_number, link.timed_us = number, now
 
     def echo_received(self, peer: str, number: int) -> None:
         """Record an echo from the peer. Only the newest of a loop iteration gets a reply."""

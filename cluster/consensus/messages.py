@@ -125,7 +125,7 @@ class ReadRoundReply(NativeStruct):
 
 
 class Echo(NativeStruct):
-    """A ping on a data connection that has been silent for a while (rule 35)."""
+    """A ping that tests a silent data connection (rule 35), and measures its round trip (rule 13)."""
 
     number: Natural
     """Higher than that of any echo that the sender sent before. Numbers begin at `incarnation << 32`."""

@@ -967,6 +967,11 @@ class MultiRaft(Environment):
         is_recent = heard_at is not None and now - heard_at < self.config.suspicion_us
         return is_recent and self.detector.is_up(peer)
 
+    def round_trip_us(self, peer: str) -> int:
+        """The recent round trip of the data connections with the peer; 0 if it has not been measured. It
+        includes the delays of both event loops, and no sync."""
+        return self._links.round_trip_us(peer)
+
     def may_be_pausing(self, peer: str, since: int) -> bool:
         """Whether the peer was heard after `since`, and has neither left nor refused a connection."""
         return self._beats_heard_at.get(peer, since) > since and not self.newest_beats[peer].leaving

@@ -29,7 +29,21 @@ def carries(link_health: LinkHealth, now: int, inflight_bytes: int = 0) -> bool:
     return link_health.carries("b", inflight_bytes, now)
 
 
-def test_an_active_link_gets_no_echo(link_health: LinkHealth) -> None:
+def test_a_busy_link_is_measured_and_one_late_or_lost_reply_has_no_effect(link_health: LinkHealth) -> None:
+    measured = []
+    for count, took in enumerate((70, 9000, None, 70, 150, 150, 150, 2), 1):
+        now = count * SUSPICION
+        link_health.moved("b", now)
+        link_health.ask("b", now)
+        ((_, echo),) = link_health.take_echoes()
+        if took is not None:
+            link_health.echoed("b", echo.number, now + took)
+        measured.append(link_health.round_trip_us("b"))
+    assert measured == [70, 70, 70, 70, 70, 150, 150, 2]
+    assert link_health.round_trip_us("c") == link_health.round_trip_us("no member") == 0
+
+
+def test_an_active_link_is_not_in_doubt(link_health: LinkHealth) -> None:
     for now in range(0, 10 * SUSPICION, QUARTER):
         link_health.moved("b", now)
         assert link_health.echo_due("b", now + QUARTER) is None
