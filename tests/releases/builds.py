@@ -42,7 +42,19 @@ RELEASE_0_7 = "dcec6c95"
 """The first release whose client runs on one database."""
 RELEASE_0_8 = "95ad15bc"
 """The first release that has cordons."""
-RELEASES = (FORMAT_1, FORMAT_2, FORMAT_3, FORMAT_4, FORMAT_5, RELEASE_0_6, RELEASE_0_7, RELEASE_0_8)
+RELEASE_0_9 = "1c08dd98"
+"""The first release that has `read_model` and `allsource serve`."""
+RELEASES = (
+    FORMAT_1,
+    FORMAT_2,
+    FORMAT_3,
+    FORMAT_4,
+    FORMAT_5,
+    RELEASE_0_6,
+    RELEASE_0_7,
+    RELEASE_0_8,
+    RELEASE_0_9,
+)
 WITH_TABLES = RELEASES[RELEASES.index(FORMAT_5) :]
 """The releases that have an outbox."""
 WITH_COMMANDS = RELEASES[RELEASES.index(RELEASE_0_6) :]

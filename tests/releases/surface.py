@@ -41,9 +41,9 @@ PUBLIC_MODULES = {
 }
 PUBLIC_MODULES["ba217a2f"] = PUBLIC_MODULES["74fe1e89"] = PUBLIC_MODULES["103af6a"]
 PUBLIC_MODULES["a15e9f0e"] = f"{PUBLIC_MODULES['ba217a2f']} django outbox testing.node worker"
-PUBLIC_MODULES["95ad15bc"] = PUBLIC_MODULES["dcec6c95"] = PUBLIC_MODULES["f6e622ea"] = PUBLIC_MODULES[
-    "a15e9f0e"
-]
+PUBLIC_MODULES |= dict.fromkeys(
+    ["f6e622ea", "dcec6c95", "95ad15bc", "1c08dd98"], PUBLIC_MODULES["a15e9f0e"]
+)
 
 _EVENTS = [
     {"type": "T", "data": 1, "metadata": 1, "id": "0b6f5c1e-3d7a-4f7e-9a51-0c7d1f0a2b3c"},
