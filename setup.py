@@ -9,6 +9,7 @@ from setuptools import Distribution, Extension, setup
 from setuptools.command.build_py import build_py
 
 KERNELS = Path("storage/kernels")
+ALERT_RULES = Path("deploy/prometheus/alerts.yaml")
 HAS_STABLE_ABI = sys.implementation.name == "cpython" and not sysconfig.get_config_var("Py_GIL_DISABLED")
 IS_COMPILED = any(Path("node/compiled/built").glob("*/*.so"))
 """A wheel built after `scripts/compile` contains those modules, so it is specific to one Python version."""
@@ -26,10 +27,14 @@ class CleanBuild(build_py):
     moved since then would return in its old form, and hide its alias in config/compat.py."""
 
     def run(self) -> None:
-        earlier = Path(self.build_lib, "allsource")
-        if earlier.exists():
-            shutil.rmtree(earlier)
+        package = Path(self.build_lib, "allsource")
+        if package.exists():
+            shutil.rmtree(package)
         super().run()
+        # A checkout without symbolic links has the path of the rules in place of the link. MANIFEST.in adds
+        # the target to an sdist.
+        if ALERT_RULES.exists() and not self.editable_mode:
+            shutil.copyfile(ALERT_RULES, package / "config/prometheus-alerts.yml")
 
 
 kernels = Extension(

@@ -48,11 +48,17 @@ def run(*command: str | Path, cwd: Path, status: int = 0) -> subprocess.Complete
 
 @pytest.fixture
 def source(tmp_path: Path) -> Path:
-    """A copy of the source, with uncommitted changes and without a build."""
+    """A copy of the source, with uncommitted changes and without a build. A symbolic link becomes a file
+    with its target's path, as in a checkout with core.symlinks=false."""
     copy = tmp_path / "source"
     for package in PACKAGES:
         skipped = shutil.ignore_patterns("__pycache__", "data", "built", "*.so")
-        shutil.copytree(ROOT / package, copy / package, ignore=skipped)
+        shutil.copytree(ROOT / package, copy / package, ignore=skipped, symlinks=True)
+    for link in [path for path in copy.rglob("*") if path.is_symlink()]:
+        target = link.readlink()
+        link.unlink()
+        link.write_text(str(target))
+    shutil.copytree(ROOT / "deploy/prometheus", copy / "deploy/prometheus")
     for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE", ".gitignore"):
         shutil.copy(ROOT / name, copy)
     return copy
@@ -142,6 +148,12 @@ def check_first_steps(installation: Installation, *, compiled: bool) -> None:
         small, ["n1", "n2", "n3"], cluster_name="small", secret=SECRET, partitions=PARTITIONS
     )
     installation.allsource("drill", "kill-node", "--rounds", "1", "--config", str(config))
+    check_monitoring_files(installation)
+
+
+def check_monitoring_files(installation: Installation) -> None:
+    for name, file in {"alerts": "prometheus/alerts.yaml", "dashboard": "grafana/dashboard.json"}.items():
+        assert installation.allsource("config", name).stdout == (ROOT / "deploy" / file).read_text()
 
 
 def check_server(installation: Installation, database: str) -> None:
@@ -184,8 +196,6 @@ def test_from_a_wheel(source: Path, tmp_path: Path, request: pytest.FixtureReque
         wheel = wheel_of(source, tmp_path)
     installation = Installation(wheel, tmp_path)
     check_first_steps(installation, compiled=compiled)
-    for name, file in {"alerts": "prometheus/alerts.yaml", "dashboard": "grafana/dashboard.json"}.items():
-        assert installation.allsource("config", name).stdout == (ROOT / "deploy" / file).read_text()
     check_server(installation, request.getfixturevalue("server").dsn)  # only this step needs PostgreSQL
 
 
@@ -205,6 +215,7 @@ def test_from_a_git_url(source: Path, tmp_path: Path, runs_nodes: bool) -> None:
         run(*git, *arguments, cwd=source)
     installation = Installation(f"git+{source.as_uri()}", tmp_path)
     check_files(installation)
+    check_monitoring_files(installation)
     if runs_nodes:
         check_first_steps(installation, compiled=False)
     if not building.missing_tool():
