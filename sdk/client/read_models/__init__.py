@@ -4,7 +4,7 @@ table_positions   implements `consuming.positions`, through which a member uses 
 shared_transactions
                   the handler of a `read_model`: transaction runs one, and open_transaction guards it
 shared_claims     lets the claims of several partitions share their statements
-sqlite_turns      keeps coroutines out of each other's transactions on one SQLite connection
+sqlite_turns      keeps coroutines out of each other's transactions on one SQLite database
 retrying_table    retries a table's calls; last_commit notices that its database has lost commits
 advance_check     logs a forgotten `advance`
 tables            store the group's position in the user's database; table_parking adds dead letters to it

@@ -82,7 +82,7 @@ class TablePositions(Positions):
             assert isinstance(table, SqlTable)
             return SharedTransactions(table, calls).handle
         if isinstance(table, SqliteTable) and table._sql_is_initialized and table._sql_threads is None:
-            return lambda events, context: table._sql_in_turns(handle(events, context))
+            return lambda events, context: table._sql_turns.run(handle(events, context), writes=False)
         return handle
 
     async def may_have_committed(self, context: Context) -> bool:

@@ -409,10 +409,10 @@ class SqliteTable(SqlTable):
         self._sql_is_sqlite = True
         self._connection = connection
         self._sql_lock = _SQLITE_LOCKS.setdefault(id(connection), threading.RLock())
-        self._sql_turns = _SQLITE_TURNS.setdefault(id(connection), Turns(connection))
         self._sql_threads: Threads | None = None
         with self._sql_lock, _sqlite_transaction(connection):
             connection.execute(_CREATE)
+            self._sql_turns = Turns(connection)
 
     def advance(self, context: Context) -> None:
         """Record the event as handled. Call it once, in the transaction of the event's effects. Raises
@@ -462,11 +462,11 @@ class SqliteTable(SqlTable):
 
         if self._sql_threads is not None:
             return await self._sql_threads.call(transact)
-        await self._sql_turns.wait()
+        await self._sql_turns.wait(writes=not is_read)
         return transact()
 
     async def _sql_in_turns(self, call: Coroutine[Any, Any, None]) -> None:
-        await self._sql_turns.run(call)
+        await self._sql_turns.run(call, writes=True)
 
     @asynccontextmanager
     async def _sql_open(self) -> AsyncIterator[OpenTransaction]:
@@ -570,7 +570,6 @@ class PostgresTable(SqlTable):
 
 _SQLITE_LOCKS: WeakValueDictionary[int, threading.RLock] = WeakValueDictionary()
 """By the id of a connection, which several tables may share."""
-_SQLITE_TURNS: WeakValueDictionary[int, Turns] = WeakValueDictionary()
 _NUMBERED = re.compile(r"\$(\d)")
 
 CHOSE_READ_ONLY = """EXISTS (SELECT 1 FROM pg_settings

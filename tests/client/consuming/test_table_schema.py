@@ -93,13 +93,19 @@ def test_sqlite_workers_create_the_table_and_add_a_column_together(tmp_path: Pat
 
     class Racing(sqlite3.Connection):
         def execute(self, sql: str, *arguments: Any) -> Any:
-            if sql.lstrip().startswith(("CREATE", "ALTER")):
+            if sql.lstrip().startswith("CREATE"):
                 together.wait()
             return super().execute(sql, *arguments)
 
+    class RacingTable(SqliteTable):
+        async def _sql_value(self, *statement: Any) -> Any:
+            if statement[0].lstrip().startswith("ALTER"):  # before the table takes the file's lock
+                together.wait()
+            return await super()._sql_value(*statement)
+
     async def work(path: Path, partition: int) -> str | None:
         with closing(sqlite3.connect(path, timeout=60, factory=Racing)) as db:
-            table = SqliteTable(db)
+            table = RacingTable(db)
             await table.claim("totals", partition, 1)
             await table.set_lineage("totals", partition, 1, "[]")
             return await table.lineage("totals", partition)
