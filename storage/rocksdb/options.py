@@ -42,8 +42,10 @@ _BLOB_BYTES_MIN = 4 << 10
 _ARENA_BLOCK_BYTES = 256 << 10
 """The step by which a write buffer grows. RocksDB's default of 1 MiB would be mapped and faulted in each
 time (`node.daemon.LARGE_BYTES`); smaller blocks reuse the previous buffer's memory."""
-_SYNCED_AT_ONCE_BYTES = 256 << 10
-"""How much of a new table is synced at a time. A log sync may wait for that much: 1.5 ms at 180 MB/s."""
+_SYNCED_AT_ONCE_BYTES = 2 << 20
+"""How much of a new table is synced at a time. A flush writes no more than that per sync: 200 MB/s with
+syncs of 10 ms. But a log sync may wait for that much: 12 ms at 180 MB/s."""
+_FILE_BUFFER_BYTES = 256 << 10
 
 
 def _background_jobs() -> int:
@@ -83,7 +85,7 @@ def database_options(options: RocksOptions) -> Options:
     # Sync tables incrementally, or a log sync would wait 0.2 s or more for a whole table. This needs
     # `strict_bytes_per_sync`, because rocksdict's RocksDB is built without sync_file_range.
     o.set_bytes_per_sync(_SYNCED_AT_ONCE_BYTES)
-    o.set_writable_file_max_buffer_size(_SYNCED_AT_ONCE_BYTES)
+    o.set_writable_file_max_buffer_size(_FILE_BUFFER_BYTES)
     # There is only one writer, so support for concurrent writers is pure overhead.
     o.set_allow_concurrent_memtable_write(False)
     o.set_enable_write_thread_adaptive_yield(False)

@@ -472,7 +472,7 @@ def test_a_sync_of_the_log_never_waits_for_that_of_a_whole_table(tmp_path: Path)
     said = max((tmp_path / "db").glob("OPTIONS-*"))
     options = {line.strip() for line in said.read_text().splitlines()}
     assert {
-        "bytes_per_sync=262144",
+        "bytes_per_sync=2097152",  # with less, slow syncs limit the rate of flushes
         "writable_file_max_buffer_size=262144",
         "strict_bytes_per_sync=true",
     } <= options
