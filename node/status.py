@@ -254,6 +254,7 @@ class NodeStatus:
 
     def _replica_warnings(self) -> Iterator[ClusterWarning]:
         if (member := self._member()) is not None:
+            yield from member.hung_disks.warnings()
             yield from member.activity.stalls.warnings()
             yield from pause_warnings(member.core)
             yield from member.damage.corruptions.warnings(self._node_id)
@@ -281,6 +282,7 @@ class NodeStatus:
             yields=self._readiness(node_id) is Readiness.YIELDS or is_stuck,
             full=is_stuck and not outage,
             outage=outage,
+            disk_hangs=self._disk_hangs(node_id),
             pausing=self._readiness(node_id) is Readiness.PAUSES,
             cordoned=node_id in self._map().cordoned,
             damaged=tuple(member.core.damaged.get(node_id, ())) if member is not None else (),
@@ -301,6 +303,10 @@ class NodeStatus:
             return False
         is_own = node_id == self._node_id
         return member.replica.stuck is not None if is_own else node_id in member.core.stuck_peers
+
+    def _disk_hangs(self, node_id: str) -> bool:
+        member = self._member()
+        return member is not None and member.hung_disks.hangs(node_id)
 
     def _has_outage(self, node_id: str) -> bool:
         if (member := self._member()) is None:
@@ -409,6 +415,8 @@ class NodeStatus:
         faults = ["the disk is full: the log cannot be written"] if member.replica.stuck is not None else []
         if self._remote is not None and (outage := self._remote.outage) is not None:
             faults.append(f"the log cannot be written: {outage}")
+        elif self._disk_hangs(self._node_id):
+            faults.append("the disk hangs: a sync of the log does not return")
         return faults + self.certificates.faults()
 
     def _lag_faults(self, member: ServingNode) -> list[str]:

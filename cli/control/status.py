@@ -32,7 +32,7 @@ class ClusterStatus(ClusterView, frozen=True, kw_only=True):
 
     def ownerless(self) -> list[int]:
         """The partitions that have no leader and so cannot accept appends."""
-        down = {node.id for node in self.nodes if node.state == DOWN}
+        down = {node.id for node in self.nodes if node.state == DOWN or node.disk_hangs}
         return [part.partition for part in self.partitions if part.owner is None or part.owner in down]
 
     def machines(self) -> dict[str, list[NodeView]]:
@@ -159,6 +159,8 @@ def _state(node: NodeView) -> str:
         words.append(node.membership)
     if node.yields:
         words.append(why_it_yields(node))
+    if node.disk_hangs:
+        words.append("disk hangs")
     if node.pausing:
         words.append("pauses repeatedly")
     if node.cordoned:

@@ -174,9 +174,10 @@ def head(now: ChangeProgress) -> str:
 def problems(now: ChangeProgress) -> list[str]:
     """The problems that need attention, worst first."""
     nodes = now.newest.nodes
+    down = [node.id for node in nodes if node.state == DOWN and not node.disk_hangs]  # that has a warning
     return [
         *_outages(now),
-        *(f"{node.id} is down" for node in nodes if node.state == DOWN and node.id not in now.awaited),
+        *(f"{node} is down" for node in down if node not in now.awaited),
         *(f"{node.id} is damaged: {describe_partitions(node.damaged)}" for node in nodes if node.damaged),
         *(
             f"{node.id} has a database outage"

@@ -221,6 +221,9 @@ class Heartbeat(NativeStruct):
     """The time of the cluster's newest backup (rule 118), or 0. The shell fills this in."""
     outage: bool = False
     """The sender yields because it has lost its database server, and not for lack of space."""
+    sync_wait_us: Natural | None = None
+    """If not 0, this is only a notice that the sender has waited so long for a sync, and consensus never
+    sees it (`node.replica.hung_disks`). None from a release before 0.10. The shell fills this in."""
 
     @property
     def readiness(self) -> Readiness:

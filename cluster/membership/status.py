@@ -53,6 +53,9 @@ class NodeView(Status, frozen=True, kw_only=True):
     outage: Annotated[
         bool, Meta(description="The member yields because it has lost its database server.")
     ] = False
+    disk_hangs: Annotated[
+        bool, Meta(description="A sync of the member does not return, so it is down for its peers.")
+    ] = False
     pausing: Annotated[bool, Meta(description="The member gives up leadership: it pauses repeatedly.")] = (
         False
     )

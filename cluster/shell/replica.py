@@ -237,6 +237,10 @@ class Replica:
             self._unwritten is not None and self.core.is_leader(partition)
         )
 
+    def sync_running_us(self) -> int:
+        """For how long the present sync has been running; 0 if none is."""
+        return 0 if self._syncs is None else self._syncs.running_for(self._clock())
+
     def now(self) -> int:
         """The time by the core's clock."""
         return self._clock()
@@ -293,7 +297,7 @@ class Replica:
 
     def _send_beats(self, beats: Mapping[str, Heartbeat]) -> int:
         """Send the heartbeats, unless the disk is stalled. Returns how many were sent."""
-        if self._syncs is not None and self._syncs.running_for(self._clock()) > self._suspicion_us:
+        if self.sync_running_us() > self._suspicion_us:
             if self.core.outage:
                 self._stamp_and_send(self.core.stuck_beats())
             return 0
@@ -307,6 +311,7 @@ class Replica:
             beat.sample = self.sample
             beat.users_digest = self.users_digest
             beat.backup_us = self.backup_us
+            beat.sync_wait_us = 0
             self.sent_groups = beat.groups
             self._links.send_beat(peer, beat)
 

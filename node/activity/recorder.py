@@ -151,6 +151,8 @@ class ActivityRecorder:
             for node, groups in self._lag.newest().items()
             if core.detector.state(node) != DOWN
         }
+        if self._replica.sync_running_us() > core.config.suspicion_us:  # it is down for its peers too
+            replicas.pop(self._node_id, None)
         self.stalls.measure(replicas, now)
 
     def _median_us(self, now: int) -> int:

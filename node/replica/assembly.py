@@ -33,6 +33,7 @@ from allsource.node.reconcile.reconciler import Reconciler
 from allsource.node.replica.clock_marks import ClockMarks
 from allsource.node.replica.driver import Driver
 from allsource.node.replica.exit import end_for_failed_sync
+from allsource.node.replica.hung_disks import HungDisks
 from allsource.node.replica.last_backup import LastBackup
 from allsource.node.replica.member import ServingNode
 from allsource.node.replica.monitors import ClockWatch, DiskWatch, PeerWatch, Poller
@@ -191,6 +192,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
     reconciler = _build_reconciler(context, local, driver, pages, damage)
     base = _Base(context, driver, service, reconciler, cluster_clock)
     disk = DiskWatch(storage, core, driver.yield_leadership, context.clocks.steady, log)
+    hung_disks = HungDisks(driver.replica, context.network.send_beat, log)
     clock = _build_clock_watch(base)
     controller = _build_controller(base, states)
     retention, timers, activity = _build_retention(base), _build_timers(base), _build_activity(base)
@@ -206,6 +208,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
     )
     polls = (
         disk.poll,
+        hung_disks.poll,
         PauseWatch(core, log).poll,
         clock.poll,
         ClockMarks(context.storage, driver.replica, service.submit, base.timestamp_us).poll,
@@ -228,7 +231,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
         controller,
         log_ends=log_ends_of(states),
         promises_last=settings.durability == "fsync",
-        peers=PeerWatch(core, context.network.renew, context.instruments, log),
+        peers=PeerWatch(core, hung_disks, context.network.renew, context.instruments, log),
         poller=Poller(polls, settings.heartbeat_interval_ms / 1000, context.loop),
         scrub=_build_scrub(context, driver, damage),
         scavenger=_build_scavenger(base, local, retention, stored_errors, last_backup),

@@ -93,6 +93,7 @@ class ServingNode:
         self.log_ends = log_ends
         self._promises_last = promises_last
         self._peers = peers
+        self.hung_disks = peers.hung_disks
         self._poller = poller
         self.scrub = scrub
         self.retention = retention
@@ -166,6 +167,9 @@ class ServingNode:
 
     def beat(self, peer: str, beat: Heartbeat) -> None:
         """Handle a peer's heartbeat."""
+        self.hung_disks.record_heartbeat(peer, beat)
+        if beat.sync_wait_us:
+            return
         self.driver.beat(peer, beat)
         self.users_digests[peer] = beat.users_digest
         self.scavenger.last_backup.record_heartbeat(beat)

@@ -15,6 +15,7 @@ from allsource.cluster.membership.liveness import DOWN, SUSPECT, UP
 from allsource.cluster.membership.registry import Readiness
 from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.log_backoff import LogBackoff
+from allsource.node.replica.hung_disks import HungDisks
 from allsource.storage.interface import Refusal, Storage
 from allsource.storage.model.appends.priority import Priority
 from allsource.storage.model.errors import DiskFull, Unavailable
@@ -28,6 +29,8 @@ STEP_REPORTED_US = 3_600_000_000
 
 _STUCK = "stuck"
 """The state of a peer that is stuck. It is down for consensus, but new connections would not help it."""
+_WAITING = "waiting"
+"""The same for a peer that is down because it waits for a sync."""
 
 _UNITS = (("days", 86_400), ("hours", 3_600), ("minutes", 60))
 
@@ -38,29 +41,36 @@ class PeerWatch:
     def __init__(
         self,
         core: MultiRaft,
+        hung_disks: HungDisks,
         renew: Callable[[str], None],
         instruments: Instruments,
         log: FilteringBoundLogger,
     ) -> None:
         """`renew` reconnects to a peer. It does nothing if a connection attempt is in progress."""
         self._core = core
+        self.hung_disks = hung_disks
         self._renew = renew
         self._instruments = instruments
         self._log = log
         self._states: dict[str, str] = {}
         self._version = -1
         self._stuck: set[str] = set()
+        self._waiting: set[str] = set()
 
     def poll(self) -> None:
         """Report the peers whose state has changed since the last check."""
-        core = self._core
-        if core.detector.version == self._version and core.stuck_peers.keys() == self._stuck:
+        core, waiting = self._core, self.hung_disks.waiting_peers
+        has_same_reasons = core.stuck_peers.keys() == self._stuck and waiting.keys() == self._waiting
+        if core.detector.version == self._version and has_same_reasons:
             return
+        self._waiting = set(waiting)
         self._version, self._stuck = core.detector.version, set(core.stuck_peers)
         for node in core.registry.all_nodes():
             if node.id == core.node_id:
                 continue
             state = _STUCK if node.id in self._stuck else core.detector.state(node.id)
+            if state == DOWN and node.id in self._waiting:
+                state = _WAITING
             before = self._states.get(node.id)
             if state != before:
                 self._states[node.id] = state
@@ -70,6 +80,10 @@ class PeerWatch:
         if state == _STUCK:
             cause = "has lost its database" if self._core.newest_beats[peer].outage else "has a full disk"
             self._log.warning(f"peer {cause}, and stores nothing", peer=peer)
+            return
+        if state == _WAITING:
+            self._instruments.suspected(DOWN)
+            self._log.warning("peer is down", peer=peer, reason="it waits for a sync of its disk")
             return
         if state == DOWN:
             self._renew(peer)

@@ -45,7 +45,7 @@ const LEVELS = ["bad", "warn", "info"];
  */
 export function partitionsOf(cluster, lag = []) {
   const nodes = new Map(cluster.nodes.map((node) => [node.id, node]));
-  const isDown = (id) => (nodes.get(id)?.state ?? "down") === "down";
+  const isDown = (id) => (nodes.get(id)?.state ?? "down") === "down" || nodes.get(id).disk_hangs;
   return cluster.partitions.map((one) => {
     const isDamaged = (id) => nodes.get(id).damaged.includes(one.partition) || (id === cluster.node && one.damaged);
     const replicas = one.replicas.map((id) => ({
@@ -166,6 +166,7 @@ function leaderless(cluster, partitions) {
   const without = partitions.filter((one) => one.leader === null);
   const [electing, stuck] = [without.filter((one) => one.hasQuorum), without.filter((one) => !one.hasQuorum)];
   const needed = new Set(stuck.flatMap((one) => one.replicas).filter(({ state }) => state === "down").map(({ node }) => node));
+  for (const node of cluster.nodes) if (node.disk_hangs) needed.delete(node.id); // it runs, and has its own warning
   return [
     stuck.length && {
       level: "bad",
@@ -236,7 +237,7 @@ function fullDisks(cluster, partitions) {
 function absentNodes(cluster, partitions) {
   const canReplace = partitions.every((one) => one.hasQuorum);
   return cluster.nodes
-    .filter((node) => node.state === "down")
+    .filter((node) => node.state === "down" && !node.disk_hangs)
     .map((node) => {
       const id = quoted(node.id);
       const start = startOf(node.id);

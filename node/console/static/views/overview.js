@@ -215,11 +215,12 @@ function nodeTable(status, partitions, history, checks) {
   return table(columns, status.nodes.map(row));
 }
 
-function nodeBadges({ state, membership, yields, full, outage, pausing, cordoned, damaged }, stopReasons) {
+function nodeBadges({ state, membership, yields, full, outage, disk_hangs: hangs, pausing, cordoned, damaged }, stopReasons) {
   return [
     badge(STATE_KINDS[state] ?? "muted", state),
     membership !== "member" && badge("info", membership),
     yields && state !== "down" && badge("warn", outage ? "database outage" : full ? "disk full" : "disk nearly full"),
+    hangs && badge("warn", "disk hangs"),
     pausing && badge("warn", "pauses repeatedly"),
     cordoned && badge("info", "cordoned"),
     damaged.length > 0 && badge("warn", "damaged"),
