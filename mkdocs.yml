@@ -51,15 +51,13 @@ nav:
       - Read in order: guides/ordering.md
       - Consumer groups: guides/consumer-groups.md
       - Resolve a stuck event: guides/stuck-events.md
-      - Rebuild a read model: guides/rebuilding.md
-      - Recover a read model: guides/read-model-recovery.md
+      - Rebuild or recover a read model: guides/rebuilding.md
       - Send a webhook: guides/webhooks.md
       - TypeScript and JavaScript: guides/typescript.md
       - Workers in any language: guides/http-workers.md
       - Delete events: guides/deleting.md
       - Embedded use: guides/embedded.md
       - Search and analytics: guides/analytics.md
-      - Query events in SQL: guides/sql.md
       - Threads, forks and gevent: guides/threads-and-processes.md
       - Change a schema: guides/schema-changes.md
       - Snapshots: guides/snapshots.md
@@ -84,20 +82,15 @@ nav:
       - Serve one database: operating/serve.md
       - Web console: operating/console.md
       - Membership: operating/membership.md
-      - After a restore: operating/after-a-restore.md
-      - Checkpoints: operating/checkpoints.md
-      - Backups in S3: operating/s3.md
       - Retention: operating/retention.md
       - Scavenging: operating/scavenging.md
       - Move a cluster: operating/move-a-cluster.md
       - Import files: operating/import-files.md
       - Upgrade: operating/upgrades.md
-      - Upgrade from 0.4 or earlier: operating/upgrade-from-0.4.md
       - The data directory: operating/data-directory.md
       - Troubleshooting: operating/troubleshooting.md
-      - Set up PostgreSQL: operating/postgresql.md
+      - Set up and purge PostgreSQL: operating/postgresql.md
       - PostgreSQL outages: operating/postgresql-outages.md
-      - PostgreSQL purges: operating/postgresql-purges.md
       - Security: operating/security.md
       - Users: operating/users.md
       - TLS: operating/tls.md
@@ -109,8 +102,6 @@ nav:
       - Read models: reference/read-models.md
       - Timers: reference/timers.md
       - TypeScript client: reference/typescript.md
-      - Embedded stores: reference/embedded.md
-      - Parquet exports: reference/parquet.md
       - JSON: reference/json.md
       - Command line: reference/cli.md
       - Configuration: reference/configuration.md
@@ -118,7 +109,6 @@ nav:
       - Compatibility: reference/compatibility.md
       - Metrics: reference/metrics.md
       - Import: reference/import.md
-      - Messages of import and export: reference/import-messages.md
       - The export format: reference/export-format.md
       - Backup and restore: reference/restore.md
       - PostgreSQL: reference/postgresql.md
@@ -142,13 +132,11 @@ nav:
       - Conventions: reference/http.md
       - Append: reference/http/append.md
       - Read: reference/http/read.md
-      - Delete: reference/http/delete.md
-      - Retention: reference/http/retention.md
+      - Deletion and retention: reference/http/delete.md
       - Subscribe: reference/http/subscribe.md
       - Consumer groups: reference/http/groups.md
       - Group members: reference/http/group-members.md
-      - Cluster status: reference/http/cluster.md
-      - Membership: reference/http/membership.md
+      - Cluster status and membership: reference/http/cluster.md
       - Maintenance: reference/http/maintenance.md
       - Health and discovery: reference/http/node.md
   - Internals:
@@ -161,7 +149,6 @@ nav:
       - Ordered reading: internals/ordering.md
       - Deletion, timers, restore and import: source/storage/model/RULES.md
       - Admission: internals/admission.md
-      - Kernels: internals/kernels.md
-      - Compiled nodes: internals/compiled.md
+      - Compiled nodes and kernels: internals/compiled.md
       - Where the time goes: internals/performance.md
       - Testing: internals/testing.md

@@ -59,7 +59,6 @@ async def test_the_http_page_shows_the_actual_responses(clusters: Clusters, tmp_
 RUN_IN_ORDER = (
     "upgrades",
     "backup-and-restore",
-    "checkpoints",
     "move-a-cluster",
     "import-files",
     "membership",

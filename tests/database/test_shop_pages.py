@@ -94,7 +94,7 @@ def test_the_shop_runs_on_one_database(database, postgres_server, capsys):
         return postgres_server.psql(f"\\connect manual\n{sql}").split()
 
     assert query("SELECT * FROM totals ORDER BY stream") == ["order-0|7", "order-1|42", "order-2|3"]
-    (set_position,) = fenced(page("guides/read-model-recovery"), "sql")
+    (set_position,) = fenced(page("guides/rebuilding"), "sql")
     assert query(f"{set_position} RETURNING position") == ["120"]
 
 

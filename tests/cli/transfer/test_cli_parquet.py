@@ -366,7 +366,7 @@ def test_an_export_of_release_0_4_keeps_its_columns(cli, client):
     assert found_by_the_guide() == [("s", 1)]
     assert pl.scan_parquet("events").collect().height == len(pq.read_table("events")) == 3
     in_its_place = "(metadata ->> '$.schema_version')::BIGINT"
-    assert in_its_place in page("reference/parquet")
+    assert in_its_place in GUIDE
     assert query(fenced(GUIDE, "sql")[2].replace("schema_version", in_its_place)) == [("a", 10.5), ("b", 7)]
     released("newer")
     assert pl.scan_parquet("newer", missing_columns="insert").collect().height == 3

@@ -31,7 +31,7 @@ from tests.support.postgres import files_with, marked, open_postgres, sql, wait_
 
 pytestmark = pytest.mark.postgres
 
-MANUAL = Path(__file__).resolve().parents[3] / "docs/operating/postgresql-purges.md"
+MANUAL = Path(__file__).resolve().parents[3] / "docs/operating/postgresql.md"
 CONTENT_STATISTICS = """SELECT count(*) FROM pg_stats WHERE schemaname = current_schema
     AND attname IN ('data', 'payload', 'metadata', 'metadata_bytes', 'tenant_id', 'record')"""
 SEGMENT = re.compile("[0-9A-F]{24}")
