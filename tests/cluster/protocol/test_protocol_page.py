@@ -27,8 +27,10 @@ from allsource.cluster.protocol.incarnations import PEER_ONLY_CODES
 from allsource.cluster.protocol.layout import Layout
 from allsource.cluster.sockets import connection
 from allsource.cluster.transport import server, server_connection
-from allsource.storage.model import chunks, partition
+from allsource.node.requests import service
+from allsource.storage.model import chunks, errors, partition
 from allsource.storage.model.appends import append
+from allsource.storage.model.deletion import deletions
 
 ROOT = Path(__file__).parents[3]
 PAGE = (ROOT / "cluster" / "protocol" / "PROTOCOL.md").read_text()
@@ -153,6 +155,17 @@ def test_rejection_codes() -> None:
     assert raised | PEER_ONLY_CODES | {ProtocolViolation("").code} == listed
 
 
+def test_error_codes() -> None:
+    rows = table("| error | is a kind of | meaning, and keys of `details` |")
+    never_sent = (errors.StorageFault, errors.MapChanged, errors.CheckpointsUnsupported)
+    classes = [cls for cls in vars(errors).values() if isinstance(cls, type)]
+    assert {row[0].strip("`"): row[1].partition("|")[0].strip("`") for row in rows} == {
+        cls.code: base.code if issubclass(base := cls.__bases__[0], errors.Rejected) else ""
+        for cls in classes
+        if issubclass(cls, errors.AllsourceError) and not issubclass(cls, never_sent)
+    }
+
+
 @pytest.mark.parametrize(
     ("sentence", "value"),
     [
@@ -182,6 +195,8 @@ def test_rejection_codes() -> None:
         ("each name once, of 1 to (\\d+) bytes", partition.STREAM_ID_BYTES_MAX),
         ("`types` \\(at most (\\d+)\\)", requests.TYPES_MAX),
         ("a page claim at most (\\d+) MiB", unpacking.PAGE_RAW_MAX >> 20),
+        ("A node takes at most ([\\d,]+) ms", service.TIMEOUT_MS_MAX),
+        ("Erases up to (\\d+) inclusive", deletions.RANGES_MAX),
         ("This is version (\\d+)", handshake_frames.VERSION_MAX),
     ],
 )
