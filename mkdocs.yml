@@ -57,6 +57,7 @@ nav:
       - Workers in any language: guides/http-workers.md
       - Delete events: guides/deleting.md
       - Embedded use: guides/embedded.md
+      - Building blocks: guides/building-blocks.md
       - Search and analytics: guides/analytics.md
       - Threads, forks and gevent: guides/threads-and-processes.md
       - Change a schema: guides/schema-changes.md

@@ -167,8 +167,8 @@ def test_each_block_is_run_by_a_test() -> None:
     assert [line.split("  ")[0].splitlines()[0] for one in blocks for line in commands(one)[:1]] == [
         "scripts/launch config/three-nodes.yaml",
         "curl -s localhost:8101/v1/streams/order-1/events -H content-type:application/json \\",
+        ".venv/bin/allsource drill kill-node --rounds 5",
         "pip install /path/to/checkout",  # this block and the next: test_init.py
         """allsource append order-1 '{"total": 42}' --type OrderPlaced""",
-        ".venv/bin/allsource drill kill-node --rounds 5",
         "from allsource import BlockingClient, NewEvent",
     ]

@@ -11,11 +11,35 @@ from allsource.config import compat
 
 if TYPE_CHECKING:
     from allsource.client import *  # noqa: F403
+    from allsource.cluster.membership.registry import Node as Node
+    from allsource.cluster.membership.registry import NodeRegistry as NodeRegistry
+    from allsource.cluster.membership.router import RequestRouter as RequestRouter
+    from allsource.node.observe.metrics import LockFreeMetrics as LockFreeMetrics
+    from allsource.node.requests.queue import LockFreeEventQueue as LockFreeEventQueue
     from allsource.repository import *  # noqa: F403
+    from allsource.storage.model.partition import EntityId as EntityId
+    from allsource.storage.model.partition import PartitionKey as PartitionKey
+    from allsource.storage.repository import InMemoryEventStreamRepository as InMemoryEventStreamRepository
+    from allsource.storage.repository import PostgresEventStreamRepository as PostgresEventStreamRepository
+    from allsource.storage.repository import RocksDBEventStreamRepository as RocksDBEventStreamRepository
 
     __version__: str
 
 _EXPORTERS = ("allsource.client", "allsource.repository")
+_BUILDING_BLOCKS = {
+    "Node": "allsource.cluster.membership.registry",
+    "NodeRegistry": "allsource.cluster.membership.registry",
+    "RequestRouter": "allsource.cluster.membership.router",
+    "LockFreeMetrics": "allsource.node.observe.metrics",
+    "LockFreeEventQueue": "allsource.node.requests.queue",
+    "EntityId": "allsource.storage.model.partition",
+    "PartitionKey": "allsource.storage.model.partition",
+    "InMemoryEventStreamRepository": "allsource.storage.repository",
+    "PostgresEventStreamRepository": "allsource.storage.repository",
+    "RocksDBEventStreamRepository": "allsource.storage.repository",
+}
+"""Further public classes, with their modules. They are not in `__all__`, so that `import *` loads no part
+of the server, and does not replace a program's own `Node`."""
 
 compat.install(__name__)  # before an old module of any subpackage is imported
 
@@ -25,6 +49,8 @@ def __getattr__(name: str) -> Any:
         return import_module("allsource.config.version").VERSION
     if name == "__all__":
         return [exported for exporter in _EXPORTERS for exported in import_module(exporter).__all__]
+    if name in _BUILDING_BLOCKS:
+        return getattr(import_module(_BUILDING_BLOCKS[name]), name)
     if name[:1].isupper() or name in ("context", "open_repository", "tls_context"):
         for exporter in map(import_module, _EXPORTERS):
             if name in exporter.__all__:

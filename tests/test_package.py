@@ -20,6 +20,13 @@ def test_it_exports_every_name_of_the_client_and_the_repositories(package):
         assert getattr(allsource, name) is getattr(package, name)
 
 
+def test_a_star_import_leaves_a_programs_own_node_alone():
+    names = {"Node": "mine"}
+    exec("from allsource import *", names)
+    assert (names["Node"], names["Client"]) == ("mine", allsource.Client)
+    assert allsource.Node("n1").healthy
+
+
 def test_an_unknown_name_is_an_attribute_error():
     with pytest.raises(AttributeError, match="Cleint"):
         _ = allsource.Cleint

@@ -89,3 +89,10 @@ async def test_the_docstring_example_runs_with_each_backend(
 async def test_the_postgres_docstring_example_runs(shop: str, capsys: pytest.CaptureFixture[str]) -> None:
     await run(replaced(example_of(allsource.storage.postgres), {POSTGRES: shop}))
     assert capsys.readouterr().out == "[('order-1', '42')]\n"
+
+
+async def test_the_page_of_building_blocks_runs(tmp_path: Path, shop: str) -> None:
+    """The examples assert their own results."""
+    program = "".join(fenced(page("guides/building-blocks"), "python"))
+    await run(replaced(program, {'"orders"': f'"{tmp_path}/orders"', POSTGRES: shop}))
+    assert (tmp_path / "orders" / "FORMAT").exists()
