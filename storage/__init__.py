@@ -4,6 +4,7 @@ Modules
     model/          events, partitioning and the log format, as pure code
     kernels/        the loops over every event, in C and in Python
     interface       the `Storage` protocol that a node uses, and its guarantees
+    pacing          interrupts a reader that would make the event loop wait for the disk
     memory          the in-memory backend
     rocksdb/        the RocksDB backend
     postgres/       the PostgreSQL backend and repository

@@ -22,7 +22,8 @@
 
 Threads: `sync` runs in a dedicated thread, one call at a time, unless `sync_is_short` allows it on the
 event loop. `checkpoint` and `purge` also run in threads of their own. All other methods run on the event
-loop, and must take no more than about a millisecond.
+loop, and must take no more than about a millisecond, besides waiting for the disk. `pacing` bounds those
+waits.
 
 The argument and result types are in `model.log` and `model.identity`.
 """

@@ -7,9 +7,10 @@ Modules
     forwarding   derives the methods of a blocking class from the asynchronous ones
     event_loop   uvloop where it is installed, and restarts of background tasks
     tasks        runs many requests with a bounded number in flight
+    paced        reads a storage from a coroutine, while the loop keeps running
     exiting      pauses the threads just before the interpreter finalizes
 
 Constraints
-    The client imports this package, so it uses only the standard library and `model`. It uses gevent
+    The client imports this package, so it uses only the standard library and pure modules. It uses gevent
     only if the application has applied gevent's monkey patches, and uvloop only on request.
 """

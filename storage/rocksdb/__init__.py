@@ -4,6 +4,8 @@ Modules
     storage     `RocksStorage`, the implementation of `Storage`
     keys        the encoding of keys and small values
     batch       turns one write into one RocksDB batch, including indexes and truncation
+    pacer       decides when a reader has waited too long for the disk, and what to read ahead
+    fetching    the threads that read records for interrupted readers
     options     every non-default option, with its reason
     opening     opens the database of a claimed directory, and checks its identity
     database    an open database; crash recovery; translation of RocksDB's errors

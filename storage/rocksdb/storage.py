@@ -11,9 +11,10 @@ through markers in `meta`, and holes by counting keys (`contiguity`).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
+from functools import partial
 from itertools import starmap
 from pathlib import Path
 from threading import Lock
@@ -65,13 +66,14 @@ from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.batch import CACHED_HEADS, BatchBuilder, HeadCache, Tail, dropping
 from allsource.storage.rocksdb.checkpoint import take_checkpoint
 from allsource.storage.rocksdb.contiguity import count_keys, find_holes
-from allsource.storage.rocksdb.database import Batch, fault_of, named_faults, noted_fault
+from allsource.storage.rocksdb.database import Batch, Database, fault_of, named_faults, noted_fault
 from allsource.storage.rocksdb.file_watch import FileWatch
 from allsource.storage.rocksdb.label_backlog import BEHIND_LABELS, LABELS_AT_ONCE, LABELS_MAX, LabelBacklog
 from allsource.storage.rocksdb.metrics import database_metrics
 from allsource.storage.rocksdb.migration import ConvertedCopy, migrated
 from allsource.storage.rocksdb.opening import open_database
 from allsource.storage.rocksdb.options import RocksOptions
+from allsource.storage.rocksdb.pacer import RocksPacer
 from allsource.storage.rocksdb.pressure import Pressure, free_bytes
 from allsource.storage.rocksdb.purge import Purge
 from allsource.storage.rocksdb.reclaim import Reclaimer
@@ -80,9 +82,14 @@ from allsource.storage.rocksdb.small_files import merge_small_files
 from allsource.storage.rocksdb.wal import Padding
 
 FSYNC = "fsync"
+_BLOCK_BYTES = 4 << 10
+"""A scan looks at the clock whenever it has read this much."""
 
 _Span = tuple[int, int, int, int]
 """An entry's first index, last index, first position and next position."""
+_Seek = tuple[str, bytes, int, bool]
+"""A column family, a key prefix, the number to start at, and whether to go forward."""
+_Row = TypeVar("_Row", StreamSlice, TagSlice)
 
 
 class RocksStorage:
@@ -179,6 +186,7 @@ class RocksStorage:
         self._opened = open_database(self._directory, options, read_only=read_only)
         self._database, _, self.identity = self._opened
         self._backlog = LabelBacklog(self._database, self._commit)
+        self.pacer = RocksPacer(self._database)
 
     # -- startup
 
@@ -271,12 +279,18 @@ class RocksStorage:
         self._commit(builder.batch)
         self._tails.update(builder.tails)
         if truncated:
-            self._heads.clear()
-            self._last_read.clear()
+            self._forget_truncated(writes)
         self._heads.update(builder.heads)  # None invalidates a head after a truncation
         self._heads.age()
         if builder.unindexed:
             self._backlog.add(builder.unindexed)
+
+    def _forget_truncated(self, writes: Sequence[PartitionWrite]) -> None:
+        self._heads.clear()
+        self._last_read.clear()
+        for write in writes:
+            if write.truncate_from is not None:
+                self.pacer.forget(write.partition, write.truncate_from)
 
     def defer_indexing(self) -> None:
         """See `storage.interface.IndexesInSteps`, also for the next three."""
@@ -312,6 +326,8 @@ class RocksStorage:
             self._allow_deletions()
         self._commit(builder.batch)
         self._heads.drop(builder.heads)
+        if entries:
+            self.pacer.forget(partition, min(e.first_index for e in entries), max(e.index for e in entries))
         if entries and entries[-1].index == (tail := self._tail(partition)).last_index:
             self._tails[partition] = Tail(
                 tail.last_index, tail.last_term, tail.next_position, entries[-1].timestamp_us
@@ -360,6 +376,7 @@ class RocksStorage:
             self._tails[partition] = Tail()
             self._last_read.pop(partition, None)
             self._holes.pop(partition, None)
+            self.pacer.forget(partition)
         self._heads.clear()
         self._sync()
         if self._reclaimer is not None:
@@ -419,8 +436,7 @@ class RocksStorage:
 
     @named_faults
     def check(self, partition: int, first: int, bytes_max: int) -> Checked:
-        options = _uncached()
-        records = self._raw(partition, first, keys.INDEX_MAX, bytes_max, options)
+        records = self._raw(partition, first, keys.INDEX_MAX, bytes_max, is_check=True)
         # RocksDB has verified each block and blob. Verifying the chunks too would cost ten times as much.
         index = first
         for record in records:
@@ -446,7 +462,7 @@ class RocksStorage:
             cursor = family.iter(options)
             cursor.seek(resume if number == first and resume else prefix)
             while cursor.valid() and (key := cursor.key()).startswith(prefix):
-                if size and size >= bytes_max:
+                if (self.pacer.is_overdue() or size >= bytes_max) and size:
                     return size, bytes([number]) + key
                 size += len(key) + len(cursor.value())
                 cursor.next()
@@ -454,16 +470,27 @@ class RocksStorage:
         return size, b""
 
     def _raw(
-        self, partition: int, first: int, last: int, bytes_max: int, options: ReadOptions | None = None
+        self, partition: int, first: int, last: int, bytes_max: int, *, is_check: bool = False
     ) -> list[bytes]:
         last = min(last, self._tail(partition).last_index)
-        records: list[bytes] = []
         if first > last:
-            return records
+            return []
+        if is_check:
+            self.pacer.is_overdue()  # starts its clock
+        elif self.pacer.progress is not None:
+            return self._raw_by_lookup(partition, range(first, last + 1), bytes_max)
+        else:
+            self.pacer.admit(first)
+        return self._raw_by_cursor(partition, first, last, bytes_max, is_check=is_check)
+
+    def _raw_by_cursor(
+        self, partition: int, first: int, last: int, bytes_max: int, *, is_check: bool
+    ) -> list[bytes]:
         # Keys are not checked, because each record holds its partition and index under its CRC.
-        cursor = self._database.events.iter(options)
+        cursor = self._database.events.iter(_uncached() if is_check else None)
         cursor.seek(keys.entry_key(partition, first))
-        size, index, has_gaps = 0, first, self.has_deletions
+        records: list[bytes] = []
+        size, block_end, index, has_gaps = 0, _BLOCK_BYTES, first, self.has_deletions
         while index <= last:
             record = cursor.value() if cursor.valid() else self._record(partition, index)
             if record is None:
@@ -474,10 +501,30 @@ class RocksStorage:
             records.append(record)
             if index == last or size >= bytes_max:  # `next` would load a value, which can have megabytes
                 break
+            if size >= block_end:
+                block_end = size + _BLOCK_BYTES
+                if not is_check:
+                    self.pacer.admit(index)
+                elif self.pacer.is_overdue():
+                    break
             if cursor.valid():
                 if has_gaps:  # a gap is stored under its last index
                     index = max(index, keys.index_of(cursor.key()))
                 cursor.next()
+            index += 1
+        return records
+
+    def _raw_by_lookup(self, partition: int, indexes: range, bytes_max: int) -> list[bytes]:
+        """Like `_raw_by_cursor`, with the records that threads have fetched."""
+        records: list[bytes] = []
+        index, bytes_left = indexes.start, bytes_max
+        while index in indexes and (bytes_left > 0 or not records):
+            if (record := self.pacer.record(partition, index, indexes, bytes_left)) is None:
+                record = self._gap_over(partition, index)
+                _, index = indexes_of(record)
+            bytes_left -= len(record)
+            if bytes_left >= 0 or not records:
+                records.append(record)
             index += 1
         return records
 
@@ -489,20 +536,19 @@ class RocksStorage:
 
     @named_faults
     def entries_at(self, partition: int, indexes: Sequence[int], bytes_max: int = 0) -> list[Entry]:
-        get = self._database.events.get
-        records: list[bytes | None]
+        get = self.pacer.record
         if len(indexes) == 1:
-            records = [get(keys.entry_key(partition, indexes[0]))]
-        elif bytes_max:  # the size of a record is unknown until it is read
+            return [self._decoded(partition, indexes[0], get(partition, indexes[0]), whole=False)]
+        if bytes_max or self.pacer.is_on:  # the size and the time of a lookup are unknown until it is made
+            among = list(indexes)
             return until_bytes(
                 (
-                    self._decoded(partition, index, get(keys.entry_key(partition, index)), whole=False)
-                    for index in indexes
+                    self._decoded(partition, index, get(partition, index, among), whole=False)
+                    for index in among
                 ),
                 bytes_max,
             )
-        else:
-            records = get([keys.entry_key(partition, index) for index in indexes]) or []
+        records = self._database.events.get([keys.entry_key(partition, index) for index in indexes]) or []
         return [
             self._decoded(partition, index, record, whole=False)
             for index, record in zip(indexes, records, strict=True)
@@ -578,7 +624,7 @@ class RocksStorage:
             span = self._span(partition, guess)
 
     def _span(self, partition: int, index: int) -> _Span:
-        record = self._record(partition, index) or self._gap_over(partition, index)
+        record = self.pacer.record(partition, index) or self._gap_over(partition, index)
         first, count = span_of(record)
         first_index, last_index = indexes_of(record)
         return min(first_index, index), max(last_index, index), first, first + count
@@ -590,6 +636,7 @@ class RocksStorage:
         key = keys.stream_key(partition, stream)
         head = self._heads[key]
         if head is None:
+            self.pacer.admit(key)
             created = self._database.streams.get(key)
             if created is None:
                 return None
@@ -600,6 +647,7 @@ class RocksStorage:
     def _head_of(self, cursor: RdictIter, key: bytes, created: bytes) -> StreamHead:
         """Build the head of the stream with this key from its creation time and last slice."""
         prefix = key + b"\0"
+        self.pacer.admit(prefix)
         cursor.seek_for_prev(prefix + keys.LAST)
         if not cursor.valid() or not cursor.key().startswith(prefix):
             cursor.status()
@@ -613,6 +661,8 @@ class RocksStorage:
 
     def place_of_append(self, partition: int, first_event_id: bytes) -> Place | None:
         key = keys.id_key(partition, first_event_id)
+        if self.pacer.is_on:
+            self.pacer.admit(key)
         try:  # runs for every append, and `named_faults` would double its cost
             stored = self._database.ids.get(key)
         except Exception as error:
@@ -623,32 +673,31 @@ class RocksStorage:
     def slices(
         self, partition: int, stream: str, from_version: int, *, forward: bool, slices_max: int
     ) -> list[StreamSlice]:
-        rows = _rows(
-            self._database.partition_index.iter(),
-            keys.prefix_of(partition, stream),
-            from_version,
-            forward=forward,
-        )
-        return _page(rows, keys.slice_of, from_version, forward=forward, slices_max=slices_max)
+        seek = keys.PARTITION_INDEX, keys.prefix_of(partition, stream), from_version, forward
+        return self._slices(seek, keys.slice_of, slices_max)
+
+    def _slices(self, seek: _Seek, row_of: Callable[[bytes, bytes], _Row], slices_max: int) -> list[_Row]:
+        self.pacer.admit(seek)
+        page = _page(self._database, seek, row_of, slices_max)
+        if self.pacer.progress is not None:
+            self.pacer.note_rows(page, partial(_page, self._database, seek, row_of))
+        return page
 
     @named_faults
     def tag_slices(
         self, partition: int, tag: str, from_number: int, *, forward: bool, slices_max: int
     ) -> list[TagSlice]:
-        rows = _rows(
-            self._database.tags.iter(), keys.prefix_of(partition, tag), from_number, forward=forward
-        )
-        return _page(rows, keys.tag_slice_of, from_number, forward=forward, slices_max=slices_max)
+        seek = keys.TAGS, keys.prefix_of(partition, tag), from_number, forward
+        return self._slices(seek, keys.tag_slice_of, slices_max)
 
     @named_faults
     def label_slices(
         self, partition: int, label: str, tag: str, from_number: int, *, forward: bool, slices_max: int
     ) -> list[TagSlice]:
         prefix = keys.label_prefix(partition, label_digest(label, tag))
-        rows = _rows(self._database.tags.iter(), prefix, from_number, forward=forward)
-        page = _page(rows, keys.tag_slice_of, from_number, forward=forward, slices_max=slices_max)
+        page = self._slices((keys.TAGS, prefix, from_number, forward), keys.tag_slice_of, slices_max)
         if self._backlog.labels:
-            page = self._backlog.with_slices(page, partition, label, tag, from_number, forward=forward)
+            page = self._backlog.with_slices(page[:], partition, label, tag, from_number, forward=forward)
             del page[slices_max:]
         return page
 
@@ -661,8 +710,10 @@ class RocksStorage:
     @named_faults
     def mark(self, partition: int, name: str, *, index_max: int = keys.INDEX_MAX) -> MarkAt | None:
         prefix = keys.prefix_of(partition, name)
+        self.pacer.admit((prefix, index_max))
         # Millions of streams can have timers. Their marks are read at random, and would fill the cache.
-        cursor = self._database.marks.iter(_uncached() if name.startswith(STREAM_MARKS) else None)
+        is_read_once = name.startswith(STREAM_MARKS) and self.pacer.progress is None
+        cursor = self._database.marks.iter(_uncached() if is_read_once else None)
         cursor.seek_for_prev(prefix + keys.pack_u64(index_max) + keys.LAST)
         if cursor.valid() and (key := cursor.key()).startswith(prefix):
             return keys.move_of(key, cursor.value())
@@ -672,10 +723,12 @@ class RocksStorage:
     @named_faults
     def mark_names(self, partition: int, prefix: str, after: str, limit: int) -> list[str]:
         begin = keys.stream_key(partition, prefix)
+        self.pacer.admit((keys.MARKS, begin, after))
         cursor, names = self._database.marks.iter(), list[str]()
         # 0x01 sorts after all moves of a mark, and before every longer name.
         cursor.seek(max(begin, keys.stream_key(partition, after) + b"\1"))
         while len(names) < limit and cursor.valid() and (key := cursor.key()).startswith(begin):
+            self.pacer.admit(key)
             name = keys.mark_of(key)
             if names and names[-1] == name:
                 cursor.seek(keys.stream_key(partition, name) + b"\1")
@@ -690,6 +743,7 @@ class RocksStorage:
         self, partition: int, *, prefix: str = "", after: str = "", limit: int = 1000
     ) -> list[tuple[str, StreamHead]]:
         begin = keys.stream_key(partition, prefix)
+        self.pacer.admit((keys.STREAMS, begin, after))
         cursor = self._database.streams.iter()
         # 0x00 sorts after the stream itself, and before every longer name that starts with it.
         cursor.seek(max(begin, keys.stream_key(partition, after) + b"\0" if after else begin))
@@ -922,6 +976,7 @@ class RocksStorage:
         ran_full = isinstance(self._fault, DiskRanFull)
         self._fault = StorageFault("this storage was closed", path=str(self.path))
         try:
+            self.pacer.close()
             if self._reclaimer is not None:
                 self._reclaimer.close()
             self._opened.close()
@@ -949,9 +1004,6 @@ def claim_and_open(
     )
 
 
-_Row = TypeVar("_Row", StreamSlice, TagSlice)
-
-
 def _rows(cursor: RdictIter, prefix: bytes, start: int, *, forward: bool) -> Iterator[tuple[bytes, bytes]]:
     """The rows under a prefix from the newest at or before `start` on; forward, from the first if there is
     none."""
@@ -972,16 +1024,12 @@ def _rows(cursor: RdictIter, prefix: bytes, start: int, *, forward: bool) -> Ite
 
 
 def _page(
-    rows: Iterable[tuple[bytes, bytes]],
-    row_of: Callable[[bytes, bytes], _Row],
-    start: int,
-    *,
-    forward: bool,
-    slices_max: int,
+    database: Database, seek: _Seek, row_of: Callable[[bytes, bytes], _Row], slices_max: int
 ) -> list[_Row]:
     """Up to `slices_max` slices. Going forward, skips the first if it ends before `start`."""
     slices: list[_Row] = []
-    for key, value in rows:
+    family, prefix, start, forward = seek
+    for key, value in _rows(database.families[family].iter(), prefix, start, forward=forward):
         row = row_of(key, value)
         if forward and not slices and row[0] + row.count <= start:
             continue

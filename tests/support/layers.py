@@ -32,6 +32,7 @@ PURE = (
     "allsource.storage.interface",
     "allsource.storage.kernels",
     "allsource.storage.model",
+    "allsource.storage.pacing",
     "allsource.storage.postgres.overlay",
     "allsource.storage.postgres.key_filter",
     "allsource.storage.reading",

@@ -1,0 +1,65 @@
+"""Keeps the event loop from waiting for a slow disk: the storage interrupts a reader, which starts again.
+
+An *attempt* is synchronous code that reads the storage between `Pacer.begin` and `Pacer.end`. Once it has
+waited for the disk for a few milliseconds, its next lookup raises `Interrupted`. The caller lets the loop
+run until the `Progress` is ready, and then repeats the attempt with it.
+
+* Every attempt reads the current contents, and raises the same errors as without a pacer.
+* Every attempt gets further than the previous one, whatever the caches hold.
+* An attempt must have no effect before its last lookup. Attempts do not nest.
+
+`Storage.check` returns early instead of raising. Writes are never interrupted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Protocol, runtime_checkable
+
+from allsource.storage.interface import Storage
+
+
+class Progress(Protocol):
+    """What the earlier attempts have read, and what threads are fetching for the next. It holds those
+    records in memory, so drop it after the last attempt."""
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the next attempt can begin."""
+        ...
+
+    def when_ready(self, callback: Callable[[], object]) -> None:
+        """Call `callback` once it `is_ready`: at once, or later in another thread."""
+        ...
+
+
+class Interrupted(Exception):
+    """A lookup was not made, because the event loop would wait too long for the disk."""
+
+    def __init__(self, progress: Progress) -> None:
+        super().__init__()
+        self.progress = progress
+
+
+class Pacer:
+    """Marks the attempts on one storage. This base class never interrupts them."""
+
+    def begin(self, progress: Progress | None = None, uses_threads: bool = True) -> None:
+        """Begin the first attempt, or repeat an interrupted one. Without `uses_threads`, all lookups stay
+        on the loop, and the progress is always ready."""
+
+    def end(self) -> None:
+        """End the attempt, whatever its outcome."""
+
+
+@runtime_checkable
+class Paced(Protocol):
+    """A storage that can interrupt its readers."""
+
+    @property
+    def pacer(self) -> Pacer: ...
+
+
+def pacer_of(store: Storage) -> Pacer:
+    """The storage's pacer, or one that never interrupts."""
+    return store.pacer if isinstance(store, Paced) else Pacer()
