@@ -6,22 +6,24 @@ requests. So a thread closes its connections after a failure, which replaces a s
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
+from contextvars import copy_context
 from functools import partial
 from typing import Any
 
 from django.db import connections, transaction
 
-from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import Context
 from allsource.client.read_models.blocking_tables import BlockingTable, send_to_cursor
-from allsource.client.read_models.open_transaction import OpenTransaction
+from allsource.client.read_models.hooks import run_hook
+from allsource.client.read_models.open_transaction import Handler, OpenTransaction
 from allsource.client.read_models.search_path import is_present
 from allsource.client.read_models.tables import _CREATE, TABLE, Outcome, Statement
 from allsource.django.connections import replace_pooled, return_pooled
 from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.events import Event
 
 
 class DjangoTable(BlockingTable):
@@ -59,30 +61,27 @@ class DjangoTable(BlockingTable):
 
     @asynccontextmanager
     async def _sql_open(self) -> AsyncIterator[OpenTransaction]:
-        """Django drops the later `on_commit` callbacks if one raises, and here they are other events'."""
         async with super()._sql_open() as opened:
-            yield opened
-            callbacks = opened.connection.run_on_commit
-            callbacks[:] = [(ids, partial(_call_and_log, each), *rest) for ids, each, *rest in callbacks]
-
-    def _sql_opened(self, opened: OpenTransaction) -> OpenTransaction:
-        connection = opened.connection
-        return opened._replace(
-            driver=connection.connection, is_usable=lambda: not connection.needs_rollback
-        )
+            connection, depth = opened.connection, len(opened.connection.atomic_blocks)
+            yield opened._replace(
+                driver=connection.connection,
+                is_usable=lambda: not connection.needs_rollback and len(connection.atomic_blocks) == depth,
+                invoke=_call,
+            )
 
     def _sql_send(self, connection: Any, statement: Statement) -> Outcome:
         with connection.cursor() as cursor:
             return send_to_cursor(cursor, statement)
 
 
-def _call_and_log(callback: Callable[[], object]) -> None:
-    try:
-        callback()
-    except Exception:
-        LOG.get().exception(
-            "the on_commit callback %r of a read model has failed, and is not repeated", callback
-        )
+async def _call(handler: Handler, event: Event, connection: Any) -> None:
+    """Call the handler, and tie its `on_commit` callbacks to the call."""
+    first = len(connection.run_on_commit)
+    await handler(event, connection)
+    context, callbacks = copy_context(), connection.run_on_commit
+    callbacks[first:] = [
+        (ids, partial(run_hook, context, each), *rest) for ids, each, *rest in callbacks[first:]
+    ]
 
 
 def create_positions(connection: Any) -> None:

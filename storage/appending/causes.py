@@ -114,6 +114,17 @@ def is_in_handler() -> bool:
     return (call := _CALL.get()) is not None and call.is_running
 
 
+def resume_call(work: Callable[[], object]) -> None:
+    """Run `work` as a late part of this context's call, which has ended."""
+    call = _CALL.get()
+    assert call is not None
+    ends_at, call._ends_at = call._ends_at, inf
+    try:
+        work()
+    finally:
+        call._ends_at = ends_at
+
+
 def check_batch_may_commit() -> None:
     """Raises `InvalidRequest` if the running handler has caught the error that asks to divide its batch."""
     if (call := _CALL.get()) is not None and call.must_divide:

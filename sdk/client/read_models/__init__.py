@@ -9,7 +9,8 @@ retrying_table    retries a table's calls; last_commit notices that its database
 advance_check     logs a forgotten `advance`
 tables            store the group's position in the user's database; table_parking adds dead letters to it
 blocking_tables   tables for libraries without `await`; threads runs them and blocking handlers
-sqlalchemy_table  the table for SQLAlchemy, with or without `await`
+sqlalchemy_table  the table for SQLAlchemy, with or without `await`; sqlalchemy_sessions has its sessions
+hooks             runs what the application has left for the end of a transaction
 row_locks         ends the transaction of a frozen member; held_positions notices a restore of the table
 search_path       decides whether a connection to PostgreSQL already has a table
 conversion        converts a table's positions after `allsource move`

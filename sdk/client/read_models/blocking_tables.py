@@ -87,11 +87,7 @@ class BlockingTable(SqlTable):
             return self._sql_send(connection, statement)
 
         with self._transaction() as connection:
-            yield self._sql_opened(OpenTransaction(connection, connection, send))
-
-    def _sql_opened(self, opened: OpenTransaction) -> OpenTransaction:
-        """Complete a transaction whose connection wraps that of a driver."""
-        return opened
+            yield OpenTransaction(connection, connection, send)
 
     async def _sql_prepare(self) -> None:
         if not self._exists:

@@ -36,11 +36,15 @@ _IDLE, _IN_ERROR = 0, 3
 def ended_by_handler() -> InvalidRequest:
     """The error of a handler that has ended its transaction, or has tried to."""
     return InvalidRequest(
-        "the handler has tried to commit or roll back, or has caught an error that ended the transaction."
-        " `read_model` owns the transaction: return to commit, raise an error to roll back, and use a"
-        " savepoint to recover from an error",
+        "the handler has tried to commit or roll back, has closed its session, or has caught an error that"
+        " ended the transaction. `read_model` owns the transaction: return to commit, raise an error to"
+        " roll back, and use a savepoint to recover from an error",
         reason="transaction_ended",
     )
+
+
+class CannotShare(Exception):
+    """A call needs a transaction without earlier events. It does not count as an attempt."""
 
 
 async def _call_directly(handler: Handler, event: Event, connection: Any) -> None:
@@ -58,6 +62,8 @@ class OpenTransaction(NamedTuple):
     is_usable: Callable[[], bool] = lambda: True
     """Whether a library above the driver would still commit."""
     invoke: Callable[[Handler, Event, Any], Awaitable[None]] = _call_directly
+    can_share: Callable[[], bool] = lambda: True
+    """Whether the call of another event may follow."""
 
     def guarded(self, *, is_sqlite: bool) -> AbstractAsyncContextManager[None]:
         """Surrounds the calls of the handler. Raises `ended_by_handler`."""

@@ -9,8 +9,9 @@ Events get a transaction each while sharing one would harm: at a retry or a repl
 single call has raised, and for a while after a conflict. Long transactions of two members can deadlock on
 rows that each event alone would lock in a safe order.
 
-An event that has timed out on a lock is *blocked*. It gets its own transactions, and while there is such an
-event, all transactions wait only briefly, so that it does not hold back the other partitions.
+An event that has timed out on a lock as the first of its transaction is *blocked*. It gets its own
+transactions, and while there is such an event, all transactions wait only briefly, so that it does not hold
+back the other partitions.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from allsource.client.consuming.options import Context, ReplayContext
 from allsource.client.consuming.positions import EventCalls
 from allsource.client.consuming.retry import RetryAbandoned
 from allsource.client.read_models.last_commit import LastCommit
-from allsource.client.read_models.open_transaction import OpenTransaction
+from allsource.client.read_models.open_transaction import CannotShare, OpenTransaction
 from allsource.client.read_models.tables import SqliteTable, SqlTable
 from allsource.client.read_models.transaction import Share, Transaction
 from allsource.storage.model.arguments import describe_value
@@ -186,15 +187,19 @@ class SharedTransactions:
         """Decide whose failure it is. The calls that do not end wait again."""
         calls, size = list(taken), sum(len(share.events) for share in taken.values())
         is_conflict, at = cause_of(error) is Cause.CONFLICT, 0 if size == 1 else transaction.calling
-        if sqlstate_of(error) == LOCK_NOT_AVAILABLE and at is not None:
-            event = calls[at].events[0 if size == 1 else transaction.counts[at]]
-            self._blocked[_place_of(event)] = time.monotonic() + BLOCKED_S
+        is_lock_timeout = sqlstate_of(error) == LOCK_NOT_AVAILABLE
+        if is_lock_timeout and transaction.gives_way:  # it may have been an ordinary wait
+            self._keep_apart(recurs_within_s=APART_FIRST_S)
+        elif is_lock_timeout and at is not None:
+            self._blocked[_place_of(calls[at].events[0])] = time.monotonic() + BLOCKED_S
         elif is_conflict:
-            self._keep_apart()
+            self._keep_apart(recurs_within_s=APART_MOST_S)
         if transaction.refused:
             for call in [calls[at] for at in transaction.refused]:
                 self._last_commit(call).note_advance(call.context, is_done=False)
                 call.end(error)
+        elif isinstance(error, CannotShare):
+            self._singles = size
         elif size == 1:
             self._last_commit(calls[0]).note_advance(taken[calls[0]].context_after(1), is_done=True)
             _blame(calls[0], 0, error)
@@ -206,10 +211,10 @@ class SharedTransactions:
             for call in calls:
                 _blame(call, 0, error)
 
-    def _keep_apart(self) -> None:
+    def _keep_apart(self, *, recurs_within_s: float) -> None:
         now = time.monotonic()
         if now >= self._apart_until:
-            self._conflicts = self._conflicts + 1 if now < self._apart_until + APART_MOST_S else 1
+            self._conflicts = self._conflicts + 1 if now < self._apart_until + recurs_within_s else 1
             self._apart_until = now + backoff_s(self._conflicts, APART_FIRST_S, APART_MOST_S)
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from functools import partial
 from typing import Any
 
@@ -15,7 +15,8 @@ from allsource.client.consuming.options import Context
 from allsource.client.consuming.outages import take_replacement
 from allsource.client.read_models import tables
 from allsource.client.read_models.blocking_tables import BlockingTable
-from allsource.client.read_models.open_transaction import Handler, OpenTransaction, ended_by_handler
+from allsource.client.read_models.open_transaction import Handler, OpenTransaction
+from allsource.client.read_models.sqlalchemy_sessions import SessionFactory, Sessions
 from allsource.client.read_models.tables import Outcome, Statement, commits_each
 from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.errors import InvalidRequest
@@ -52,7 +53,9 @@ class SqlAlchemyTable(BlockingTable):
                 " file instead of a database in memory, and the default pool"
             )
         self._engine, self._text = engine, sqlalchemy.text
-        self._sql_session = _session_factory(session, is_awaited=self._sql_is_awaited)
+        self._sql_session = (
+            None if session is False else SessionFactory(session, engine, is_awaited=self._sql_is_awaited)
+        )
 
     def advance(self, connection: Any, context: Context) -> Any:
         """As `SqliteTable.advance`, within the transaction of a `Connection` or a `Session`. With an
@@ -91,39 +94,28 @@ class SqlAlchemyTable(BlockingTable):
 
     @asynccontextmanager
     async def _sql_open(self) -> AsyncIterator[OpenTransaction]:
-        if not self._sql_is_awaited:
-            async with super()._sql_open() as opened:
-                yield opened
-            return
-        async with self._engine.begin() as connection:
-            await connection.run_sync(_check_transaction)
-            send = partial(connection.run_sync, self._sql_send)
-            yield self._sql_opened(OpenTransaction(connection, connection.sync_connection, send))
-
-    def _sql_opened(self, opened: OpenTransaction) -> OpenTransaction:
-        blocking = opened.driver
-        transaction = blocking.get_transaction()
-        return opened._replace(
-            driver=blocking.connection.driver_connection,
-            is_usable=lambda: transaction.is_active,
-            invoke=opened.invoke if self._sql_session is None else self._sql_call_with_session,
-        )
-
-    async def _sql_call_with_session(self, handler: Handler, event: Event, connection: Any) -> None:
-        """The flush belongs to the call, so that its error counts against this event."""
-        from sqlalchemy.event import listen
-
-        assert self._sql_session is not None
-        session = self._sql_session(bind=connection, binds={}, join_transaction_mode="rollback_only")
-        listen(getattr(session, "sync_session", session), "before_commit", _refuse_commit)
-        if self._sql_is_awaited:
-            async with session:
-                await handler(event, session)
-                await session.flush()
-        else:
-            with session:
-                await handler(event, session)
-                session.flush()
+        async with AsyncExitStack() as stack:
+            if self._sql_is_awaited:
+                connection = await stack.enter_async_context(self._engine.connect())
+                blocking, run = connection.sync_connection, connection.run_sync
+            else:
+                connection = blocking = stack.enter_context(self._engine.connect())
+                run = partial(_run_directly, connection)
+            sessions, is_committed = self._sql_session and Sessions(self._sql_session, blocking), False
+            if sessions:
+                stack.push_async_callback(run, lambda _: sessions.end(is_committed=is_committed))
+            async with connection.begin() if self._sql_is_awaited else _begin(connection):
+                await run(_check_transaction)
+                transaction = blocking.get_transaction()
+                yield OpenTransaction(
+                    connection,
+                    blocking.connection.driver_connection,
+                    partial(run, self._sql_send),
+                    is_usable=lambda: transaction.is_active,
+                    invoke=partial(_call, blocking, sessions),
+                    can_share=lambda: sessions is None or sessions.can_share,
+                )
+            is_committed = True
 
     async def _sql_replace_connections(self) -> None:
         """As SQLAlchemy does after a disconnect. `dispose` would never close those that are in use."""
@@ -143,27 +135,25 @@ class SqlAlchemyTable(BlockingTable):
         return Outcome(result.rowcount, result.all() if result.returns_rows else [])
 
 
-def _session_factory(given: Any, *, is_awaited: bool) -> Callable[..., Any] | None:
-    if given is False:
-        return None
-    if is_awaited:
-        from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
-
-        default, maker = AsyncSession, async_sessionmaker
-    else:
-        from sqlalchemy.orm import Session, sessionmaker
-
-        default, maker = Session, sessionmaker  # type: ignore[assignment]
-    if given is not True and not isinstance(given, maker):
-        raise InvalidRequest(
-            f"session must be True or, for this engine, a {maker.__name__}, not {describe_value(given)}"
-        )
-    return default if given is True else given
+async def _run_directly(connection: Any, function: Callable[..., Any], *arguments: Any) -> Any:
+    """`run_sync` for a blocking connection."""
+    return function(connection, *arguments)
 
 
-def _refuse_commit(session: Any) -> None:
-    if not session.in_nested_transaction():
-        raise ended_by_handler()
+@asynccontextmanager
+async def _begin(connection: Any) -> AsyncIterator[None]:
+    with connection.begin():
+        yield
+
+
+async def _call(
+    blocking: Any, sessions: Sessions | None, handler: Handler, event: Event, connection: Any
+) -> None:
+    """The schemas that a handler chooses for its tenant must not apply to the next event."""
+    schemas = blocking.get_execution_options().get("schema_translate_map")
+    await (sessions.call(handler, event, connection) if sessions else handler(event, connection))
+    if blocking.get_execution_options().get("schema_translate_map") is not schemas:
+        blocking.execution_options(schema_translate_map=schemas)
 
 
 def _commits_each(connection: Any) -> bool:

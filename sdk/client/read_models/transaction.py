@@ -3,6 +3,11 @@
 The lock comes first, so a member that has lost a partition calls no handler, and the successor of a frozen
 member finds its transaction (`row_locks`). A row must be before the *first* event of its share: after a
 commit with an unknown outcome, the next transaction can have other bounds.
+
+From its second event on, a transaction locks rows in an order that no handler has chosen, so it can
+deadlock with the application. PostgreSQL ends a transaction that is in a cycle when it has waited for
+`deadlock_timeout`. This one gives way before: it begins calls for a quarter of that time at most, and waits
+for a lock for a fifth.
 """
 
 from __future__ import annotations
@@ -27,7 +32,8 @@ from allsource.client.read_models.tables import TABLE, SqlTable
 from allsource.storage.model.events import Event
 
 CALLS_S = 0.25
-"""A transaction begins no call of the handler later than this after its first."""
+"""A transaction begins no call of the handler later than this after its first. It shrinks with a
+`deadlock_timeout` below one second."""
 
 # Upserts, because they find their rows without a scan (`tables._ADVANCE`).
 _LOCK = f"""
@@ -37,6 +43,11 @@ WHERE length(coalesce({{bound_waits}}, '')) >= 0
 ON CONFLICT (name, partition) DO UPDATE SET position = known.position
 RETURNING partition, generation, position, current_setting('role'), current_setting('search_path'),
 {{advisory_lock}}"""
+_MS = "1000 * extract(epoch FROM CAST(current_setting('{}') AS interval))"
+_GIVE_WAY = f"""
+SELECT CAST(deadlock AS integer),
+set_config('lock_timeout', CAST(CAST(least(nullif(own, 0), ceil(deadlock / 5)) AS integer) AS text), true)
+FROM (VALUES ({_MS.format("deadlock_timeout")}, {_MS.format("lock_timeout")})) AS ms (deadlock, own)"""
 _RESET = "SELECT pg_catalog.set_config('role', $1, true), pg_catalog.set_config('search_path', $2, true)"
 """A handler may change both for its tenant. `_MOVE` would then fail, or find another table."""
 _MOVE = f"""
@@ -103,6 +114,8 @@ class Transaction:
         """The share whose call has not returned."""
         self.has_begun = False
         """Whether it has called the handler."""
+        self.gives_way = False
+        """Whether it has shortened its waits for locks, because it has several events."""
         self.is_abandoned = False
         """Set it to end a transaction whose thread cannot be cancelled."""
 
@@ -141,17 +154,20 @@ class Transaction:
             raise PartitionLost("the table has another position or generation than this member expects")
 
     async def _call_handler(self, opened: OpenTransaction) -> None:
-        self.has_begun, end = True, time.monotonic() + CALLS_S
-        for at, share in enumerate(self._shares):
-            for event in share.events:
-                self.calling = at
-                await self._call(opened, event, share.context)
-                self.calling = None
-                self.counts[at] += 1
-                if self.is_abandoned:
-                    raise asyncio.CancelledError
-                if time.monotonic() >= end:
-                    return
+        self.has_begun, began, calls_s = True, time.monotonic(), CALLS_S
+        calls = ((at, event) for at, share in enumerate(self._shares) for event in share.events)
+        for number, (at, event) in enumerate(calls):
+            if number == 1 and not self._table._sql_is_sqlite:
+                deadlock_ms = (await opened.send((_GIVE_WAY,))).rows[0][0]
+                self.gives_way, calls_s = True, CALLS_S * min(1, deadlock_ms / 1000)
+            if number and (time.monotonic() >= began + calls_s or not opened.can_share()):
+                return
+            self.calling = at
+            await self._call(opened, event, self._shares[at].context)
+            self.calling = None
+            self.counts[at] += 1
+            if self.is_abandoned:
+                raise asyncio.CancelledError
 
     async def _move(self, opened: OpenTransaction) -> None:
         ends = {

@@ -44,7 +44,7 @@ in_both_orders = pytest.mark.parametrize("ordered", [False, True], ids=["partiti
 
 @pytest.fixture(scope="module")
 def server():
-    with PostgresServer() as server:
+    with PostgresServer(deadlock_timeout="1s") as server:
         yield server
 
 
@@ -206,6 +206,41 @@ async def test_an_event_that_waits_for_a_lock_leaves_the_transactions_to_others(
         await caught_up(clients)
     assert {timeout for _, timeout in timeouts[1:]} == {"100ms"}
     assert (view.applied, max(transactions_in(view)) > 1) == ([0, 1, 2, 3], True)
+
+
+@on_asyncpg
+@pytest.mark.parametrize(
+    ("settings", "alone", "shared"),
+    [
+        ({}, "3s", "200ms"),
+        ({"lock_timeout": "1min", "deadlock_timeout": "500ms"}, "1min", "100ms"),
+        ({"lock_timeout": "150ms"}, "150ms", "150ms"),
+    ],
+)
+async def test_a_shared_transaction_gives_way_to_the_application(
+    view, clients, server, monkeypatch, settings, alone, shared
+):
+    monkeypatch.setattr(transaction, "CALLS_S", DEADLINE_S)
+    monkeypatch.setattr(transaction, "YIELDS_TO_CLAIMS", transaction.BOUNDS_WAITS)
+    monkeypatch.setattr(shared_transactions, "APART_FIRST_S", DEADLINE_S)
+
+    async def lock(number, connection):
+        timeouts.append((number, await connection.fetchval("SHOW lock_timeout")))
+        await connection.execute("SELECT pg_advisory_xact_lock($1)", number)
+
+    timeouts = []
+    await clients[0].append("s", [NewEvent.json("T", number) for number in range(2)])
+    async with (
+        asyncpg.create_pool(server.dsn, min_size=1, server_settings=settings) as pool,
+        pool.acquire() as application,
+    ):
+        await application.execute("BEGIN; SET LOCAL lock_timeout = 0; SELECT pg_advisory_xact_lock(1)")
+        await application.execute("SET LOCAL deadlock_timeout = '1min'")  # for a busy machine
+        async with running(view.read_model(*clients, lock, table=PostgresTable(pool))):
+            await until(lambda: len(timeouts) >= 2)
+            await application.execute("SELECT pg_advisory_xact_lock(0); COMMIT")
+            await caught_up(clients)
+    assert (timeouts[:3], view.applied) == ([(0, alone), (1, shared), (0, alone)], [0, 1])
 
 
 @on_asyncpg

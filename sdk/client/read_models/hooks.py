@@ -1,0 +1,18 @@
+"""Runs the application's hooks for the end of a transaction, which comes after the calls of its events."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextvars import Context
+
+from allsource.client.consuming.log import LOG
+from allsource.storage.appending.causes import resume_call
+
+
+def run_hook(context: Context, hook: Callable[[], object]) -> None:
+    """Run a hook as part of the handler's call in which `context` was copied. Its error is only logged,
+    because the transaction has ended, and the hooks of other events follow."""
+    try:
+        context.run(resume_call, hook)
+    except Exception:
+        LOG.get().exception("a hook has failed after a read model's transaction, and is not repeated")

@@ -1,0 +1,189 @@
+"""The sessions of a read model on SQLAlchemy. Each event gets one, as if from `with sessions.begin()`.
+
+A session joins the read model's transaction, and commits in two steps. The first belongs to the handler's
+call: it runs `before_commit`, releases open savepoints, and flushes until the session is clean. The second
+follows the real commit, and runs `after_commit`. SQLAlchemy has no public way to separate the steps, so
+this module uses `_prepare_impl` and `_connections` of a `SessionTransaction`.
+
+A session can also choose another engine, such as a replica. That connection would miss the uncommitted rows
+of earlier events, so such an event gets its own transaction. The other connection commits first: a crash
+can repeat its writes, and never loses them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextvars import Context, copy_context
+from typing import Any
+
+from allsource.client.consuming.log import LOG
+from allsource.client.read_models.hooks import run_hook
+from allsource.client.read_models.open_transaction import CannotShare, Handler, ended_by_handler
+from allsource.storage.model.arguments import describe_value
+from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.events import Event
+
+
+class SessionFactory:
+    """The `session` argument of a table."""
+
+    def __init__(self, given: Any, engine: Any, *, is_awaited: bool) -> None:
+        if is_awaited:
+            from sqlalchemy.ext.asyncio import async_sessionmaker as maker
+        else:
+            from sqlalchemy.orm import sessionmaker as maker  # type: ignore[assignment]
+        if given is not True and not isinstance(given, maker):
+            raise InvalidRequest(
+                f"session must be True or, for this engine, a {maker.__name__}, not {describe_value(given)}"
+            )
+        self._maker, self._engine = maker() if given is True else given, engine
+        self.is_awaited = is_awaited
+        self._has_warned = False
+
+    def session_on(self, connection: Any) -> Any:
+        """A session whose objects stay readable after its end."""
+        return self._maker(
+            bind=connection,
+            binds=self._other_binds(),
+            join_transaction_mode="rollback_only",
+            expire_on_commit=False,
+        )
+
+    def _other_binds(self) -> dict[Any, Any]:
+        """If the `sessionmaker` does not know the table's database, as in a test, that replaces all."""
+        binds, url = self._maker.kw.get("binds") or {}, self._engine.url
+        named = [self._maker.kw.get("bind"), *binds.values()]
+        if not binds or all(each is None or each.engine.url != url for each in named):
+            return {}
+        return {key: each for key, each in binds.items() if each.engine.url != url}
+
+    @property
+    def schemas(self) -> Any:
+        """The `schema_translate_map` of the engine that the table's connection replaces."""
+        bind = self._maker.kw.get("bind")
+        return bind and bind.engine.get_execution_options().get("schema_translate_map")
+
+    def warn_of(self, other: Any) -> None:
+        """Report once that a session has used another engine."""
+        if not self._has_warned:
+            self._has_warned = True
+            LOG.get().warning(
+                "the session of a read model uses %r, which is not its table's engine. Such events get a"
+                " transaction each, and a failure can repeat their writes to that engine",
+                other.engine,
+            )
+
+
+class Sessions:
+    """The sessions of one transaction. For an `AsyncEngine`, `end` needs `run_sync`."""
+
+    def __init__(self, factory: SessionFactory, connection: Any) -> None:
+        """`connection` is the blocking one."""
+        self._factory, self._connection = factory, connection
+        self._open: list[tuple[_JoinedSession, Context]] = []
+        self._calls = 0
+        self.can_share = True
+        """Whether the sessions have used only the transaction's connection."""
+        if schemas := factory.schemas:
+            connection.execution_options(schema_translate_map=schemas)
+
+    async def call(self, handler: Handler, event: Event, connection: Any) -> None:
+        """The first step of the commit belongs to the call, so that its error counts against this event."""
+        self._calls += 1
+        session, is_awaited = self._factory.session_on(connection), self._factory.is_awaited
+        joined = _JoinedSession(
+            session.sync_session if is_awaited else session, self._connection, self._note_other
+        )
+        try:
+            await handler(event, session)
+            self._check_sharing()
+            if is_awaited:
+                await session.run_sync(lambda _: joined.prepare())
+            else:
+                joined.prepare()
+        except Exception:
+            self._check_sharing()  # the handler may have wrapped that error
+            raise
+        finally:
+            if not joined.is_closed:
+                self._open.append((joined, copy_context()))
+
+    def end(self, *, is_committed: bool) -> None:
+        """Tell the sessions how the transaction has ended, and close them."""
+        for joined, context in self._open:
+            run_hook(context, joined.commit if is_committed else joined.roll_back)
+
+    def _note_other(self, bind: Any) -> None:
+        self.can_share = False
+        self._factory.warn_of(bind)
+        self._check_sharing()
+
+    def _check_sharing(self) -> None:
+        if self._calls > 1 and not self.can_share:
+            raise CannotShare
+
+
+class _JoinedSession:
+    """The blocking session of one event. It joins at its first statement, because the handler may first
+    set what `after_begin` reads."""
+
+    def __init__(self, session: Any, connection: Any, note_other: Callable[[Any], None]) -> None:
+        from sqlalchemy.event import listen
+
+        self._session, self._connection, self._note_other = session, connection, note_other
+        self._root: Any = None
+        """The session's first transaction."""
+        self.is_closed = False
+        self._choose_bind, session.get_bind = session.get_bind, self._get_bind
+        listen(session, "after_transaction_create", self._note_transaction)
+
+    def _get_bind(self, *arguments: Any, **options: Any) -> Any:
+        bind = self._choose_bind(*arguments, **options)
+        if bind is self._connection or bind is self._connection.engine:
+            return self._connection
+        self._note_other(bind)
+        return bind
+
+    def _note_transaction(self, _session: Any, transaction: Any) -> None:
+        self._root = self._root or transaction
+        if transaction.parent is None and not self.is_closed:
+            transaction.commit = _refuse_commit
+
+    def prepare(self) -> None:
+        """The first step of the commit. Closes a session that has nothing to do in the second."""
+        session, hooks = self._session, self._session.dispatch
+        root = self._root or session.begin()
+        if session.get_transaction() is not root or not session.is_active:
+            raise ended_by_handler()
+        root._prepare_impl()
+        others = {each for each, *_ in root._connections.values()} - {self._connection}
+        for other in others:
+            self._note_other(other)
+            other.connection.commit()
+        del root.commit
+        ends = hooks.after_commit, hooks.after_rollback, hooks.after_soft_rollback
+        if not (others or any(ends) or hooks.after_transaction_end):
+            self.commit()
+
+    def commit(self) -> None:
+        """The second step."""
+        self._close_after(self._root.commit)
+
+    def roll_back(self) -> None:
+        """The connection has rolled back already, and SQLAlchemy would warn of a second time."""
+        if (root := self._session.get_transaction()) is None:
+            self._close_after(self._session.rollback)
+            return
+        for bind, (connection, *_) in list(root._connections.items()):
+            if connection is self._connection:
+                del root._connections[bind]
+        self._close_after(root.rollback)
+
+    def _close_after(self, end: Callable[[], None]) -> None:
+        self.is_closed = True
+        with self._session:
+            end()
+
+
+def _refuse_commit(**_: object) -> None:
+    raise ended_by_handler()

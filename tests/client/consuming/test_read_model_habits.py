@@ -1,0 +1,378 @@
+"""The same handlers, with the habits of each library's manual, as a consumer and as a read model."""
+
+import asyncio
+import inspect
+import sqlite3
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from functools import partial
+from itertools import product
+
+import asyncpg
+import psycopg
+import pytest
+import sqlalchemy
+from django.db import DatabaseError, connections
+from django.db import transaction as django
+from sqlalchemy import orm
+from sqlalchemy.event import listen
+from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
+
+from allsource.client import Backoff, EventNotHandled, NewEvent, SqlAlchemyTable
+from allsource.client.consuming import consumer
+from allsource.client.read_models import transaction
+from allsource.cluster.consumer_groups import coordinator
+from allsource.storage.appending.causes import is_in_handler
+from allsource.testing.node import MemoryNode
+from tests.storage.postgres_server import PostgresServer
+from tests.support.databases import InThread, projection
+from tests.waiting import DEADLINE_S
+
+pytestmark = pytest.mark.postgres
+
+EVENTS, FAILING = 5, 3
+"""One event fails once, so a read model also rolls back the calls before it."""
+INSERT = "INSERT INTO applied VALUES ({})".format
+
+
+class Row(orm.declarative_base()):
+    __tablename__ = "applied"
+    number = sqlalchemy.Column(sqlalchemy.Integer, primary_key=True, autoincrement=False)
+
+
+@pytest.fixture(scope="module")
+def server():
+    with PostgresServer(deadlock_timeout="1s") as server:
+        yield server
+
+
+@pytest.fixture
+async def app(kind, tmp_path, server, monkeypatch):
+    monkeypatch.setattr(consumer, "BEAT_S", 0.02)
+    monkeypatch.setattr(coordinator, "SETTLING_US", 20_000)
+    monkeypatch.setattr(transaction, "CALLS_S", DEADLINE_S)
+    options = {"timeout_s": 60, "causation": True}
+    with MemoryNode(partitions=1) as node, node.blocking_client(**options) as blocking:
+        async with (
+            node.client(**options) as client,
+            projection(kind, tmp_path / "view.db", server) as view,
+            AsyncExitStack() as stack,
+        ):
+            await client.append("s", [NewEvent.json("T", number) for number in range(EVENTS)])
+            yield Application(view, client, blocking, stack)
+
+
+class Application:
+    def __init__(self, view, client, blocking, stack):
+        self.view, self.client, self.blocking, self.stack = view, client, blocking, stack
+        self.is_async = inspect.iscoroutinefunction(view.clear)
+        self.notes, self.has_failed = [], False
+
+    def fail_once(self, event):
+        if event.json() == FAILING and not self.has_failed:
+            self.has_failed = True
+            raise ValueError
+
+    def announce(self, number):
+        """For a hook after the commit. Notes what others see, and the cause that an append gets."""
+        self.blocking.append("notes", NewEvent.json("Noted", number))
+        cause = self.blocking.read_stream("notes").events[-1].metadata
+        assert cause
+        self.notes.append((number, number in self.view.applied, is_in_handler(), cause))
+
+    async def outcome(self, declare, table, handler):
+        """The rows, the notes and the errors of parked events."""
+        self.notes, self.has_failed = [], False
+        self.view.query("DELETE FROM applied")
+        options = {"table": table, "types": ["T"], "poison": "park", "retry": Backoff(2, 0.001)}
+        member = getattr(self.client if self.is_async else self.blocking, declare)(declare, **options)(
+            handler
+        )
+        member, group = member if self.is_async else InThread(member), self.client.group(declare)
+        running = asyncio.create_task(member.run())
+        try:
+            with suppress(EventNotHandled):
+                await group.caught_up(timeout_s=DEADLINE_S)
+        finally:
+            member.stop()
+            await running
+        return self.view.applied, self.notes, [each.error for each in await group.parked()]
+
+    def handlers(self, habit, begin, advance):
+        """Those of the consumer and of the read model. `begin()` gives a connection in a transaction."""
+
+        def apply(event, connection):
+            habit(connection, event.json())
+            self.fail_once(event)
+
+        async def apply_async(event, connection):
+            await habit(connection, event.json())
+            self.fail_once(event)
+
+        def handle(event, context):
+            with begin() as connection:
+                apply(event, connection)
+                advance(connection, context)
+
+        async def handle_async(event, context):
+            async with begin() as connection:
+                await apply_async(event, connection)
+                await advance(connection, context)
+
+        return (handle_async, apply_async) if self.is_async else (handle, apply)
+
+    async def compare(self, table, habit, begin, advance=None):
+        handle, apply = self.handlers(habit, begin, advance or table.advance)
+        rows, notes, errors = await self.outcome("consumer", table, handle)
+        assert rows
+        assert not errors
+        assert await self.outcome("read_model", table, apply) == (rows, notes, [])
+
+    def other_engine(self, **query):
+        """Another engine on the same database."""
+        url = self.view.table._engine.url.update_query_dict(query)
+        engine = (create_async_engine if self.is_async else sqlalchemy.create_engine)(url)
+        (self.stack.push_async_callback if self.is_async else self.stack.callback)(engine.dispose)
+        return engine
+
+    def with_sessions(self, habit):
+        """The arguments of `compare`. `habit` configures the class of sessions, and returns a handler."""
+        engine, self.session_class = self.view.table._engine, type("Session", (orm.Session,), {})
+        self.engine = getattr(engine, "sync_engine", engine)
+        self.session_options = {"bind": engine}
+        handler = habit(self)
+        if self.is_async:
+            maker = async_sessionmaker(sync_session_class=self.session_class, **self.session_options)
+            handler = partial(run_sync, handler)
+        else:
+            maker = orm.sessionmaker(class_=self.session_class, **self.session_options)
+        return SqlAlchemyTable(engine, session=maker), handler, maker.begin
+
+
+def run_sync(handler, connection, number):
+    return connection.run_sync(handler, number)
+
+
+# -- SQLAlchemy's sessions
+
+
+def add(session, number):
+    session.info["number"] = number
+    session.add(Row(number=number))
+
+
+def get_bind(app):
+    app.session_class.get_bind = lambda *_, **__: app.engine
+    return add
+
+
+def savepoints(app):
+    def handler(session, number):
+        add(session, number)
+        with suppress(sqlalchemy.exc.DBAPIError), session.begin_nested():
+            session.execute(sqlalchemy.text(INSERT(-1)))
+            session.execute(sqlalchemy.text(INSERT("missing")))
+        session.begin_nested()
+        add(session, 10 + number)
+
+    return handler
+
+
+def hooks(app):
+    def audit(session, _):
+        session.add_all([Row(number=row.number + 10) for row in session.new if row.number < 20])
+
+    listen(app.session_class, "after_begin", lambda session, *_: session.info["number"])
+    listen(app.session_class, "after_flush", audit)
+    listen(app.session_class, "before_commit", lambda it: it.add(Row(number=100 + it.info["number"])))
+    listen(app.session_class, "after_commit", lambda session: app.announce(session.info["number"]))
+    return add
+
+
+def replica(app):
+    def handler(session, number):
+        earlier = session.scalar(sqlalchemy.select(sqlalchemy.func.count(Row.number))) if number % 2 else 0
+        add(session, 10 * earlier + number)
+
+    def choose(session, mapper=None, *, clause=None, **_):
+        return getattr(other, "sync_engine", other) if isinstance(clause, sqlalchemy.Select) else app.engine
+
+    other, app.session_class.get_bind = app.other_engine(), choose
+    return handler
+
+
+def second_database(app):
+    other = app.other_engine(application_name="second")
+    listen(other, "commit", lambda _: app.notes.append("committed"))
+    app.session_options["binds"] = {Row: other}
+    return add
+
+
+def create_tenant(app):
+    app.view.query(
+        "CREATE SCHEMA IF NOT EXISTS tenant; CREATE TABLE IF NOT EXISTS tenant.applied (number int)"
+    )
+    return {"schema_translate_map": {None: "tenant"}}
+
+
+def tenant_of_event(app):
+    def handler(session, number):
+        session.connection(execution_options=options if number % 2 else None)
+        add(session, number)
+
+    options = create_tenant(app)
+    return handler
+
+
+def tenant_of_engine(app):
+    def handler(session, number):
+        add(session, number)
+        session.execute(sqlalchemy.text(INSERT(10 + number)))
+
+    app.session_options["bind"] = app.engine.execution_options(**create_tenant(app))
+    return handler
+
+
+ENGINES = "sqlalchemy-postgres", "async-asyncpg", "sqlalchemy-sqlite", "async-aiosqlite"
+
+
+@pytest.mark.parametrize(
+    ("kind", "habit"),
+    [
+        *product(ENGINES, [get_bind, savepoints, hooks]),
+        *product(ENGINES[:2], [replica]),
+        *product(ENGINES[:1], [second_database, tenant_of_event, tenant_of_engine]),
+    ],
+)
+async def test_a_session_writes_the_same_rows(app, habit, caplog):
+    await app.compare(*app.with_sessions(habit))
+    assert len(app.notes) == (EVENTS if habit in (hooks, second_database) else 0)
+    assert caplog.text.count("not its table's engine") == (habit in (replica, second_database))
+    assert "hook has failed" not in caplog.text
+
+
+@pytest.mark.parametrize("kind", ENGINES[:1])
+@pytest.mark.parametrize("end", ["commit", "rollback", "close"])
+async def test_a_session_that_its_handler_ends_gives_an_error(app, end):
+    def handler(event, session):
+        add(session, event.json())
+        getattr(session, end)()
+
+    rows, notes, (error, *_) = await app.outcome("read_model", app.with_sessions(hooks)[0], handler)
+    assert (rows, notes, "commit or roll back" in error) == ([], [], True)
+
+
+@pytest.mark.parametrize("kind", ENGINES[:2])
+async def test_each_session_learns_how_its_transaction_has_ended(app, caplog):
+    def note(name, session):
+        app.notes.append((name, session.info["number"]))
+        raise ZeroDivisionError
+
+    table, habit, _ = app.with_sessions(get_bind)
+    for name in ("commit", "rollback"):
+        listen(app.session_class, f"after_{name}", partial(note, name))
+    ends = [*product(["rollback"], range(FAILING + 1)), *product(["commit"], range(EVENTS))]
+    outcome = await app.outcome("read_model", table, app.handlers(habit, None, None)[1])
+    assert outcome == (list(range(EVENTS)), ends, [])
+    assert caplog.text.count("hook has failed") == len(ends)
+
+
+# -- connections
+
+
+@pytest.mark.parametrize("kind", ENGINES)
+async def test_a_connection_of_sqlalchemy_writes_the_same_rows(app):
+    def habit(connection, number):
+        connection.execute(sqlalchemy.insert(Row), [{"number": number}, {"number": 10 + number}])
+        with orm.Session(connection) as session, session.begin():
+            add(session, 20 + number)
+        with connection.begin_nested() as savepoint:
+            connection.exec_driver_sql(INSERT(-1))
+            savepoint.rollback()
+        connection.begin_nested()
+        connection.exec_driver_sql(INSERT(30 + number))
+
+    table = app.view.table
+    await app.compare(table, partial(run_sync, habit) if app.is_async else habit, table._engine.begin)
+
+
+@pytest.mark.parametrize("kind", ["django-postgres", "django-sqlite"])
+async def test_django_writes_the_same_rows_and_runs_the_same_callbacks(app):
+    def habit(connection, number):
+        with suppress(DatabaseError), django.atomic("view"):
+            django.on_commit(partial(app.announce, -1), "view")
+            app.view.run(connection, INSERT("missing"))
+        with django.atomic("view"):
+            app.view.run(connection, INSERT(number))
+            django.on_commit(partial(app.announce, number), "view")
+        savepoint = django.savepoint("view")
+        app.view.run(connection, INSERT(-1))
+        django.savepoint_rollback(savepoint, "view")
+
+    @contextmanager
+    def begin():
+        with django.atomic("view"):
+            yield connections["view"]
+
+    await app.compare(app.view.table, habit, begin, lambda _, context: app.view.table.advance(context))
+    assert len(app.notes) == EVENTS
+
+
+@pytest.mark.parametrize("kind", ["psycopg"])
+async def test_psycopg_writes_the_same_rows(app, server):
+    def habit(connection, number):
+        with connection.cursor().copy("COPY applied FROM STDIN") as copy:
+            copy.write_row([number])
+        with connection.transaction():
+            connection.execute(INSERT(-1))
+            raise psycopg.Rollback
+        with connection.pipeline():
+            connection.cursor().executemany(INSERT("%s"), [[10 + number], [20 + number]])
+        with connection.cursor("named") as cursor:
+            connection.execute(INSERT(100 + len(cursor.execute("SELECT * FROM applied").fetchall())))
+
+    await app.compare(app.view.table, habit, partial(psycopg.connect, server.dsn))
+
+
+@pytest.mark.parametrize("kind", ["asyncpg"])
+async def test_asyncpg_writes_the_same_rows(app):
+    async def habit(connection, number):
+        await connection.copy_records_to_table("applied", records=[[number]])
+        with suppress(asyncpg.PostgresError):
+            async with connection.transaction():
+                await connection.execute(f"{INSERT(-1)}; {INSERT('missing')}")
+        await connection.transaction().start()
+        earlier = [row async for row in connection.cursor("SELECT * FROM applied")]
+        await connection.executemany(INSERT("$1"), [[10 + number], [100 + len(earlier)]])
+
+    @asynccontextmanager
+    async def begin():
+        async with app.view.table._pool.acquire() as connection, connection.transaction():
+            yield connection
+
+    await app.compare(app.view.table, habit, begin)
+
+
+@pytest.mark.parametrize("kind", ["sqlite3"])
+async def test_sqlite3_writes_the_same_rows(app):
+    def habit(connection, number):
+        connection.row_factory = sqlite3.Row
+        connection.executemany(INSERT("?"), [[number], [10 + number]])
+        for sql in ("SAVEPOINT own", INSERT(-1), "ROLLBACK TO own", INSERT(20 + number)):
+            connection.execute(sql)
+
+    table = app.view.table
+    await app.compare(table, habit, lambda: table._connection, lambda _, context: table.advance(context))
+
+
+@pytest.mark.parametrize("kind", ["sqlite3"])
+@pytest.mark.parametrize("commits_by", ["with", "executescript"])
+async def test_an_implicit_commit_of_sqlite3_gives_an_error(app, commits_by):
+    def handler(event, connection):
+        if commits_by == "executescript":
+            connection.executescript(INSERT(event.json()))
+            return
+        with connection:
+            connection.execute(INSERT(event.json()))
+
+    rows, _, (error, *_) = await app.outcome("read_model", app.view.table, handler)
+    assert (rows, "commit or roll back" in error) == ([], True)
