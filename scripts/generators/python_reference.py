@@ -395,15 +395,16 @@ def constructor(name: str) -> Callable[..., Any] | None:
     return None
 
 
-def attribute_table(attributes: list[Attribute], owner: str) -> str:
+def attribute_list(attributes: list[Attribute], owner: str) -> str:
     defaults = field_defaults(lookup(owner))
-    rows = [("attribute", "type", "description"), ("---",) * 3]
+    items = []
     for name, type_, docstring in attributes:
-        description = linked(" ".join(docstring.split()), owner)
+        declaration = f"{name}: {type_}" if type_ else name
         if name in defaults:
-            description = f"{description} Default: `{value_text(defaults[name])}`.".strip()
-        rows.append((f"`{name}`", f"`{type_}`" if type_ else "", description))
-    return "\n".join("| " + " | ".join(cell.replace("|", r"\|") for cell in row) + " |" for row in rows)
+            declaration += f" = {value_text(defaults[name])}"
+        description = linked(" ".join(docstring.split()), owner)
+        items.append(f"- `{declaration}`: {description}".removesuffix(": "))
+    return "Attributes:\n\n" + "\n".join(items)
 
 
 def field_defaults(cls: type) -> dict[str, Any]:
@@ -471,7 +472,7 @@ def class_entry(name: str) -> Iterator[str]:
         return
     documented = members(name)
     if attributes := [member for member in documented.values() if isinstance(member, Attribute)]:
-        yield attribute_table(attributes, name)
+        yield attribute_list(attributes, name)
     for key, member in documented.items():
         if not isinstance(member, Attribute):
             yield f"### `{name}.{key}`"

@@ -89,6 +89,19 @@ def parameters(section: str) -> list[Parameter]:
     return [Parameter(*(cell.strip().replace("`", "") for cell in row[:3])) for row in rows]
 
 
+COMMON = {one.name: one for one in parameters(PAGE.partition("## Common parameters")[2])}
+
+
+def parameters_of(route: str) -> list[Parameter]:
+    """Those in the route's table, the common ones that it names, and `id` ("Names in URLs")."""
+    section = sections()[route]
+    named = re.findall(r"`(\w+)`", section.partition("[Common parameters]")[2].partition("\n")[0])
+    found = [*parameters(section), *(COMMON[name] for name in named)]
+    if name := re.search(r"/(streams|tags|marks|groups)/\{", route):
+        found.append(Parameter("id", "", "a group's name" if name[1] == "groups" else "a name"))
+    return found
+
+
 def url_of(route: str) -> str:
     return (
         route.split()[1]
@@ -117,7 +130,7 @@ async def test_the_page_has_every_parameter_of_a_route(http: TestClient[Any, Any
     message = (await answer.json())["message"]
     assert answer.status == 400, message
     known = message.partition("known here: ")[2].split(", ")
-    assert ["timeout", *(one.name for one in parameters(sections()[route]))] == known
+    assert sorted(["timeout", *(one.name for one in parameters_of(route))]) == sorted(known)
 
 
 def tries() -> Iterator[tuple[str, str, str, bool]]:  # noqa: C901
@@ -125,7 +138,7 @@ def tries() -> Iterator[tuple[str, str, str, bool]]:  # noqa: C901
     for route in WAITING:
         yield from ((route, "timeout", value, True) for value in ("1ms", "60s", "1500ms", "2s", "1500"))
         yield from ((route, "timeout", value, False) for value in ("0ms", "60001ms", "1m"))
-        for name, _, allowed in parameters(sections()[route]):
+        for name, _, allowed in parameters_of(route):
             if allowed == "from 1":
                 yield from ((route, name, value, True) for value in ("1", str(2**63 - 1)))
                 yield from ((route, name, value, False) for value in ("0", "-1", str(2**63), "x"))
@@ -172,16 +185,14 @@ async def test_what_the_page_allows_is_allowed_and_nothing_else(http: TestClient
         if not route.startswith("GET"):
             continue  # they check the body first; the same code parses their parameters
         url = url_of(re.sub("{(stream|tag|name)}", "-", route) if name == "id" else route)
-        required = {row.name: "x" for row in parameters(sections()[route]) if row.default == "required"}
+        required = {row.name: "x" for row in parameters_of(route) if row.default == "required"}
         answer = await http.get(url, params={**required, name: value})
         refused = answer.status == 400
         assert refused is not allowed, (route, name, value, await answer.text())
 
 
 def test_the_page_says_the_default_limit() -> None:
-    defaults = {
-        one.default for text in sections().values() for one in parameters(text) if one.name == "limit"
-    }
+    defaults = {one.default for route in ROUTES for one in parameters_of(route) if one.name == "limit"}
     assert defaults == {str(DEFAULT_LIMIT)}
 
 
