@@ -88,7 +88,8 @@ def test_the_readme_and_the_manual_stay_within_their_word_budgets() -> None:
     """When this fails, cut what another page already says."""
     assert words_of(README) < 850
     assert words_of(*DOCS.glob("guides/*.md"), *DOCS.glob("operating/*.md")) <= 56_000
-    assert words_of(*MANUAL) <= 156_000
+    assert words_of(*MANUAL) <= 150_000
+    assert len(MANUAL) <= 130
 
 
 @pytest.mark.tooling
