@@ -256,6 +256,7 @@ class NodeStatus:
         if (member := self._member()) is not None:
             yield from member.hung_disks.warnings()
             yield from member.activity.stalls.warnings()
+            yield from member.activity.slowness.warnings()
             yield from pause_warnings(member.core)
             yield from member.damage.corruptions.warnings(self._node_id)
             yield from (_cordon_warning(node, member.core.outdated_peers) for node in self._map().cordoned)
@@ -498,6 +499,8 @@ class NodeStatus:
         yield "yielding", self._readiness(self._node_id) is Readiness.YIELDS, "storage"
         yield "yielding", self._readiness(self._node_id) is Readiness.PAUSES, "pauses"
         yield "yielding", self._node_id in self._map().cordoned, "cordon"
+        yield "disk_hung", self._disk_hangs(self._node_id)
+        yield "disk_slow", member is not None and member.activity.slowness.is_disk_slow
         yield "storage_pressure", self.refuses_appends
         if member is not None:
             yield from _retention_samples(member.retention)
@@ -505,7 +508,7 @@ class NodeStatus:
                 yield from _partition_samples(group, member.replica.commit_index(group.partition))
 
     def _membership_samples(self) -> Iterator[Sample]:
-        newest, moves = self._map(), self._moves()
+        newest, moves, member = self._map(), self._moves(), self._member()
         yield "map_version", newest.version
         for state in MemberState:
             yield "members", sum(node.state is state for node in newest.members), state.value
@@ -514,8 +517,10 @@ class NodeStatus:
             "moves_missing_entries",
             sum(new.missing_entries or 0 for move in moves for new in move.catching_up),
         )
-        yield "partitions_unavailable", len(self._unavailable(self._member()))
+        yield "partitions_unavailable", len(self._unavailable(member))
+        slow_peers = member.activity.slowness.slow_peers() if member is not None else []
         for peer in sorted(node.id for node in newest.members if node.id != self._node_id):
+            yield "link_slow", peer in slow_peers, peer
             for liveness in (UP, SUSPECT, DOWN):
                 yield "peer_state", self._state(peer) == liveness, peer, liveness
 

@@ -192,6 +192,30 @@ tests:
           - {labels: '{alertname="AllsourceReloadFailed"}', value: 1}
           - {labels: '{alertname="AllsourceUsersDiffer"}', value: 1}
 
+  - name: a hung disk, a slow disk and a slow link raise one alert each, if they last
+    interval: 1m
+    input_series:
+      - series: 'up{job="allsource", instance="n1"}'
+        values: 1+0x20
+      - series: 'allsource_ready{job="allsource", instance="n1"}'
+        values: 1+0x9 0+0x10
+      - series: 'allsource_disk_hung{job="allsource", instance="n1"}'
+        values: 0+0x9 1+0x10
+      - series: 'allsource_disk_slow{job="allsource", instance="n2"}'
+        values: 1+0x3 0+0x5 1+0x10
+      - series: 'allsource_link_slow{job="allsource", instance="n2", peer="n3"}'
+        values: 1+0x3 0+0x5 1+0x10
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 3m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 18m
+        exp_samples:
+          - {labels: '{alertname="AllsourceDiskHung"}', value: 1}
+          - {labels: '{alertname="AllsourceDiskSlow"}', value: 1}
+          - {labels: '{alertname="AllsourceLinkSlow"}', value: 1}
+
   - name: a young short-lived certificate is not a problem, and an expired spare CA is not critical
     interval: 1m
     input_series:

@@ -39,6 +39,7 @@ groups:
         expr: >-
           allsource_ready == 0 unless on (job, instance)
           (allsource_server_info and on (job, cluster) ALERTS{alertname="AllsourceNoServerReady"})
+          unless on (job, instance) allsource_disk_hung == 1
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -227,6 +228,27 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} pauses repeatedly, or its syncs are slow."
           description: "See A node pauses in docs/operating/troubleshooting.md."
+      - alert: AllsourceDiskHung
+        expr: allsource_disk_hung == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} hangs, so the node stores nothing."
+          description: "Check its disk or its database server. The node continues when the sync returns."
+      - alert: AllsourceDiskSlow
+        expr: allsource_disk_slow == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Most syncs of {{ $labels.instance }} take over 100 ms."
+          description: "Check its disk or its database server for throttling and other load."
+      - alert: AllsourceLinkSlow
+        expr: allsource_link_slow == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The link from {{ $labels.instance }} to {{ $labels.peer }} is slow."
+          description: "Check the network. If the distance explains it, raise suspicion_timeout to three round trips."
       - alert: AllsourceLeadersChanging
         expr: >-
           max by (job, cluster)

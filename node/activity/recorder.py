@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping, Sequence
+from itertools import accumulate
 from operator import attrgetter, sub
 
 from structlog.typing import FilteringBoundLogger
@@ -26,12 +27,13 @@ from allsource.node.activity.report import (
     NodeChange,
     TrafficSample,
 )
+from allsource.node.activity.slowness import SlownessWatch
 from allsource.node.activity.stalls import StallWatch
-from allsource.node.activity.traffic import Totals, TrafficHistory, sample_between
+from allsource.node.activity.traffic import Totals, TrafficHistory, quantile_us, sample_between
 from allsource.node.observe.histogram import Histogram
 from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.log_backoff import LogBackoff
-from allsource.node.observe.metrics import COMMIT, QUERY
+from allsource.node.observe.metrics import COMMIT, FSYNC, QUERY
 
 WINDOW_US = 15 * 60 * 1_000_000
 INTERVAL_US = 2_000_000
@@ -73,6 +75,12 @@ class ActivityRecorder:
         self._traffic = TrafficHistory(WINDOW_US, WINDOW_US // self._interval_us + 1)
         self._lag = ReplicaLag(core.config.suspicion_us)
         self.stalls = StallWatch(now)
+        self.slowness = SlownessWatch(
+            core.node_id,
+            heartbeat_us=core.config.heartbeat_us,
+            suspicion_us=core.config.suspicion_us,
+            now=now,
+        )
         self._failovers = FailoverWatch(
             core.registry,
             core.detector,
@@ -97,6 +105,7 @@ class ActivityRecorder:
             self._failovers.record_heartbeat(peer, now)
             self._lag.record_heartbeat(peer, beat.groups, now)
             self._traffic.add(peer, beat.sample)
+            self.slowness.record_beat(peer)
         if not self._failovers.is_current(now):
             self.poll()
 
@@ -123,6 +132,7 @@ class ActivityRecorder:
         """Take a sample or close a row if that is due. Call this once per heartbeat interval."""
         self.poll()
         now = self._steady_us()
+        self.slowness.record_beat(self._node_id)
         interval, elapsed_us = divmod(self._median_us(now), self._interval_us)
         if interval != self._interval:
             self._interval = interval
@@ -165,12 +175,33 @@ class ActivityRecorder:
         sample = sample_between(abs(self._interval), before, self._totals, self._properties())
         self._replica.sample = tuple(sample)
         self._traffic.add(self._node_id, sample)
+        self._measure_slowness(before, now)
+
+    def _measure_slowness(self, before: Totals, now: int) -> None:
+        syncs, known = (
+            list(accumulate(map(sub, self._totals.syncs, before.syncs))),
+            self.slowness.warnings(),
+        )
+        self.slowness.measure(quantile_us(syncs, 0.5), self._round_trips_us(), now)
+        for warning in self.slowness.warnings():
+            if warning not in known:
+                self._log.warning(warning.message, advice=warning.advice)
+
+    def _round_trips_us(self) -> dict[str, int]:
+        core = self._replica.core
+        return {
+            peer: core.round_trip_us(peer)
+            for peer in core.newest_beats
+            if core.detector.state(peer) != DOWN
+        }
 
     def _read_totals(self, now: int) -> Totals:
         snapshot, empty = self._instruments.snapshot(), Histogram()
-        appends, reads = (snapshot.histograms.get(name, empty).counts() for name in (COMMIT, QUERY))
+        appends, reads, syncs = (
+            snapshot.histograms.get(name, empty).counts() for name in (COMMIT, QUERY, FSYNC)
+        )
         of_users = list(map(sub, reads, self._instruments.system_reads.counts()))
-        return Totals(now, snapshot.events_ingested, appends, of_users)
+        return Totals(now, snapshot.events_ingested, appends, of_users, syncs)
 
     def _failed(self) -> None:
         if self._failures.holds():

@@ -32,6 +32,7 @@ class Totals(NamedTuple):
     events: int
     appends: Sequence[int]
     reads: Sequence[int]
+    syncs: Sequence[int] = ()
 
 
 class Sample(NamedTuple):
@@ -62,16 +63,17 @@ def sample_between(number: int, before: Totals, after: Totals, properties: Mappi
         appends[-1],
         after.events - before.events,
         reads[-1],
-        _quantile_us(appends, 0.5),
-        _quantile_us(appends, 0.99),
-        _quantile_us(reads, 0.5),
-        _quantile_us(reads, 0.99),
+        quantile_us(appends, 0.5),
+        quantile_us(appends, 0.99),
+        quantile_us(reads, 0.5),
+        quantile_us(reads, 0.99),
         stored_bytes(properties),
         0 if free is None else max(1, free),
     )
 
 
-def _quantile_us(cumulative: Sequence[int], q: float) -> int:
+def quantile_us(cumulative: Sequence[int], q: float) -> int:
+    """A quantile of a histogram's cumulative counts; 0 if it is empty."""
     if not cumulative[-1]:
         return 0
     return ceil(bucket_end(bisect_left(cumulative, ceil(q * cumulative[-1]))) / 1000)

@@ -242,6 +242,9 @@ METRICS: Table = {
     "pauses": Counter(
         "Times that the process or a sync stalled for longer than suspicion_timeout, by cause.", ("cause",)
     ),
+    "disk_hung": Gauge("1 while a sync of this node does not return."),
+    "disk_slow": Gauge("1 while most syncs of this node are slow."),
+    "link_slow": Gauge("1 while most round trips to a peer are slow, by peer.", ("peer",)),
     "yielding": Gauge("1 while this node leaves leadership to other nodes, by reason.", ("reason",)),
     "reload_failed": Gauge("1 while the users or the certificates cannot be reloaded, by file.", ("file",)),
     "users_differ": Gauge("1 while the running nodes have different users."),

@@ -65,6 +65,7 @@ async def test_a_hung_disk_is_reported_once_until_its_sync_returns() -> None:
             assert problems(ChangeProgress(status, late=(), silent=())) == [warning.message]
         assert "disk" in view.waits_for()[0]
         assert "disk" in view.waits_for_in_part()[0]
+        assert ("disk_hung", True) in view.samples()
         assert cluster.views["n1"].is_ready
         assert ("n1", "n3") not in cluster.renewed, "a handshake would make it look alive"
 
