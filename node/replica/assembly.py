@@ -516,6 +516,7 @@ def _build_requests(
         ),
         on_fault=faults.report,
         waiting_bytes_max=settings.limits.held_bytes_max // 4,  # the rest is for other requests
+        call_soon=context.loop.call_soon_threadsafe,
     )
     service = Service(
         router,

@@ -44,6 +44,7 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.history import Lineage, unstamped
 from allsource.storage.model.timer_state.timer_scan import TimerScan
+from allsource.storage.pacing import Progress
 from allsource.storage.reading.continuation import Continuation
 
 Reply = Callable[[Result | AllsourceError], None]
@@ -157,6 +158,7 @@ class RequestContext:
     - `checked_to`: the tag number up to which no committed event matches an append's condition, or 0.
     - `timer_scan`: what committed steps have found in the timer records of an append's streams, if any.
     - `continuation`: a read's unfinished page, while the read waits for its next step.
+    - `progress`: what the interrupted attempts at that step, or at an append's decision, have fetched.
     - `in_doubt`: an earlier attempt may have put the append into a log. `out`: the current attempt may
       have. Both matter only for appends.
     """
@@ -179,6 +181,7 @@ class RequestContext:
         "partition",
         "passed_over_us",
         "passes_on",
+        "progress",
         "reply",
         "request",
         "request_id",
@@ -222,6 +225,7 @@ class RequestContext:
         self.checked: list[CheckedEvents] | None = None
         self.checked_to = 0
         self.continuation: Continuation | None = None
+        self.progress: Progress | None = None
         self.timer_scan: TimerScan | None = None
         self.bucket: dict[RequestContext, None] | None = None
         self.deadlines: Deadlines | None = None
@@ -253,6 +257,12 @@ class RequestContext:
                     self.size += _size_of(names)
             elif isinstance(request, LookupIds):
                 self.size += NAME_BYTES * len(request.ids)
+
+    def restart_read(self) -> None:
+        """Free the memory of an unfinished read. It starts again, with the time that it has left."""
+        self.progress = None
+        if self.continuation is not None:
+            self.continuation = Continuation(self.continuation.end_us)
 
     def finish(self, result: Result | AllsourceError) -> None:
         """Send the response. Later calls, such as for a result that arrives after the deadline, do nothing.

@@ -10,6 +10,8 @@ the newest committed deletions. A deletion that commits during a read affects on
 
 from __future__ import annotations
 
+from copy import copy
+
 from allsource.storage.model.answers import StreamInfo
 from allsource.storage.reading.deleted import DeletedSoFar
 from allsource.storage.reading.runs import PageBuilder
@@ -35,3 +37,11 @@ class Continuation:
         self.after = ""
         """A listing has found `infos` among the `examined` streams up to this name."""
         self.deleted: DeletedSoFar | None = None
+
+    def copy(self) -> Continuation:
+        """An equal continuation, which a step can extend without changing this one."""
+        other = copy(self)
+        other.infos = self.infos.copy()
+        other.page = None if self.page is None else self.page.copy()
+        other.deleted = None if self.deleted is None else self.deleted.copy()
+        return other

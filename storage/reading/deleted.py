@@ -45,6 +45,12 @@ class DeletedSoFar:
         self.expired_parts: dict[Place, int] = {}
         """How many of an append's first parts have expired, if a step has paused within it."""
 
+    def copy(self) -> DeletedSoFar:
+        other = DeletedSoFar()
+        other.rows, other.streams, other.work = self.rows.copy(), self.streams.copy(), self.work
+        other.has_expired, other.expired_parts = self.has_expired.copy(), self.expired_parts.copy()
+        return other
+
 
 class DeletedScan:
     """One step of a page of a partition, as of the committed log index `bound`. Raises `Corrupt`."""

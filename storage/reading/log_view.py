@@ -25,6 +25,7 @@ from allsource.storage.model.recent import Recent
 from allsource.storage.model.timer_state.timer_history import NOWHERE
 from allsource.storage.model.timer_state.timer_records import StreamTimers, may_hold, stream_mark, timers_in
 from allsource.storage.model.timer_state.timer_scan import Pausing, finished
+from allsource.storage.pacing import pacer_of
 from allsource.storage.reading.committed import began_with_kept_ids, was_deleted_by
 from allsource.storage.reading.conditions import ConditionSearch
 from allsource.storage.reading.timers import DecodedRecords, record_at
@@ -60,6 +61,7 @@ class LogView:
         "_unwritten_labels",
         "_window_start_us",
         "lookups",
+        "pacer",
         "partition",
         "timer_bytes",
     )
@@ -77,6 +79,7 @@ class LogView:
         self.partition = partition
         self._window_start_us = window_start_us
         self._indexes = indexes
+        self.pacer = pacer_of(indexes)
         self._heads: Recent[str, tuple[int, int]] = Recent(HEADS_MAX)
         self._tags: Recent[str, tuple[int, int]] = Recent(HEADS_MAX)
         self._marks: Recent[str, MarkAt] = Recent(HEADS_MAX)

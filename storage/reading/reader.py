@@ -34,6 +34,7 @@ from allsource.storage.model.reads.pages import (
 from allsource.storage.model.recent import Doorkeeper, Recent
 from allsource.storage.model.stream_names.prefixes import Prefix
 from allsource.storage.model.structs import NativeStruct
+from allsource.storage.pacing import pacer_of
 from allsource.storage.reading.committed import info_of, is_until, last_of, newest_slice
 from allsource.storage.reading.continuation import Continuation
 from allsource.storage.reading.entries import RecentEntries
@@ -139,6 +140,7 @@ class LogReader:
         self._log = log
         self._entries = entries
         self._limits = limits
+        self.pacer = pacer_of(log)
         self.last_positions: dict[int, tuple[int, int]] = {}
         """By partition: a log index, and its `last_position`. A caller who knows them saves a fetch."""
         self.deletions = DeletionViews(log)
@@ -158,8 +160,13 @@ class LogReader:
         self._rereads = Rereads()
 
     def committed(self, partition: int, first: int, last: int) -> Sequence[Entry]:
-        """The committed entries with log indexes `first` to `last`, inclusive. Raises `Corrupt`."""
-        return self._entries.at(partition, range(first, last + 1))
+        """The committed entries with log indexes `first` to `last`, inclusive. Raises `Corrupt`, or
+        `Interrupted` if the disk is slow to return them."""
+        self.pacer.begin()
+        try:
+            return self._entries.at(partition, range(first, last + 1))
+        finally:
+            self.pacer.end()
 
     def page(
         self, request: PageRead, partition: int, bound: int, so_far: Continuation | None = None

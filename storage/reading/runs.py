@@ -104,6 +104,7 @@ class PageBuilder:
         "_fetched",
         "_fetched_bytes",
         "_last_fetched",
+        "_limits",
         "_partition",
         "_passed_bytes",
         "_paused_bytes",
@@ -149,6 +150,7 @@ class PageBuilder:
         self.paused_at = 0
         """For a search: the number at which it has paused, if `next_from` does not disclose it."""
         self._entries = entries
+        self._limits = limits
         self._partition = partition
         self.events_left = min(limit, limits.read_events_max)
         self.bytes_left = min(limits.read_bytes_max, PAGE_BYTES_MAX)
@@ -179,6 +181,14 @@ class PageBuilder:
     def _pause(self) -> None:
         if self.bytes_left > 0:
             self._paused_bytes, self.bytes_left = self.bytes_left, 0
+
+    def copy(self) -> PageBuilder:
+        """A copy of a paused page, without what `resume` sets."""
+        other = PageBuilder(self._entries, self._partition, self._limits, self.events_left, self._wanted)
+        other.slices, other.labels = self.slices.copy(), self.labels.copy()
+        other.deleted, other.after_events = self.deleted, self.after_events
+        other._passed_bytes, other._paused_bytes = self._passed_bytes, self._paused_bytes
+        return other
 
     def resume(self, deletions: DeletionView | None, has_holes: bool) -> None:
         """Begin the next step. It gets a new limit on entries, because it fetches some of them again."""

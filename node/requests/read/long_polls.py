@@ -24,6 +24,7 @@ from allsource.node.requests.context import Consensus, RequestContext, RequestSo
 from allsource.storage.model.entry import Entry
 from allsource.storage.model.errors import AllsourceError, Corrupt, Overloaded, ShuttingDown, Unavailable
 from allsource.storage.model.partition import DELETIONS, tag_of
+from allsource.storage.pacing import Interrupted
 from allsource.storage.reading.filters import subject_of
 from allsource.storage.reading.reader import LogReader
 
@@ -188,6 +189,8 @@ class LongPolls:
         if commit - first < _ENTRIES_INSPECTED_MAX:
             try:
                 woken = _touched(watched.by_interest, self._pages.committed(partition, first, commit))
+            except Interrupted:
+                pass  # each waiter looks for itself
             except Corrupt as error:  # the core drops the partition, and `damaged` is called
                 self._driver.quarantine(partition, error)
                 return

@@ -19,6 +19,7 @@ Reads get a few milliseconds of each loop iteration, and less while appends are 
 served round-robin, and a caller that does not consume its responses is skipped (RULES.md rule 37).
 A costly page takes several turns (`storage.reading.continuation`). It alternates with its caller's other
 reads. Further costly pages wait for it, so a caller has at most one unfinished page in memory.
+A read that has to wait for the disk steps aside (`cold`).
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from __future__ import annotations
 import heapq
 from collections import deque
 from collections.abc import Callable, Sequence
+from operator import call
 from typing import Any, NamedTuple, Protocol, TypeGuard
 
 from allsource.cluster.budgets.time_slices import Scheduler
@@ -57,6 +59,7 @@ from allsource.cluster.protocol.subscriptions import Page, newest_of
 from allsource.node.observe.instruments import Instruments
 from allsource.node.requests.context import Consensus, RequestContext, RequestSource, Stage
 from allsource.node.requests.faults import OnFault, not_expected
+from allsource.node.requests.read.cold import CallSoon, ColdReads
 from allsource.node.requests.read.long_polls import BYTES_MAX, LongPolls
 from allsource.node.requests.read.pages import Found, Pages
 from allsource.storage.interface import INDEX_MAX
@@ -79,6 +82,7 @@ from allsource.storage.model.history import (
     stamped,
 )
 from allsource.storage.model.partition import GROUPS, SYSTEM_PREFIX
+from allsource.storage.pacing import Interrupted, Progress
 from allsource.storage.reading.continuation import Continuation
 
 Answer = Found | MemberShare
@@ -112,7 +116,8 @@ class _WaitingRead(NamedTuple):
 
 class Reads:
     """Queues and serves this node's reads. `scheduler` limits the time spent in each loop iteration.
-    `retry` receives the reads that this node turns out to be unable to serve."""
+    `retry` receives the reads that this node turns out to be unable to serve. `call_soon` is the loop's
+    thread-safe one, which only a storage that interrupts its readers needs."""
 
     def __init__(
         self,
@@ -126,7 +131,9 @@ class Reads:
         scheduler: Scheduler,
         on_fault: OnFault = not_expected,
         waiting_bytes_max: int = BYTES_MAX,
+        call_soon: CallSoon = call,
     ) -> None:
+        self._cold = ColdReads(self._serve_cold, scheduler, call_soon)
         self.long_polls = LongPolls(
             driver, pages, ready=self._ready, now_us=now_us, bytes_max=waiting_bytes_max
         )
@@ -202,6 +209,7 @@ class Reads:
 
     def forget_finished(self) -> None:
         """Drop waiting reads whose deadline has passed."""
+        self._cold.forget_finished()
         for caller, queue in list(self._queues.items()):
             self._ready_count -= queue.forget_finished()
             if queue.is_empty:
@@ -253,14 +261,11 @@ class Reads:
     @property
     def is_full(self) -> bool:
         """Whether so many reads are queued that a new one must be rejected."""
-        return self._ready_count >= READY_MAX
+        return self._ready_count + self._cold.count >= READY_MAX
 
     def _ready(self, context: RequestContext, bound: int) -> None:
         """Queue a read to be served with what is committed up to `bound`."""
-        caller = context.user if context.source is None else context.source
-        queue = self._queues.get(caller)
-        if queue is None:
-            queue = self._queues[caller] = _ReadQueue(self, context.source, context.user)
+        queue = self._queue_of(context)
         queue.contexts.append((context, bound))
         context.stage = Stage.READ
         self._ready_count += 1
@@ -268,6 +273,13 @@ class Reads:
             self._scheduler.add(queue, queue.user)
         else:
             self._confirmed[queue] = None
+
+    def _queue_of(self, context: RequestContext) -> _ReadQueue:
+        caller = context.user if context.source is None else context.source
+        queue = self._queues.get(caller)
+        if queue is None:
+            queue = self._queues[caller] = _ReadQueue(self, context.source, context.user)
+        return queue
 
     def on_drain(self, source: RequestSource) -> None:
         """Handle a connection that can accept responses again, or has closed."""
@@ -285,16 +297,12 @@ class Reads:
         if contexts:
             self._ready_count -= 1
             context, bound = contexts.popleft()
-            context.stage = Stage.OWNER
-            if self._replica.commit_index(context.partition) >= bound:
-                self.serve(context, bound)
-                if context.continuation is not None:
-                    context.stage = Stage.READ
+            if self._take_turn(context, bound):
+                if context.progress is not None:
+                    self._cold.add(context, bound)
+                else:
                     queue.pause(context, bound, was_paused=contexts is queue.paused)
                     self._ready_count += 1
-            else:  # the replica was dropped, and perhaps re-created, while the read was queued
-                context.continuation = None
-                self._retry(context)
         if queue.contexts or queue.paused:
             return True
         caller = queue.user if source is None else source
@@ -302,36 +310,59 @@ class Reads:
             del self._queues[caller]
         return False
 
-    def serve(self, context: RequestContext, bound: int) -> None:
-        """Respond to a read with what is committed up to log index `bound`, or leave its unfinished page in
-        `context.continuation`."""
-        request, so_far = context.request, context.continuation
-        context.continuation = None
+    def _serve_cold(self, context: RequestContext, bound: int) -> bool:
+        """Like `_take_turn`. If the caller accepts no responses, the read waits for `on_drain` instead."""
+        source = context.source
+        if source is None or context.reply is None or source.accepts_responses():
+            return self._take_turn(context, bound)
+        self._queue_of(context).pause(context, bound, was_paused=False)
+        self._ready_count += 1
+        return False
+
+    def _take_turn(self, context: RequestContext, bound: int) -> bool:
+        """Serve a queued read. Returns whether it needs another turn."""
+        context.stage = Stage.OWNER
+        if self._replica.commit_index(context.partition) < bound:
+            # The replica was dropped, and perhaps re-created, while the read was queued.
+            context.continuation = context.progress = None
+            self._retry(context)
+        elif self.serve(context, bound):
+            context.stage = Stage.READ
+            return True
+        return False
+
+    def serve(self, context: RequestContext, bound: int) -> bool:
+        """Respond to a read with what is committed up to log index `bound`. Returns True if it leaves
+        unfinished work in the context instead."""
+        request, before, progress = context.request, context.continuation, context.progress
+        context.continuation = context.progress = None
         if context.source is not None and context.source.closing:
             context.finish(ShuttingDown("the connection has ended"))  # the response is discarded
         if context.reply is None:
-            return
+            return False
         assert not isinstance(request, AppendRequest)
         is_scavenged = self._pages.is_scavenged
+        so_far = None if before is None else before.copy()  # an interrupted step must leave no trace
         if so_far is None and not context.waits and _may_pause(request, is_scavenged):
             so_far = Continuation()
-        if is_scavenged:
-            bound = max(bound, self._replica.commit_index(context.partition))
-            has_token = context.local and context.min_index > 0 and not context.waits
-            if has_token and not self._replica.is_complete(context.partition, bound):
-                self._leave_to_leader(context)  # a gap may stand for the token's entry
-                return
+        bound = max(bound, self._replica.commit_index(context.partition)) if is_scavenged else bound
+        if is_scavenged and self._may_lack_token(context, bound):
+            self._leave_to_leader(context)
+            return False
         answer: Answer | AllsourceError
         try:
             names_history = context.is_subscription or request.token != ""
             if names_history and (changed := self._check_history(context, request)) is not None:
                 context.finish(changed)
-                return
-            answer = self._read(request, context.partition, bound, context.user, so_far)
+                return False
+            answer = self._read(request, context.partition, bound, context.user, so_far, progress)
+        except Interrupted as interrupted:
+            context.continuation, context.progress = before, interrupted.progress
+            return True
         except Corrupt as damage:  # another replica has an intact copy
             self._driver.quarantine(context.partition, damage)
             self._retry(context)
-            return
+            return False
         except AllsourceError as refusal:
             answer = refusal
             self._instruments.refused(refusal)
@@ -340,8 +371,14 @@ class Reads:
         if so_far is not None and so_far.is_paused and self._has_time(context, so_far):
             context.continuation = so_far
             self._scheduler.yield_to_others()  # a request must not wait for a step in each iteration
-        else:
-            self._conclude(context, request, bound, answer)
+            return True
+        self._conclude(context, request, bound, answer)
+        return False
+
+    def _may_lack_token(self, context: RequestContext, bound: int) -> bool:
+        """Whether a gap may stand for the entry of a local read's token."""
+        has_token = context.local and context.min_index > 0 and not context.waits
+        return has_token and not self._replica.is_complete(context.partition, bound)
 
     def _has_time(self, context: RequestContext, so_far: Continuation) -> bool:
         """Whether to extend a paused page. A page that would never meet its deadline is returned after
@@ -432,16 +469,25 @@ class Reads:
         return error
 
     def _read(
-        self, request: ReadRequest, partition: int, bound: int, user: str, so_far: Continuation | None
+        self,
+        request: ReadRequest,
+        partition: int,
+        bound: int,
+        user: str,
+        so_far: Continuation | None,
+        progress: Progress | None,
     ) -> Answer:
         if isinstance(request, GroupHeartbeat):
             return self.groups.beat(request, partition, bound, user)
+        self._pages.pacer.begin(progress)
         try:
             answer = self._pages.answer(request, partition, bound, so_far)
         except NotFound:
             if not isinstance(request, ReadStream) or not request.waits:
                 raise
             return StreamPage(request.stream, partition, 0, 0, 0, 0, True, ())
+        finally:
+            self._pages.pacer.end()
         if isinstance(answer, StreamPage):
             return answer
         if isinstance(answer, MarkState):  # its index also serves as a token
@@ -500,8 +546,7 @@ class _ReadQueue:
         if was_paused or not self.paused:
             self.paused.appendleft((context, bound))
         else:
-            assert context.continuation is not None
-            context.continuation = Continuation(context.continuation.end_us)
+            context.restart_read()
             self.paused.append((context, bound))
 
 

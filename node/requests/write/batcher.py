@@ -40,6 +40,7 @@ from allsource.storage.model.appends.append import (
     may_change_timers,
     size_of,
 )
+from allsource.storage.model.appends.append_fields import NO_OPTIONS, options_of
 from allsource.storage.model.appends.conditions import Unfinished
 from allsource.storage.model.appends.decision import (
     DuplicateIds,
@@ -70,6 +71,7 @@ from allsource.storage.model.partition import DOT_SEGMENTS, dot_segment_refused
 from allsource.storage.model.timer_rules.timed_append import Decision, with_timers
 from allsource.storage.model.timer_state.timer_scan import TimerScan
 from allsource.storage.model.times import time_of_append
+from allsource.storage.pacing import Interrupted
 from allsource.storage.reading.entries import RecentEntries
 from allsource.storage.reading.log_view import LogView
 
@@ -236,7 +238,8 @@ class Batcher:
                 break
             if may_be_large and self._large_next(large_bytes) is not None:
                 break
-        self._preparation, self._costly, self._oversized = None, costly, None
+        self._preparation = None if costly is None else self._preparation_of(costly)
+        self._costly, self._oversized = costly, None
         self._until_huge = max(0, self._until_huge - drained)
         for backlog in self._open:
             self._propose_open(backlog, self._timestamp_us)
@@ -391,7 +394,7 @@ class Batcher:
 
     def _decide(self, context: RequestContext) -> None:  # noqa: C901
         """Decide an append, and act on the decision. Raises `LimitReached`, without any effect, if its
-        lookups are too much work for one step."""
+        lookups are too much work for one step, or wait too long for the disk."""
         partition = context.partition
         replica = self._replica
         if not replica.is_leader(partition):
@@ -409,17 +412,8 @@ class Batcher:
             checked = self._check(backlog, context, request)
         if checked is None:
             return
-        scan: TimerScan | None = None
-        lookups, is_costly = backlog.view.lookups, context is self._costly
-        lookups.limit = 0 if is_costly else lookups.work + STEP_WORK
         try:
-            if is_costly or may_change_timers(request):
-                decision, scan = self._decide_with_scan(backlog, context, checked)
-            else:
-                decision = decide(request, checked, backlog.view, True, context.checked_to)
-            if type(decision) is NewAppend and (context.user or decision.append.marks):
-                decision = self._completed(decision, request, context, backlog.view)
-            decision = self._keeping_ids(decision, backlog.view) if request.keeps_ids else decision
+            decision, scan = self._look_up_decision(backlog, context, request, checked)
         except Corrupt as damage:
             self._driver.quarantine(partition, damage)
             self._retry(context)
@@ -431,8 +425,6 @@ class Batcher:
         except Unavailable as outage:  # a lookup did not reach the database server
             self._responder.refuse(context, outage)
             return
-        finally:
-            lookups.limit = 0
         if type(decision) is NewAppend:
             for part in decision.append.parts:
                 if part.first_version == 1 and part.stream in DOT_SEGMENTS and not self._allows_reserved:
@@ -465,6 +457,38 @@ class Batcher:
                 self._driver.read(partition, _Rejection(self, context, decision.error), decision.index)
             else:
                 self._retry(context)
+
+    def _look_up_decision(
+        self,
+        backlog: PendingAppends,
+        context: RequestContext,
+        request: AppendRequest,
+        checked: list[CheckedEvents],
+    ) -> tuple[Decision, TimerScan | None]:
+        """The part of `_decide` that reads the log, and has no effect. See `_decide_with_scan`."""
+        view, is_costly = backlog.view, context is self._costly
+        scan: TimerScan | None = None
+        # A plain append makes three lookups at most, so the time limit of the run is enough.
+        is_paced = len(request.parts) != 1 or options_of(request) != NO_OPTIONS or self._store.has_deletions
+        view.lookups.limit = 0 if is_costly else view.lookups.work + STEP_WORK
+        if is_paced:
+            view.pacer.begin(context.progress, False)
+            context.progress = None
+        try:
+            if is_costly or may_change_timers(request):
+                decision, scan = self._decide_with_scan(backlog, context, checked)
+            else:
+                decision = decide(request, checked, view, True, context.checked_to)
+            if type(decision) is NewAppend and (context.user or decision.append.marks):
+                decision = self._completed(decision, request, context, view)
+            return self._keeping_ids(decision, view) if request.keeps_ids else decision, scan
+        except Interrupted as interrupted:
+            context.progress = interrupted.progress
+            raise LimitReached from None
+        finally:
+            view.lookups.limit = 0
+            if is_paced:
+                view.pacer.end()
 
     def _completed(
         self, new: NewAppend, request: AppendRequest, context: RequestContext, view: LogView

@@ -1,7 +1,7 @@
 """Decides a costly append over several loop iterations, while it is first in the queue.
 
 An append is costly if it has many streams or changes many timers, or if its lookups have fetched too many
-entries for one step (`storage.model.lookups`).
+entries for one step (`storage.model.lookups`) or have waited too long for the disk (`storage.pacing`).
 
 The batcher decides no other append meanwhile. So appends keep their order, only one draft is in memory, and
 only consensus can change the partition's log. If it does, the batcher discards the work. Nothing has an
@@ -10,7 +10,8 @@ effect until the batcher takes the append from the queue, and dates its timers.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 from allsource.cluster.protocol.requests import AppendRequest
@@ -24,6 +25,7 @@ from allsource.storage.model.entry import NewAppend, Place
 from allsource.storage.model.errors import Corrupt, Unavailable
 from allsource.storage.model.timer_rules.timed_append import Decision, Draft, dated, drafting
 from allsource.storage.model.timer_state.timer_scan import Pausing, TimerScan
+from allsource.storage.pacing import Interrupted, Pacer, Progress
 from allsource.storage.reading.log_view import LogView
 
 
@@ -131,6 +133,21 @@ class _Prefetched:
         return getattr(self._view, name)
 
 
+def _in_attempts(pacer: Pacer, attempt: Callable[[], Decision]) -> Pausing[Decision]:
+    """Pause whenever the attempt has waited for the disk. Most of its lookups are seeks, which no thread
+    can make."""
+    progress: Progress | None = None
+    while True:
+        pacer.begin(progress, uses_threads=False)
+        try:
+            return attempt()
+        except Interrupted as interrupted:
+            progress = interrupted.progress
+        finally:
+            pacer.end()
+        yield
+
+
 def _drafting(
     context: RequestContext,
     backlog: PendingAppends,
@@ -144,7 +161,8 @@ def _drafting(
     assert context.checked is not None
     if backlog.view.has_deletions:
         yield from log.fetch(request, context.checked)
-    decision = decide(request, context.checked, log, True, context.checked_to)
+    attempt = partial(decide, request, context.checked, log, True, context.checked_to)
+    decision = yield from _in_attempts(backlog.view.pacer, attempt)
     if not may_change_timers(request):
         return decision
     yield

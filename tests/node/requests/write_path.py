@@ -14,6 +14,7 @@ from allsource.node.observe.metrics import LockFreeMetrics
 from allsource.node.requests.context import RequestContext
 from allsource.node.requests.queue import LockFreeEventQueue
 from allsource.node.requests.write.batcher import Batcher
+from allsource.storage.interface import Storage
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.entry import EVENTS, Entry, NewAppend, make_entry
@@ -30,7 +31,7 @@ P = 0
 class Core:
     """A fake consensus core that leads partition 0, and commits when the test says so."""
 
-    def __init__(self, storage: MemoryStorage) -> None:
+    def __init__(self, storage: Storage) -> None:
         self.replica = self
         self.storage = storage
         self.term = 1
@@ -103,11 +104,15 @@ class WritePath:
     """The write path, run one loop iteration at a time."""
 
     def __init__(
-        self, scheduler: Scheduler | None = None, limits: Limits | None = None, tag_bytes: int | None = None
+        self,
+        scheduler: Scheduler | None = None,
+        limits: Limits | None = None,
+        tag_bytes: int | None = None,
+        storage: Storage | None = None,
     ) -> None:
         """`tag_bytes` is how many bytes each user may store under a tag."""
         self.limits = limits or Limits()
-        self.storage = MemoryStorage(partition_count=1)
+        self.storage = storage or MemoryStorage(partition_count=1)
         self.entries = RecentEntries(self.storage)
         self.core = Core(self.storage)
         self.metrics = LockFreeMetrics()
