@@ -12,7 +12,8 @@ from functools import partial
 from allsource.cluster.budgets.time_slices import FairQueue, Scheduler
 from allsource.node.requests.context import RequestContext
 
-ACTIVE_MAX = 32
+ACTIVE_MAX = 16
+"""Each holds the entries of one step (`runs.WORK_BYTES_MAX`), and what was read ahead."""
 
 CallSoon = Callable[[Callable[[], None]], object]
 

@@ -119,16 +119,17 @@ class Node(WritePath):
 def filled(tmp_path_factory):
     """A closed store. Each of `STREAMS` has its head, its timer and its deletion in blocks of their own."""
     node = Node(tmp_path_factory.mktemp("cold") / "n1")
-    wide = append(STREAMS)
-    node.store(wide)
+    requests = [append(STREAMS)]
+    node.store(*requests)
     for stream in STREAMS:
         node.store(append([stream] * 120))
         node.store(append([stream], 5000, timers=[timer("t")]))
         node.store(removal(truncation(stream, 2)), append([OLD], 5000, labels=["l"]))
-        node.store(append([OLD], 3000, labels=["l"]))
+        requests.append(append([OLD], 3000, labels=["l"]))
+        node.store(requests[-1])
     node.storage.close()
     ids = tuple(part.first_id for entry in node.core.log for part in entry.parts if part.stream == OLD)
-    return SimpleNamespace(path=node.storage.path, log=node.core.log, wide=wide, ids=ids)
+    return SimpleNamespace(path=node.storage.path, log=node.core.log, requests=requests, ids=ids)
 
 
 @pytest.fixture
@@ -193,11 +194,11 @@ APPENDS = {
     "checks": lambda filled: [
         append_request(
             "appends",
-            [StreamAppend("{b}", [event()]), *[StreamAppend(stream, [], 122) for stream in STREAMS]],
+            [StreamAppend("{b}", [event()]), *[StreamAppend(stream, [], 122) for stream in STREAMS[:-1]]],
             compress=False,
         )
     ],
-    "retry": lambda filled: [filled.wide],
+    "retries": lambda filled: filled.requests,
     "condition": lambda filled: [append([OLD])._replace(condition=Condition((Match(types=["Absent"]),)))],
     "timers": lambda filled: [append(STREAMS, timers=[timer("u")], cancel_timers=["t"])],
     "deletions": lambda filled: [removal(erasure(stream)) for stream in STREAMS],
@@ -223,7 +224,7 @@ async def test_a_commit_of_cold_entries_wakes_a_subscription_in_short_steps(cold
     node = cold()
     node.replica.commit = 1
     page = node.read(READS["stream subscription"])
-    while not node.reads.long_polls.count:
+    while not node.reads.long_polls.count:  # noqa: ASYNC110
         await asyncio.sleep(0)
     with slow_disk() as disk:
         node.replica.commit = node.core.commit
