@@ -127,7 +127,9 @@ class Balance:
         if group.partition not in self._wanted_by.get(owner, ()):
             return None
         progress = leadership.voter_at(owner)
-        if progress is None or not group.committed_in_term or progress.match < group.commit:
+        if progress is None or not group.committed_in_term:
+            return None
+        if progress.match < group.commit and not progress.keeps_pace:
             return None
         if progress.state != REPLICATE:
             # The peer has acknowledged nothing since it came back. Heartbeats arrive, but the data

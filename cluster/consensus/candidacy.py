@@ -20,6 +20,9 @@ multiplied by this factor for each further failure. Other nodes lead meanwhile."
 ELECTION_SYNCS = 3
 """The syncs that an election is given time for. It needs two in sequence, the candidate's and the voters',
 and each disk may be busy with another."""
+ELECTION_TRIPS = 2
+"""The round trips that each step of an election is given time for. It needs one, but the candidate may be
+twice as far from another voter as this node is from both."""
 FAILED_TERMS_MAX = 8
 """The election timeout stops growing after this many terms without a leader."""
 
@@ -35,16 +38,21 @@ class Candidacy:
         self._failed_terms = 0
         self._failed_leaderships = 0
         self._wants_again_us = 0
+        self._defers_until_us = 0
+        """See `defer`. 0 if this node has not deferred since the term began or had a leader."""
+        self._election_ends_us = 0
+        """The timeout of the election in which this node has voted; 0 once there is a leader."""
 
     # -- inputs
 
     def term_began(self) -> None:
         """A new term has begun and has no leader yet."""
         self._failed_terms = min(self._failed_terms + 1, FAILED_TERMS_MAX)
+        self._defers_until_us = 0
 
     def leader_found(self) -> None:
         """The term has a leader."""
-        self._failed_terms = 0
+        self._failed_terms = self._defers_until_us = self._election_ends_us = 0
 
     def failed_to_replicate(self, now: int) -> None:
         """This node was the leader and could not replicate."""
@@ -61,6 +69,29 @@ class Candidacy:
     def peer_reachable(self, now: int) -> None:
         """A peer is back, so replication may work again."""
         self.may_campaign_us = min(self.may_campaign_us, now)
+
+    # -- competing pre-candidates
+
+    def ranks_after(self, peer: str) -> bool:
+        """Whether the peer precedes this node in the order of succession."""
+        own, other = self._rank(), self._environment.rank(self._partition, peer)
+        return other is not None and (own is None or other < own)
+
+    def defer(self, now: int) -> int | None:
+        """The deadline when this node leaves the election to a better pre-candidate. None if it has done so
+        before: that peer may not hear the replies, and would then ask forever."""
+        if self._defers_until_us:
+            return None
+        self._defers_until_us = self.soon(now)
+        return self._defers_until_us
+
+    def after_outdated_candidate(self, deadline: int, now: int) -> int:
+        """The deadline when a candidate's log is older than ours: almost now, whatever our rank, unless a
+        better candidate is at work."""
+        return min(deadline, max(self._defers_until_us, now + self._environment.jitter(2_000)))
+
+    def _rank(self) -> int | None:
+        return self._environment.rank(self._partition, self._environment.node_id)
 
     # -- deadlines
 
@@ -79,24 +110,30 @@ class Candidacy:
         """The deadline when no leader is known: a short random delay, longer for lower-ranked nodes.
 
         The delay must let an election finish (the broadcast time of Raft §5.6), and each vote waits for a
-        sync. If a sync took longer than the delay, a candidate would time out before the first vote
-        arrived, and a random node would win instead of the intended successor. The other disks are assumed
-        to be as fast as ours. If they are slower, or the vote is split, each failed election doubles the
-        delay, up to the suspicion timeout.
+        sync and a round trip. If those took longer than the delay, a candidate would time out before the
+        first vote arrived, and a random node would win instead of the intended successor. The other disks
+        are assumed to be as fast as ours. If they are slower, or the vote is split, each failed election
+        doubles the time for syncs, up to the suspicion timeout.
         """
         config = self._environment.config
-        rank = self._environment.rank(self._partition)
+        rank = self._rank()
         needed = max(
             config.retry_us << max(0, self._failed_terms - 1), ELECTION_SYNCS * self._environment.sync_us()
         )
         span = min(needed, config.suspicion_us)
-        wait = span + self._environment.jitter(span)
+        wait = ELECTION_TRIPS * self._environment.longest_trip_us() + span + self._environment.jitter(span)
         return now + wait + (3 if rank is None else rank) * config.stagger_us
+
+    def after_voting(self, now: int) -> int:
+        """The deadline when this node has voted, for itself or a peer."""
+        self._election_ends_us = self.soon(now)
+        return self._election_ends_us
 
     def by_rank(self, deadline: int, now: int) -> int:
         """The deadline when the leader is down: now for the first successor, one stagger later for each
-        further rank, and never after `deadline`."""
-        rank = self._environment.rank(self._partition)
+        further rank, and never after `deadline`. An election in progress keeps its time."""
+        rank = self._rank()
         if rank is None:
             return self.soon(now)
-        return min(deadline, now + rank * self._environment.config.stagger_us)
+        turn = now + rank * self._environment.config.stagger_us
+        return min(deadline, max(turn, self._defers_until_us, self._election_ends_us))

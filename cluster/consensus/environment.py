@@ -78,7 +78,7 @@ class Environment(ABC):
 
     @abstractmethod
     def transit_us(self, peer: str) -> int:
-        """How long the entries in flight to the peer may take to arrive."""
+        """How long the entries in flight to the peer may take to arrive, and a reply to return."""
 
     @abstractmethod
     def link_carries(self, peer: str, now: int) -> bool:
@@ -98,8 +98,12 @@ class Environment(ABC):
         """How long this node's recent writes waited for their sync; 0 before the first sync."""
 
     @abstractmethod
-    def rank(self, partition: int) -> int | None:
-        """This node's rank among the healthy successors (0 campaigns first); None if it is not one."""
+    def longest_trip_us(self) -> int:
+        """The longest measured round trip to a peer that is not down, up to the suspicion timeout."""
+
+    @abstractmethod
+    def rank(self, partition: int, node: str) -> int | None:
+        """A node's rank among the healthy successors (0 campaigns first); None if it is not one."""
 
     @abstractmethod
     def may_send(self, partition: int, now: int, *, from_disk: bool) -> bool:

@@ -97,6 +97,9 @@ class Group:
         self._led_by: str | None = None
         """The leader of the current term, even if it has stepped down. No other node can lead this term."""
         self._leader_contact_us = 0
+        self._early_pre_votes: dict[str, tuple[RequestVote, int]] = {}
+        """By sender, the last pre-vote request that was refused because the leader seemed alive, and
+        when."""
         self._verified = 0
         """The index up to which the log is known to match that of the current term's leader (rule 5)."""
         self.durable_index = state.last_index
@@ -185,6 +188,7 @@ class Group:
 
     def _tick_leader(self, leadership: Leadership, now: int) -> None:
         config = self._environment.config
+        leadership.check_pace(self.commit, now)
         if leadership.retry_silent(now):
             self._environment.touch(self.partition)
         if leadership.successor is not None and now >= leadership.transfer_deadline:
@@ -236,9 +240,18 @@ class Group:
         self.leader = None
         self._environment.touch(self.partition)
         self._campaign_by_rank(now)
+        self._reconsider_pre_votes(now)
+
+    def _reconsider_pre_votes(self, now: int) -> None:
+        """Answer the successors again that noticed the loss of the leader before we did (rule 49)."""
+        early, self._early_pre_votes = self._early_pre_votes, {}
+        for sender, (request, at_us) in early.items():
+            is_recent = now - at_us < self._environment.config.suspicion_us
+            if is_recent and self._environment.reaches(sender) and self._precedes_us(sender, request):
+                self._on_request_vote(sender, request, now)
 
     def peer_reachable(self, peer: str, now: int) -> None:
-        """The peer is back: messages in flight to it were lost, and an election may now succeed."""
+        """The peer is back: messages in flight to it may be lost, and an election may now succeed."""
         self._candidacy.peer_reachable(now)
         if self.leadership is not None:
             self.leadership.reconnected(peer)
@@ -302,8 +315,8 @@ class Group:
     def _ask_for_votes(self, term: int, now: int) -> None:
         self._ballot = Ballot(self.replica)
         self._environment.touch(self.partition)
-        self._campaign_soon(now)
         pre = self.role is Role.PRECANDIDATE
+        self._wake(self._candidacy.soon(now) if pre else self._candidacy.after_voting(now))
         if self._ballot.is_won(self.log.configuration):
             if pre:
                 self._won(now)
@@ -355,7 +368,7 @@ class Group:
         self._ballot.cast(replica_name(sender, reply.replica_generation), granted=reply.granted)
         if self._ballot.is_won(self.log.configuration):
             self._won(now)
-        elif self._ballot.is_lost(self.log.configuration):
+        elif not reply.pre and self._ballot.is_lost(self.log.configuration):  # a pre-vote can change
             self.role = Role.FOLLOWER
             self._environment.touch(self.partition)
 
@@ -378,6 +391,7 @@ class Group:
             # Rule 12: a node that merely cannot hear a live leader must not depose it. A pre-vote gets a
             # rejection, so that the sender stops waiting; a real vote request must not change our term.
             if request.pre:
+                self._early_pre_votes[sender] = (request, now)
                 self._answer_vote(sender, request, granted=False)
             return
         if not request.pre and request.term > self.term:
@@ -391,13 +405,27 @@ class Group:
                 self.role = Role.FOLLOWER
                 self.vote = candidate
                 self._environment.touch(self.partition)
-                self._campaign_soon(now)
+                self._wake(self._candidacy.after_voting(now))
+            elif self._precedes_us(sender, request):
+                self._defer(now)
             self._answer_vote(sender, request, granted=True)
             return
         self._answer_vote(sender, request, granted=False)
         if not current and self.leader is None:
-            # Rule 13: the candidate's log is older than ours, so campaign without waiting for our rank.
-            self._wake(min(self.deadline, now + self._environment.jitter(2_000)))
+            self._wake(self._candidacy.after_outdated_candidate(self.deadline, now))  # rule 13
+
+    def _precedes_us(self, sender: str, request: RequestVote) -> bool:
+        """Whether a pre-candidate has a newer log than ours, or an earlier rank."""
+        is_newer = (request.last_term, request.last_index) > (self.log.last_term, self.log.last_index)
+        return is_newer or self._candidacy.ranks_after(sender)
+
+    def _defer(self, now: int) -> None:
+        """Give up our own pre-vote, or postpone it, so that the votes are not split (rule 49)."""
+        if self.leader is None and self.role is not Role.CANDIDATE:
+            deadline = self._candidacy.defer(now)
+            if deadline is not None:
+                self.role = Role.FOLLOWER
+                self._wake(deadline)
 
     def _has_live_leader(self, now: int) -> bool:
         if self.leadership is not None:
@@ -671,9 +699,9 @@ class Group:
         progress.contact_us = now
         if not reply.accepted:
             index, _ = self.log.newest_not_above(reply.index, reply.hint_term)
-            before = progress.next
+            before, was_empty = progress.next, progress.probes_empty
             if progress.refused(reply.prev_index, index + 1):
-                if progress.next < before:
+                if progress.next < before and not was_empty:  # a path may drop only large messages
                     self._environment.link_moved(sender, now)
                 self._environment.touch(self.partition)
             return

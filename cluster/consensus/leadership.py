@@ -130,6 +130,11 @@ class Leadership:
         delaying commits."""
         return self._environment.reaches(progress.node) and self._has_all(progress)
 
+    def check_pace(self, commit: int, now: int) -> None:
+        """Update `Progress.keeps_pace` of each follower. Call this often."""
+        for progress in self.progress.values():
+            progress.check_pace(commit, self._config.suspicion_us, now)
+
     def lags(self, progress: Progress) -> bool:
         """Whether a follower is reachable and has not caught up."""
         return self._environment.reaches(progress.node) and not self._has_all(progress)
@@ -160,7 +165,7 @@ class Leadership:
             progress.contact_us = now
 
     def reconnected(self, node: str) -> None:
-        """The connection to the node is new, so the messages that were in flight are lost."""
+        """The node was silent or its connection is new, so the messages in flight may be lost."""
         for progress in self.progress.values():
             if progress.node == node:
                 progress.probe()
@@ -327,6 +332,11 @@ class Leadership:
         raw records: they are checked here, but not decoded."""
         log = self._log
         first, last = progress.next, log.last_index
+        prev_term = log.term_at(first - 1)
+        assert prev_term is not None, "a follower's next index is never past the log's end + 1"
+        if progress.probes_empty:
+            progress.sent(first - 1, 0, now)
+            return Append(partition, self.term, first - 1, prev_term, commit, [])
         from_disk = first <= last and not log.in_memory(first)
         if from_disk and progress.inflight_bytes >= self._config.catch_up_inflight_bytes_max:
             return None
@@ -341,8 +351,6 @@ class Leadership:
             if not (from_disk and progress.was_rejected):
                 return None
             bytes_max = 0  # one record
-        prev_term = log.term_at(first - 1)
-        assert prev_term is not None, "a follower's next index is never past the log's end + 1"
         size, last_sent = 0, first - 1
         if from_disk:
             entries, records = [], log.records(first, last, bytes_max)

@@ -166,6 +166,7 @@ class MultiRaft(Environment):
         self._save_commits = False
         self._led: set[int] = set()
         self._links = LinkHealth(self._peers, config.suspicion_us, incarnation << INCARNATION_SHIFT)
+        self._longest_trip_us = 0
         self._renew: list[str] = []
         self._budget = SendBudget(config.catch_up_bytes_per_s, now)
         self._starved: dict[int, None] = {}
@@ -218,7 +219,7 @@ class MultiRaft(Environment):
         return any(map(self._links.awaits_echo, self._peers))
 
     def transit_us(self, peer: str) -> int:
-        return time_for(self._inflight_bytes(peer))
+        return time_for(self._inflight_bytes(peer)) + min(self.round_trip_us(peer), self._longest_trip_us)
 
     def _inflight_bytes(self, peer: str) -> int:
         return sum([group.inflight_bytes(peer) for group in self.groups.values()])
@@ -233,9 +234,12 @@ class MultiRaft(Environment):
     def sync_us(self) -> int:
         return self._syncs.longest_us
 
-    def rank(self, partition: int) -> int | None:
+    def longest_trip_us(self) -> int:
+        return self._longest_trip_us
+
+    def rank(self, partition: int, node: str) -> int | None:
         succession = self.registry.succession(partition)
-        return succession.index(self.node_id) if self.node_id in succession else None
+        return succession.index(node) if node in succession else None
 
     def may_send(self, partition: int, now: int, *, from_disk: bool) -> bool:
         opens_at = self._budget.opens_at(now, from_disk=from_disk)
@@ -441,6 +445,9 @@ class MultiRaft(Environment):
         self._beat_now = True
         self._beat_due = now + self._beat_interval_us
         self._check_links(now)
+        trips = [self.round_trip_us(peer) for peer in self._peers if self.reaches(peer)]
+        self._longest_trip_us = min(max(trips, default=0), self.config.suspicion_us)
+        self._rounds.allow_for(self._longest_trip_us)
         for peer in [peer for peer, at in self.stuck_peers.items() if now - at > STUCK_REPORTED_US]:
             del self.stuck_peers[peer]
         self._release()

@@ -5,6 +5,9 @@ flight. In REPLICATE it knows, and streams a window of messages and bytes ahead 
 rejection, a new connection or a timeout returns to PROBE. These are the states of etcd-io/raft's
 `tracker/progress.go`; its third, SNAPSHOT, is not needed because gaps replicate like entries (rule 43).
 
+Silence does not show whether messages are lost or only late. The probe after it is therefore empty, and
+asks for the last entry that was sent: only a rejection makes the leader send entries again (rule 50).
+
 After a probe, the window grows with each acknowledgement, as in TCP slow start (RFC 5681, section 3.1). On
 a network that reorders messages, most of a wide window would be rejected, which would cause another probe
 and another wide window.
@@ -22,6 +25,8 @@ REPLICATE: Final = "replicate"
 State = Literal["probe", "replicate"]
 FIRST_WINDOW: Final = 4
 """Messages that may be in flight right after a probe. Each acknowledged message adds one."""
+PACE_ROUNDS: Final = 2
+"""See `Progress.check_pace`. The first round may be the end of a long catch-up."""
 
 SLICE_US = 1_000
 SLICE_BYTES_MAX = 4 << 20
@@ -53,11 +58,15 @@ class Progress:
     * `moved_us`: when a response or a heartbeat last showed that its log grew.
     * `waits`: sending to it is paused.
     * `was_rejected`: it rejected a probe that had entries from disk, and the next probe is not sent yet.
+    * `probes_empty`: the probe carries no entries, because those that were sent may still arrive.
     * `inflight_bytes`: the bytes of entries in flight to it.
     """
 
     __slots__ = (
         "_inflight",
+        "_round_began_us",
+        "_round_index",
+        "_timely_rounds",
         "_window_size",
         "arrived",
         "commit_sent",
@@ -69,6 +78,7 @@ class Progress:
         "next",
         "node",
         "probe_sent_us",
+        "probes_empty",
         "state",
         "waits",
         "was_rejected",
@@ -90,6 +100,27 @@ class Progress:
         self._inflight: deque[_Sent] = deque()
         self.inflight_bytes = 0
         self._window_size = FIRST_WINDOW
+        self.probes_empty = False
+        self._round_index = next_index - 1
+        self._round_began_us = now
+        self._timely_rounds = 0
+
+    def check_pace(self, commit: int, limit_us: int, now: int) -> None:
+        """Count the consecutive rounds that took at most `limit_us`. In a round, the follower stores what
+        was committed when the round began (thesis §4.2.1)."""
+        if self.match >= self._round_index:
+            self._timely_rounds += 1
+        elif now - self._round_began_us >= limit_us:
+            self._timely_rounds = 0
+        else:
+            return
+        self._round_index, self._round_began_us = commit, now
+
+    @property
+    def keeps_pace(self) -> bool:
+        """Whether the follower's lag is bounded in time. While appends continue, a follower outside the
+        fastest majority never has all committed entries."""
+        return self.state == REPLICATE and self._timely_rounds >= PACE_ROUNDS
 
     def may_send(self, messages_max: int, bytes_max: int) -> bool:
         """Whether the window allows another message."""
@@ -124,13 +155,12 @@ class Progress:
             self.moved_us = now
         if self.next <= self.match:
             self.next = self.match + 1
-        if self.state == PROBE and index == self.match:
+        if self.state == PROBE and index == self.next - 1:
             self.state = REPLICATE
-            self.was_rejected = False
+            self.was_rejected = self.probes_empty = False
             self._window_size = FIRST_WINDOW
             self.probe_sent_us = None
             self.inflight_bytes = 0
-            self.next = self.match + 1
         return advanced
 
     def refused(self, prev_index: int, next_index: int) -> bool:
@@ -144,19 +174,22 @@ class Progress:
         if prev_index != self.next - 1 if self.state == PROBE else not self.match < prev_index < self.next:
             return False
         self.was_rejected = self.state == PROBE and self.fetched > prev_index
-        self.probe(min(next_index, self.next))
+        if prev_index <= self.match:  # it has lost entries that it acknowledged (rule 51)
+            self.match = self.arrived = 0
+        self.probe()
+        self.probes_empty = False
+        self.next = max(self.match + 1, min(next_index, self.next))
         return True
 
-    def probe(self, next_index: int | None = None) -> None:
-        """Forget the messages in flight and search for the matching index again."""
+    def probe(self) -> None:
+        """Stop waiting for the messages in flight, and ask whether the follower has them."""
+        if self.silent_since() is not None:
+            self.probes_empty = True
+        self._timely_rounds = 0
         self.state = PROBE
         self.probe_sent_us = None
         self._inflight.clear()
         self.inflight_bytes = 0
-        if next_index is None:
-            # Before the first response, `next` is our only estimate of the follower's log, so keep it.
-            next_index = self.match + 1 if self.match else self.next
-        self.next = max(self.match + 1, next_index)
 
     def discount_pause(self, gap: int, now: int) -> None:
         """This process was paused for `gap`: do not count that time as the follower's silence (rule 26). No
@@ -171,7 +204,7 @@ class Progress:
 
     def silent_since(self) -> int | None:
         """Since when none of the messages in flight has arrived; None if there are none. A full window can
-        take long to arrive, and a follower that is only slow must not be sent all of it again."""
+        take long to arrive."""
         if self.state == PROBE:
             return self.probe_sent_us
         return max(self._inflight[0].at_us, self.moved_us) if self._inflight else None

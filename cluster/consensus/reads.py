@@ -23,7 +23,7 @@ from typing import NamedTuple
 
 from msgspec import field
 
-from allsource.cluster.consensus.group import Group
+from allsource.cluster.consensus.group import NEVER, Group
 from allsource.cluster.consensus.messages import Message, ReadResult, ReadRound, ReadRoundReply
 from allsource.cluster.consensus.quorum import has_majority
 from allsource.cluster.membership.replica_names import node_of, replica_name
@@ -31,8 +31,9 @@ from allsource.storage.model.entry import Configuration
 from allsource.storage.model.structs import NativeStruct
 
 ROUNDS_MAX = 2
-"""The most rounds in flight, not counting overdue ones. Reads that arrive meanwhile share the next
-round."""
+"""The most rounds in flight, not counting old ones. Reads that arrive meanwhile share the next round."""
+OLD_AFTER_TRIP_PART = 4
+"""On a long link, a round is old after this part of a round trip. No read waits longer for its round."""
 
 THRIFTY_US = 10_000
 """The timeout of a thrifty round, and the most time since the start of the round whose peers it asks."""
@@ -82,10 +83,14 @@ class ReadRounds:
     waiting for a commit."""
 
     def __init__(self, groups: Mapping[int, Group], retry_us: int, incarnation: int) -> None:
-        """`retry_us` is the timeout of a first attempt. `incarnation` counts this node's starts, and must
-        differ for each of its processes."""
+        """`retry_us` is the shortest timeout of a first attempt. `incarnation` counts this node's starts,
+        and must differ for each of its processes."""
         self._groups = groups
         self._retry_us = retry_us
+        self._timeout_us = retry_us
+        self._old_after_us = retry_us
+        self._opens_us = NEVER
+        """When the reads that found too many rounds in flight can begin theirs at the latest."""
         self._waiting: dict[int, list[_Read]] = {}
         self._rounds: dict[int, _Round] = {}
         self._confirmed: dict[int, list[_AwaitingCommit]] = {}
@@ -96,6 +101,13 @@ class ReadRounds:
         self._fastest: tuple[str, ...] = ()
         """The peers whose replies completed a round most recently."""
         self._thrifty_until_us = 0
+
+    def allow_for(self, round_trip_us: int) -> None:
+        """Adapt the timing of rounds to the longest round trip to a peer."""
+        self._timeout_us = max(self._retry_us, round_trip_us * 3 // 2)
+        self._old_after_us = self._retry_us
+        if round_trip_us > THRIFTY_US:
+            self._old_after_us = min(self._retry_us, max(THRIFTY_US, round_trip_us // OLD_AFTER_TRIP_PART))
 
     def ask(self, partition: int, context: object, min_index: int) -> None:
         """Queue a read. It is rejected immediately if this node is not the leader."""
@@ -125,7 +137,7 @@ class ReadRounds:
         """Start a round for the waiting reads, if the limit allows one. Returns `(peer, request)` pairs."""
         if not self._waiting or self._is_full(now):
             return []
-        round_ = _Round(self._last_number + 1, now, self._retry_us)
+        round_ = _Round(self._last_number + 1, now, self._timeout_us)
         may_be_thrifty = now < self._thrifty_until_us and round_.number % ASK_ALL_EVERY != 0
         fastest = self._fastest if may_be_thrifty else ()
         is_thrifty = False
@@ -157,17 +169,20 @@ class ReadRounds:
         return [(peer, ReadRound(round_.number, groups)) for peer, groups in questions.items()]
 
     def next_deadline(self, otherwise: int) -> int:
-        """When the first thrifty round times out, if that is before `otherwise`. Other rounds can wait for
-        the next heartbeat."""
+        """When the first thrifty round times out or waiting reads can begin a round, if that is before
+        `otherwise`. Other rounds can wait for the next heartbeat."""
+        otherwise = min(otherwise, self._opens_us)
         for round_ in self._rounds.values():
             if round_.timeout_us < self._retry_us:
                 otherwise = min(otherwise, round_.sent_us + round_.timeout_us)
         return otherwise
 
     def _is_full(self, now: int) -> bool:
-        """Whether new reads must wait for a later round. Overdue rounds do not count."""
-        fresh = [r for r in self._rounds.values() if now - r.sent_us < self._retry_us]
-        return len(fresh) >= ROUNDS_MAX
+        """Whether new reads must wait for a later round. Old rounds do not count."""
+        fresh = [r for r in self._rounds.values() if now - r.sent_us < self._old_after_us]
+        is_full = len(fresh) >= ROUNDS_MAX
+        self._opens_us = fresh[0].sent_us + self._old_after_us if is_full else NEVER
+        return is_full
 
     def on_reply(self, sender: str, reply: ReadRoundReply, now: int) -> bool:
         """Count a peer's confirmations. True if the round is still in flight, which shows that our messages
@@ -210,6 +225,8 @@ class ReadRounds:
 
     def retry(self, now: int) -> bool:
         """Queue the reads of timed-out rounds for a new round. True if there were any."""
+        if now >= self._opens_us:
+            self._opens_us = NEVER
         late = [r for r in self._rounds.values() if now - r.sent_us >= r.timeout_us]
         for round_ in late:
             del self._rounds[round_.number]

@@ -29,6 +29,7 @@ class FakeNode(Environment):
         self.trusted = True
         self.sync = 0
         self.place: int | None = 0
+        self.peer_places: dict[str, int] = {}
         self.disk_budget = True
         self.lanes = LinkHealth("abcdefg", self.config.suspicion_us, 0)
 
@@ -65,8 +66,11 @@ class FakeNode(Environment):
     def sync_us(self) -> int:
         return self.sync
 
-    def rank(self, partition: int) -> int | None:
-        return self.place
+    def longest_trip_us(self) -> int:
+        return 0
+
+    def rank(self, partition: int, node: str) -> int | None:
+        return self.place if node == self.node_id else self.peer_places.get(node)
 
     def may_send(self, partition: int, now: int, *, from_disk: bool) -> bool:
         return self.disk_budget or not from_disk

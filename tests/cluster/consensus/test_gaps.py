@@ -153,7 +153,7 @@ def test_a_leader_does_not_send_from_its_cache_what_it_has_scavenged():
     leader.accept("b")
     leader.write()
     leader.storage.rewrite(0, [make_gap(doomed, doomed.index, doomed.first_position)], {})
-    leader.group.peer_reachable("c", leader.now)
+    leader.accept("c", doomed.index - 1)
     (message,) = [over_the_wire(one) for peer, one in leader.sent() if peer == "c"]
     assert [one.kind for one in message.entries if one.index == doomed.index] == [GAP]
 

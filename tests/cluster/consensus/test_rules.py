@@ -11,6 +11,7 @@ from allsource.cluster.consensus.messages import (
     AppendReply,
     CommitNotice,
     GroupStatus,
+    Message,
     RequestVote,
     Role,
     TimeoutNow,
@@ -518,10 +519,14 @@ def test_rule_34_a_late_acceptance_ends_no_probe() -> None:
     bench.elect()
     bench.accept("b", 40)
     bench.sent()
+    assert bench.group.leadership is not None
+    sent = bench.group.leadership.progress["b"].next - 1
     bench.group.peer_reachable("b", bench.now)
-    assert [m.prev_index for to, m in bench.sent() if to == "b" and isinstance(m, Append)] == [40]
-    bench.accept("b", 30)
-    assert bench.sent() == [], "the probe behind 40 is still the one message under way"
+    assert [m.prev_index for to, m in bench.sent() if to == "b" and isinstance(m, Append)] == [sent]
+    bench.group.propose(one_append(), 0)
+    for late in (30, 45):
+        bench.accept("b", late)
+        assert bench.sent() == [], "the probe is still the one message under way"
 
 
 def test_a_follower_that_lost_messages_is_probed_again() -> None:
@@ -531,8 +536,82 @@ def test_a_follower_that_lost_messages_is_probed_again() -> None:
     bench.group.propose(one_append(), 0)
     assert [to for to, m in bench.sent() if isinstance(m, Append)] == ["b"]
     bench.group.peer_reachable("b", bench.now)
-    again = [m for to, m in bench.sent() if to == "b" and isinstance(m, Append)]
-    assert [e.index for e in again[0].entries] == [3]
+    assert appends_to_b(bench) == [(3, 0)], "rule 50: the entry may only be late"
+    bench.refuse("b", 2, 1)
+    assert appends_to_b(bench) == [(2, 1)]
+
+
+def appends_to_b(bench: Bench) -> list[tuple[int, int]]:
+    """The `prev_index` and the number of entries of each."""
+    appends = [m for to, m in bench.sent() if to == "b" and isinstance(m, Append)]
+    return [(m.prev_index, len(m.entries) + len(m.records)) for m in appends]
+
+
+@pytest.mark.parametrize("message", [TimeoutNow(0, 1), RequestVote(0, 2, 2, 1, False, True)])
+def test_rule_13_a_peer_that_comes_back_does_not_restart_an_election(message: Message) -> None:
+    """The last heartbeat of a stopped leader can arrive after the EOF of its data connection."""
+    bench = Bench([1])
+    bench.step("b", message)
+    deadline = bench.group.deadline
+    bench.group.peer_reachable("c", bench.now)
+    assert bench.group.deadline == deadline > bench.now
+
+
+def test_rule_51_lost_entries_are_sent_again_and_no_longer_count() -> None:
+    bench = Bench()
+    bench.elect()
+    bench.accept("b")
+    bench.group.propose(one_append(), 0)
+    bench.sent()
+    bench.accept("b")
+    bench.group.peer_reachable("b", bench.now)
+    assert appends_to_b(bench) == [(3, 0)]
+    bench.refuse("b", 1, 0)
+    assert appends_to_b(bench) == [(1, 2)]
+    bench.sync()
+    assert bench.group.commit == 2, "it does not fall, and entry 3 is on one disk only"
+    bench.accept("b")
+    assert bench.group.commit == 3
+
+
+@pytest.mark.parametrize(("rank", "last", "defers"), [(0, 2, True), (2, 2, False), (2, 3, True)])
+def test_rule_49_a_pre_candidate_defers_once_to_a_better_one(rank: int, last: int, defers: bool) -> None:
+    bench = Bench([1])
+    bench.node.place, bench.node.peer_places = 1, {"b": rank}
+    for gives_up in (defers, False):
+        bench.pass_time(bench.group.deadline - bench.now)
+        bench.ask_vote("b", 2, (last, 1), pre=True)
+        assert bench.last_sent() == ("b", VoteReply(0, 2, True, True))
+        assert bench.group.role is (Role.FOLLOWER if gives_up else Role.PRECANDIDATE)
+
+
+@pytest.mark.parametrize(("later_us", "is_granted"), [(100_000, True), (500_000, False)])
+def test_rule_49_a_recent_pre_vote_is_granted_when_the_leader_dies(later_us: int, is_granted: bool) -> None:
+    bench = Bench([1])
+    bench.node.place, bench.node.peer_places = 1, {"b": 0}
+    bench.append("c", 1, (2, 1), [])
+    bench.ask_vote("b", 2, (2, 1), pre=True)
+    assert bench.last_sent() == ("b", VoteReply(0, 1, False, True))
+    bench.group.leader_down("c", bench.now + later_us)
+    assert bench.sent() == [("b", VoteReply(0, 2, True, True))] * is_granted
+    assert (bench.group.term, bench.group.vote) == (1, "")
+
+
+@pytest.mark.parametrize(("lag_ticks", "keeps_pace"), [(1, True), (3, True), (6, False)])
+def test_rule_20_a_follower_keeps_pace_if_it_lags_by_less_than_a_timeout(
+    lag_ticks: int, keeps_pace: bool
+) -> None:
+    bench = Bench()
+    bench.elect()
+    for _ in range(20):
+        index = bench.group.propose(one_append(), 0).index
+        bench.sync()
+        bench.sent()
+        bench.accept("c")
+        bench.accept("b", max(2, index - lag_ticks))
+        bench.pass_time(bench.node.config.suspicion_us // 4)
+    assert bench.group.leadership is not None
+    assert bench.group.leadership.progress["b"].keeps_pace is keeps_pace
 
 
 def test_after_a_probe_the_window_grows_with_the_replies() -> None:
@@ -575,7 +654,10 @@ def test_a_slow_follower_is_sent_nothing_twice() -> None:
     bench.group.beat("b", GroupStatus(0, bench.group.term, "a", 0, 5), bench.now)
     for _ in range(2):
         bench.pass_time(200_000)
-    assert [m.prev_index for to, m in bench.sent() if to == "b" and isinstance(m, Append)] == [4], "lost"
+    assert appends_to_b(bench) == [(6, 0)], "rule 50: silence only causes a question"
+    for index in (5, 6):
+        bench.accept("b", index)
+        assert appends_to_b(bench) == []
 
 
 def test_rule_23_entries_from_disk_wait_for_the_budget() -> None:
