@@ -61,6 +61,7 @@ class Link:
         "cuts",
         "dialing",
         "epoch",
+        "far_us",
         "held",
         "hoard",
         "renewing",
@@ -77,6 +78,7 @@ class Link:
         self.cuts = [0, 0]
         """Faults that cut each lane of this direction now."""
         self.slowness = 1
+        self.far_us = 0
         self.up = False
         """Whether `source` has a data connection to `target`."""
         self.epoch = 0
@@ -105,6 +107,9 @@ class Network:
         self._links = {
             (a.name, b.name): Link(a, b) for a in self._endpoints for b in self._endpoints if a is not b
         }
+        far_us = {node.name: delay for node, delay in zip(endpoints, plan.far_us, strict=False)}
+        for ends, link in self._links.items():
+            link.far_us = max(far_us.get(end, 0) for end in ends)
         self.quiet = False
         """Phase two: messages are no longer lost or duplicated."""
         self.slow_until = 0
@@ -166,7 +171,7 @@ class Network:
     def _delay(self, link: Link) -> int:
         plan = self._plan
         jitter = int(self._world.random.expovariate(1.0) * plan.jitter_us)
-        return (plan.delay_us + jitter) * link.slowness
+        return (plan.delay_us + link.far_us + jitter) * link.slowness
 
     def _arrive(self, link: Link, lane: int, payload: Any, epoch: int, incarnation: int) -> None:
         target = link.target
@@ -244,7 +249,7 @@ class Network:
         link.epoch += 1
         link.arrival[DATA] = 0
         link.source.peer_lost(link.target.name)
-        self._dial_later(link, self._plan.delay_us)
+        self._dial_later(link, self._plan.delay_us + 2 * link.far_us)  # a refusal takes a round trip
 
     def _dial_later(self, link: Link, delay: int) -> None:
         if not link.dialing:

@@ -497,7 +497,8 @@ class SimNode:
         self._sync_since = self.world.now
         disk = self.plan.disk
         jitter = int(self.world.random.expovariate(1.0) * disk.jitter_us)
-        lasts = (disk.sync_us + jitter) * self.sync_factor
+        slow_us = disk.slow_us[self.number] if self.number < len(disk.slow_us) else 0
+        lasts = (disk.sync_us + slow_us + jitter) * self.sync_factor
         number, covered = self._numbers_written, self.disk.unsynced()
         if self._tools.instant_sync:
             self.world.after(0, self.do, self._tell_persisted, number)

@@ -89,6 +89,8 @@ class NetworkPlan:
     reconnect_us: int = 50 * MILLISECOND
     give_up_us: int = 2 * SECOND
     """How long a node keeps a cut connection before it closes it."""
+    far_us: tuple[int, ...] = ()
+    """An additional delay for each of the first nodes. A link has the greater one of its two ends."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +99,8 @@ class DiskPlan:
 
     sync_us: int = 200
     jitter_us: int = 200
+    slow_us: tuple[int, ...] = ()
+    """An additional time for each of the first nodes."""
 
     def is_fast(self, suspicion_us: int) -> bool:
         """Whether no sync will ever make its node look dead."""
