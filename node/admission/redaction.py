@@ -109,7 +109,7 @@ def _readable_records(rights: Rights, outcome: Result | AllsourceError) -> Resul
         return outcome
     commands = [(piece, record_in(piece.chunk)[0]) for piece in outcome.slices]
     slices = [piece for piece, each in commands if each.is_timer_barrier or _may_read(rights, each.stream)]
-    return outcome._replace(slices=tuple(slices))
+    return outcome._replace(slices=tuple(slices), deleted=0)  # a removed record may be of any stream
 
 
 def _readable_events(user: User, outcome: Result | AllsourceError) -> Result | AllsourceError:

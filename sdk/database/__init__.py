@@ -11,6 +11,7 @@ Modules
     appends     orders appends, and batches the small ones
     store       the repository, with the requests that it can serve itself
     pages       pages of events
+    deleted_counts  the deleted events of a read by prefix
     lag         the lag of a group
     listings    the pages that only `export` and searches by id need, and timers
     long_polls  one polling loop for all subscriptions

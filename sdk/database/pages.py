@@ -15,6 +15,7 @@ from functools import cache
 from typing import Any, NamedTuple
 
 from allsource.cluster.protocol.requests import FindEvents, FoundPage
+from allsource.database.deleted_counts import deleted_within
 from allsource.database.store import Store
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.chunks import PLAIN, Chunk
@@ -162,8 +163,15 @@ async def _scan(store: Store, read: PageRead) -> _Scan:
     )
     await store.check_history(read)
     (end, newest, low, high, *metadata), last = rows[0][:7], rows[-1]
+
+    async def deleted_in(lowest: int, highest: int, present: int) -> int:
+        missing = max(0, highest + 1 - lowest - present)
+        if missing and "" not in prefixes:
+            return min(missing, await deleted_within(store, source.partition, lowest, highest, prefixes))
+        return missing
+
     if last["ordinal"] is None:
-        return _Scan(metadata, end, newest, [], 0, max(0, high + 1 - low) if read.limit else 0, 0)
+        return _Scan(metadata, end, newest, [], 0, await deleted_in(low, high, 0) if read.limit else 0, 0)
     events = labelled_events_of([row[_EVENT_AT:] for row in rows])
     number, reached_us = source.number_of(events[-1]), events[-1].timestamp_us
     if not last["wanted"]:
@@ -172,9 +180,10 @@ async def _scan(store: Store, read: PageRead) -> _Scan:
     is_full = forward and len(events) == read.limit
     if last["is_last"] and last["ordinal"] < SCANNED_MAX and not is_full:
         number = high if forward else low  # the remaining numbers are deleted
-    following, covered = (number + 1, number + 1 - low) if forward else (number - 1, high + 1 - number)
+    following, covered = (number + 1, (low, number)) if forward else (number - 1, (number, high))
     next_from = following if low <= following <= high else 0
-    return _Scan(metadata, end, newest, events, next_from, covered - last["ordinal"], reached_us)
+    deleted = await deleted_in(*covered, last["ordinal"])
+    return _Scan(metadata, end, newest, events, next_from, deleted, reached_us)
 
 
 async def page_of(store: Store, read: PageRead) -> tuple[Page, int]:

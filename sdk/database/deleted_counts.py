@@ -1,0 +1,40 @@
+"""Takes the events of other streams out of the `deleted` of a read by prefix.
+
+A page counts the positions that have no row. As on a node, their streams are known until the deduplication
+window has passed. A position of an unknown stream stays counted, so the count is never too low.
+"""
+
+from __future__ import annotations
+
+from allsource.database.store import Store
+from allsource.storage.model.partition import DELETIONS
+from allsource.storage.postgres.deleting import HAS_TYPES
+
+_PARTS_MAX = 10_000
+"""Bounds the work for one page."""
+# The statement counts the missing rows again, because more events may have been deleted since the page.
+# A part can begin before the range, and can end with events that still exist.
+_COUNT = f"""
+    SELECT $3::bigint + 1 - $2::bigint
+        - (SELECT count(*) FROM (
+            SELECT FROM events WHERE partition_id = $1 AND position BETWEEN $2 AND $3 ORDER BY position
+        ) AS present)
+        - coalesce(sum(greatest(0, least($3 + 1, position + event_count, position - first_version + (
+            SELECT version FROM events e WHERE e.stream_id = part.stream_id ORDER BY version LIMIT 1
+        )) - greatest($2, position))), 0)::bigint
+    FROM (
+        (SELECT * FROM deleted_parts WHERE partition_id = $1 AND position < $2
+         ORDER BY position DESC LIMIT 1)
+        UNION ALL
+        (SELECT * FROM deleted_parts WHERE partition_id = $1 AND position BETWEEN $2 AND $3
+         ORDER BY position LIMIT {_PARTS_MAX})) AS part
+    WHERE NOT stream_id ^@ ANY ($4::text[]) AND NOT stream_id ^@ '{DELETIONS}'
+"""
+
+
+async def deleted_within(store: Store, partition: int, first: int, last: int, prefixes: list[str]) -> int:
+    """An upper bound for the deleted events of streams with these prefixes, from `first` to `last`."""
+    if not await store.fetch(HAS_TYPES):  # the schema has no `deleted_parts`
+        return last + 1 - first
+    ((count,),) = await store.fetch(_COUNT, partition, first, last, prefixes)
+    return int(count)
