@@ -24,7 +24,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 from math import inf
@@ -103,6 +103,7 @@ from allsource.storage.postgres.stored_ids import ids_page
 from allsource.storage.postgres.tables import EVENT_COLUMNS, labelled_events_of, labels_column
 from allsource.storage.postgres.target import SCHEMA, ignored_search_path, parse_target
 from allsource.storage.reading.timers import NEVER, QueuePage
+from allsource.storage.subscriptions.searches import LabelErasure, record_erasure
 
 T = TypeVar("T")
 
@@ -425,6 +426,14 @@ class PostgresEventStreamRepository(EventStreamRepository):
         """A client that shares the store may have suspended them."""
         await self._verify_clock()  # a run reads the time next
         return (await self._stored_policies()).in_effect
+
+    async def erase_by_label(self, labels: Iterable[str], *, dry_run: bool = False) -> LabelErasure:
+        """Erase all events that have all the `labels`; see `Client.erase_by_label`."""
+        result = await super().erase_by_label(labels, dry_run=dry_run)
+        if not dry_run:  # unlike the other embedded stores, a database takes imports
+            async with self._call(None, writes=True):
+                await record_erasure(super()._append_own)
+        return result
 
     async def _append_own(self, request: AppendRequest) -> AppendResult:
         """A change of the policies keeps their suspension, as on a node."""

@@ -11,6 +11,8 @@ import pytest
 # Imported before a run replaces `time.time_ns`, which these modules would otherwise keep for good.
 from allsource.cli import database as commands
 from allsource.cli.serve.server import Server
+from allsource.cli.transfer.destination import Destination
+from allsource.cli.transfer.stream_state.erasures import Erasures
 from allsource.client import NewEvent
 from allsource.config.schema import Limits
 from allsource.config.server import ServerSettings
@@ -93,6 +95,12 @@ async def restore_dump(world: World) -> None:
     await steps.start_members(world, running)
 
 
+async def guarded_versions(world: World) -> dict[str, int]:
+    """By stream, the version up to which an erasure by label stops `import --undelete`."""
+    erasures = Erasures(Destination(world.client, len((await world.client.cluster())["partitions"])))
+    return {stream: await erasures.missed_by_label(stream) for stream in world.model.streams}
+
+
 @steps.step(4)
 async def move(world: World) -> None:
     """Let the groups catch up, and move to a cluster. They continue there with the same tables."""
@@ -115,6 +123,7 @@ async def move(world: World) -> None:
     await world.eventually(have_caught_up)
     running = await steps.stop_members(world)
     await steps.wait_until_members_have_left(world)
+    guarded = await guarded_versions(world)
     await world.client.close()
     await world.enter(world.new_cluster())
     await world.run("move", database.target[1], "--dry-run")
@@ -122,6 +131,11 @@ async def move(world: World) -> None:
     [late] = await batches.send(world, [("late", NewEvent.json("T", 1))], database)
     require(late.get("error", {}).get("error") == "store_moved", f"an append after the move gets {late}")
     await database.remove()
+    for stream, version in (await guarded_versions(world)).items():
+        require(
+            version >= guarded[stream], f"the move forgets that an erasure has missed events of {stream}"
+        )
+        world.seen["record of an erasure moved"] += guarded[stream] > 0
 
     model = world.model = replace(world.model, origin=len(world.clusters) - 1, appends={}, cursors=set())
     found = {key_of(event): event.position async for event in world.client.scan()}

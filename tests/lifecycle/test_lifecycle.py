@@ -70,7 +70,7 @@ def test_a_run_begins_on_a_database_and_moves_to_a_cluster() -> None:
         command('order-1', 'first'); command('order-1', 'first'); relay_outbox(True); subscribe('orders');
         break_handler('ledger', 'order-eu-1'); append('order-eu-1', 2); erase('order-eu-1', 3);
         stop_member('ledger', False); append('order-eu-2', 3); set_policy('order-eu-', 'count', False);
-        pass_time(); erase_by_label(0, False); delete('log-2', False); load_states('log-1', 2); export();
+        pass_time(); delete('log-2', False); erase_by_label(0, False); load_states('log-1', 2); export();
         scavenge(); move(); append_everywhere(); remove_policy(0); command('order-1', 'first');
         command('order-2', 'second');
         pass_time(); subscribe('orders')
@@ -80,6 +80,7 @@ def test_a_run_begins_on_a_database_and_moves_to_a_cluster() -> None:
     assert outcome.calls == steps
     assert outcome.seen["timer fired"] == 2
     assert outcome.seen["command repeated"] == 2
+    assert outcome.seen["record of an erasure moved"]
     assert outcome.seen["parked event replayed"] == 4
     assert outcome.seen["event expired"] == 8
     assert outcome.seen["stored error of a removed event"]

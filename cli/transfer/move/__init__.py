@@ -1,11 +1,12 @@
 """`allsource move`: takes the store of a PostgreSQL database to an empty cluster.
 
-    command   the command and its options
-    moving    the steps, and why they have their order
-    source    what the database has beside its events, and what forbids a move
-    preview   what a dry run predicts of the copy
-    groups    creates the consumer groups on the cluster
-    copying   runs `export` and `import`
+    command       the command and its options
+    moving        the steps, and why they have their order
+    source        what the database has beside its events, and what forbids a move
+    preview       what a dry run predicts of the copy
+    groups        creates the consumer groups on the cluster
+    import_marks  the marks that record erasures and kept events for later imports
+    copying       runs `export` and `import`
 
 The guard in the database is in `storage.postgres.moving`.
 """

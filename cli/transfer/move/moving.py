@@ -30,6 +30,7 @@ from allsource.cli.transfer.destination import CALL_S, Destination
 from allsource.cli.transfer.importer.checking import CLOCK_TOLERANCE_US, newest_of
 from allsource.cli.transfer.move.copying import copy_events, copy_timers, exported
 from allsource.cli.transfer.move.groups import MovedGroup
+from allsource.cli.transfer.move.import_marks import import_marks
 from allsource.cli.transfer.move.preview import preview_copy
 from allsource.cli.transfer.move.source import Obstacle, Source
 from allsource.client import Client
@@ -196,7 +197,9 @@ class _Moving:
         await _record(store, move, replace(move, stage="done"))
 
     async def _copy_marks(self, source: Source, choice: str | None) -> None:
-        for partition, marks in enumerate(source.marks_to_copy(self.cluster.partitions, choice)):
+        unchanged = source.marks_to_copy(self.cluster.partitions, choice)
+        for_imports = await import_marks(self.store, self.cluster.partitions)
+        for partition, marks in (*enumerate(unchanged), *enumerate(for_imports)):
             marks.sort()  # a repeat must send the same appends
             for at in range(0, len(marks), MARKS_MAX):
                 # `keep_times`: the partition must still accept the old times of the events.

@@ -20,7 +20,8 @@ from allsource.storage.model.stream_names.groups import mark_of_group, own_table
 _OUTBOX = "outbox:"
 _MARKS = "SELECT partition_id, name, position, generation FROM marks WHERE NOT name ^@ ANY ($1::text[])"
 _REBUILT_MARKS = [SYSTEM_PREFIX, "import:", "allsource:", f"{_OUTBOX}at:"]
-"""The prefixes of the marks that the cluster, the import and the relay set again by themselves."""
+"""The prefixes of the marks that the cluster, the import and the relay set again by themselves, or that
+`import_marks` copies."""
 _SCHEMAS_WITH_OUTBOX = """
     SELECT relnamespace::regnamespace::text FROM pg_class
     WHERE relname IN ('allsource_outbox', 'allsource_outbox_relay') AND relkind = 'r'
@@ -146,7 +147,8 @@ class Source(NamedTuple):
         transient = {
             f"has {pluralize(len(group.members), 'running member')}: stop the workers": group.members,
             f"has {pluralize(group.lag, 'unhandled event')}: {'resume it, and ' if group.paused else ''}"
-            "let a worker catch up, or delete the group": group.lag,
+            "let a worker catch up, or delete the group. Stop `allsource serve` first, because it fires"
+            " timers": group.lag,
         }
         lasting = {
             f"has {pluralize(group.parked, 'parked event')}: replay or discard each": group.parked,

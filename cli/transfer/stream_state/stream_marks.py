@@ -24,21 +24,31 @@ from allsource.storage.model.deletion.deletions import Ranges
 from allsource.storage.model.deletion.erasure_archive import masks
 from allsource.storage.model.partition import partition_of
 
-_MarkKind = Literal["kept", "spared", "erased"]
+MarkKind = Literal["kept", "spared", "erased"]
 LAST = "/last"
 _BLOCKS_MAX = 100
 """The most bitmaps for one removal. A larger one sets the `erased` mark of the whole stream."""
 
 
-async def stream_mark(destination: Destination, kind: _MarkKind, stream: str, suffix: str = "") -> Mark:
+def mark_prefix(kind: MarkKind) -> str:
+    """The beginning of the names of these marks."""
+    return f"import:{kind}/"
+
+
+def stream_digest(stream: str) -> str:
+    """What stands for the stream in a mark's name."""
+    return blake2b(stream.encode(), digest_size=12).hexdigest()
+
+
+async def stream_mark(destination: Destination, kind: MarkKind, stream: str, suffix: str = "") -> Mark:
     """Read a mark. Its `position` is the recorded version; 0 if there is none, or access is denied."""
-    name = f"import:{kind}/{blake2b(stream.encode(), digest_size=12).hexdigest()}{suffix}"
+    name = mark_prefix(kind) + stream_digest(stream) + suffix
     with suppress(AccessDenied):
         return await destination.mark(partition_of(stream, destination.partitions), name)
     return Mark(name, position=0, generation=0)
 
 
-async def advance_mark(destination: Destination, kind: _MarkKind, removal: Removal, version: int) -> bool:
+async def advance_mark(destination: Destination, kind: MarkKind, removal: Removal, version: int) -> bool:
     """Raise the mark of the removal's stream to this version. Returns False if the cluster rejects that."""
     mark = await stream_mark(destination, kind, removal.stream)
     return await _advance(destination, removal, [(mark, version)])

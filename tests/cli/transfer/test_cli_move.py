@@ -29,10 +29,13 @@ from allsource.cli.transfer.exporter import export
 from allsource.cli.transfer.importer.storing import Storing
 from allsource.cli.transfer.move import moving
 from allsource.cli.transfer.move.groups import MovedGroup
+from allsource.cli.transfer.stream_state.stream_marks import stream_digest
 from allsource.outbox import Outbox
 from allsource.outbox.schema import CREATE
 from allsource.outbox.term import _is_rejection
+from allsource.storage.model.deletion.deletions import LABEL_ERASURE_MARK
 from allsource.storage.model.errors import HistoryChanged, Rejected
+from allsource.storage.model.partition import partition_of
 from allsource.storage.model.stream_names.groups import scope_mark, scope_of
 from allsource.storage.postgres.target import parse_target
 from allsource.storage.repository import open_repository
@@ -199,6 +202,63 @@ def test_a_move_keeps_the_ids_that_an_import_has_kept(source, start):
     assert cluster.load("--skip-deleted").startswith("0 events imported")
     cluster.file.unlink()
     assert "--keep-ids" in cluster.export()
+
+
+def test_erased_data_stays_away_after_a_move(source, start, tmp_path):
+    """Each stream loses its data in another way, and has an export from before that."""
+    other, db, private = start(), source.db, partial(NewEvent.json, "T", "private")
+    streams = ["by-label", "truncated-twice", "erased-first", "deleted-first", "by-import", "timed"]
+    for stream in streams[:4]:
+        db.append(stream, private(), labels=["customer:7"] if stream in streams[:2] else [])
+    db.append("timed", [], timers=[Timer("t", timedelta(days=1), private(), ["customer:7"])])
+    source.add("by-import", 0)
+    other.db.append("by-import", private())
+    other.export()
+    source.load("--behind")
+    for stream in streams:
+        assert source.run("export", tmp_path / stream, "--prefix", stream)[0] == 0
+    db.erase("erased-first")
+    for stream in ("by-label", "erased-first", "deleted-first", "by-import"):
+        db.delete(stream)
+    db.truncate("truncated-twice", before=2)
+    db.erase("deleted-first")
+    other.db.erase("by-import")
+    other.export()
+    source.load("--behind", "--skip-deleted")
+    db.erase_by_label(["customer:7"])
+    for stream in ("truncated-twice", *(f"s-{n}" for n in range(8))):
+        source.add(stream, 9)
+    db.truncate("truncated-twice", before=3)
+    cluster = start(3)
+
+    interrupted(source, cluster, moving, "copy_events")
+    move(source, cluster, "--marks", "drop")
+
+    printed = {stream: cluster.run("import", tmp_path / stream, "--undelete")[1] for stream in streams}
+    assert [event.stream for event in cluster.db.scan() if b"private" in event.data] == []
+    assert list(cluster.db.scan_timers()) == []
+    stopped = [stream for stream in streams if "--undelete-unverified" in printed[stream]]
+    assert stopped == ["by-label", "truncated-twice", "by-import"]
+
+
+async def test_a_repository_in_a_database_records_an_erasure_by_label(own_url):
+    async with open_repository(own_url) as events:
+        for dry_run in (True, False):
+            await events.erase_by_label(["customer:7"], dry_run=dry_run)
+            assert bool((await events.read_mark(0, LABEL_ERASURE_MARK)).position) != dry_run
+
+
+def test_the_marks_of_imports_follow_their_streams(source, start):
+    cluster, marks = start(3), []
+    source.db.delete("s-1")
+    for stream in ("s-0", "s-1", "s-2", "absent"):
+        for form in ("kept/{}", "spared/{}", "erased/{}", "erased/{}/last", "erased/{}/0"):
+            mark = Mark("import:" + form.format(stream_digest(stream)), len(marks) + 1, 1)
+            source.db.move_marks(partition_of(stream, PARTITIONS), [mark])
+            marks.append((partition_of(stream, 3), mark))
+    move(source, cluster)
+    for partition, mark in marks:
+        assert cluster.db.read_mark(partition, mark.name).position == mark.position
 
 
 def test_a_repeat_finishes_a_move_that_ends_at_each_step(source, start, model):
