@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Coroutine, Sequence
 from contextlib import aclosing
 from datetime import datetime
@@ -18,6 +19,7 @@ from allsource.cli.targets import Target, target_options
 from allsource.client import Event, LabelErasure, NotFound
 from allsource.client.client import record_label_erasure, search_id, store_timer_barriers
 from allsource.storage.model.printable import pluralize, printable
+from allsource.storage.subscriptions.searches import ERASURE_LOG, remaining_timers_warning
 
 _ENDED_TIMERS_SKIPPED = (
     "warning: `scavenge --wait` and `backup prune` will not report copies of cancelled and replaced timers."
@@ -145,10 +147,11 @@ def erase_by_label(
             "warning: this user may not read all streams. The other streams were not searched, and their"
             " events keep their data and labels"
         )
+    _warn_of_timers(result, known={})
     if is_needed:
         if not yes:
             confirm("This cannot be undone. Proceed?")
-        result = _carry_out(erase(dry_run=False))
+        result = _carry_out(erase(dry_run=False), planned=result)
     elif not dry_run:
         run_loop(cover_the_rest())
     if as_json:
@@ -157,6 +160,7 @@ def erase_by_label(
             "events": result.events,
             "streams": streams,
             **({"timers": result.timers} if result.timers else {}),
+            **({"remaining_timers": result.remaining_timers} if result.remaining_timers else {}),
         }
         echo_json({"operation": "erase", "dry_run": dry_run, **counts, "restricted": result.is_restricted})
     elif is_needed:
@@ -166,15 +170,24 @@ def erase_by_label(
     return 0
 
 
-def _carry_out(erasure: Coroutine[Any, Any, LabelErasure]) -> LabelErasure:
+def _carry_out(erasure: Coroutine[Any, Any, LabelErasure], planned: LabelErasure) -> LabelErasure:
+    ERASURE_LOG.addHandler(silent := logging.NullHandler())  # the command prints the warning itself
     try:
         result = run_loop(erasure)
     except KeyboardInterrupt:
         note("allsource: some of the events may have been erased; run the command again for the rest")
         raise
+    finally:
+        ERASURE_LOG.removeHandler(silent)
+    _warn_of_timers(result, known=planned.remaining_timers)
     if result.skips_ended_timers:
         note(_ENDED_TIMERS_SKIPPED)
     return result
+
+
+def _warn_of_timers(erasure: LabelErasure, known: dict[str, int]) -> None:
+    if erasure.remaining_timers and erasure.remaining_timers != known:
+        note(f"warning: {remaining_timers_warning(erasure.remaining_timers)}")
 
 
 async def erase_ended_timers(target: Target, tag: str | None = None) -> None:

@@ -79,6 +79,10 @@ _Restricted = Annotated[
         extra_json_schema=schemas.ONLY_TRUE,
     ),
 ]
+_RemainingTimers = Annotated[
+    dict[str, int],
+    Meta(description="For each affected stream, the number of pending timers that lack the labels."),
+]
 _SkipsEndedTimers = Annotated[
     bool,
     Meta(
@@ -114,6 +118,7 @@ class ErasedByLabel(TypedDict):
     timers: NotRequired[Annotated[int, Meta(ge=1, description="The number of cancelled timers.")]]
     restricted: NotRequired[_Restricted]
     skips_ended_timers: NotRequired[_SkipsEndedTimers]
+    remaining_timers: NotRequired[_RemainingTimers]
 
 
 async def _store_receipt(slot: ReceiptSlot, erased: LabelErasure) -> None:
@@ -234,6 +239,8 @@ class LabelRoutes(ServiceRoutes):
         }
         if erased.timers:
             result["timers"] = erased.timers
+        if erased.remaining_timers:
+            result["remaining_timers"] = erased.remaining_timers
         if erased.is_restricted:
             result["restricted"] = True
         if erased.skips_ended_timers:

@@ -7,9 +7,11 @@ ends the search, so a result never lacks the events of an unavailable partition.
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
+from array import array
 from collections import Counter
-from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TypeAlias
@@ -57,6 +59,8 @@ from allsource.storage.model.reads.pages import ReadTag
 from allsource.storage.model.timers import PendingTimer
 
 PAGE_EVENTS = 1000
+ERASURE_LOG = logging.getLogger("allsource.erasure")
+_STREAMS_SHOWN = 5
 
 Fetch: TypeAlias = Callable[[Search], Awaitable[Found]]
 """Reads one page."""
@@ -111,12 +115,16 @@ class LabelErasure:
     number of pending timers with the labels, which are cancelled. `skips_ended_timers` means that the data
     of ended timers does not count as erased, because the user lacks the role `delete` or a node runs 0.4.
     Repeat the erasure when that has changed.
+
+    `remaining_timers` has, for each affected stream, the number of pending timers that lack the labels.
+    They will fire, so cancel those that hold the erased data. The erasure logs a warning about them.
     """
 
     streams: dict[str, int]
     is_restricted: bool = False
     timers: int = 0
     skips_ended_timers: bool = field(default=False, compare=False)
+    remaining_timers: dict[str, int] = field(default_factory=dict, compare=False)
 
     @property
     def events(self) -> int:
@@ -145,6 +153,41 @@ class _Removals:
             raise
 
 
+class _PendingTimers:
+    """The pending timers of a store, divided by whether they have all the labels."""
+
+    def __init__(self, labels: Iterable[str]) -> None:
+        self._labels = set(labels)
+        self.labelled: Counter[str] = Counter()
+        """By stream."""
+        self._others = array("q")
+        """The hash of each other timer's stream. A store can have too many to keep the names."""
+
+    async def read(self, timers: AsyncIterable[PendingTimer]) -> None:
+        async for timer in timers:
+            if self._labels.issubset(timer.labels):
+                self.labelled[timer.stream] += 1
+            else:
+                self._others.append(hash(timer.stream))
+
+    def remaining_in(self, streams: Iterable[str]) -> dict[str, int]:
+        """Count the other timers of these streams, and of those with a labelled timer."""
+        names = {hash(stream): stream for stream in (*streams, *self.labelled)}
+        return dict(sorted(Counter(filter(None, map(names.get, self._others))).items()))
+
+
+def remaining_timers_warning(remaining: dict[str, int]) -> str:
+    """The warning about `LabelErasure.remaining_timers`. It omits the labels, which are erased."""
+    streams = ", ".join(map(repr, list(remaining)[:_STREAMS_SHOWN]))
+    if len(remaining) > _STREAMS_SHOWN:
+        streams += f" and {pluralize(len(remaining) - _STREAMS_SHOWN, 'more stream')}"
+    return (
+        f"the erasure leaves {pluralize(sum(remaining.values()), 'pending timer')} without its labels in"
+        f" {streams}. A timer that holds the erased data will append it again. List the timers with"
+        " `allsource timers STREAM`, and cancel such a timer"
+    )
+
+
 async def erase_by_label(
     first: FindEvents,
     partition_count: int,
@@ -161,8 +204,9 @@ async def erase_by_label(
     Nothing is erased until the search is complete and the user is known to have the grant for each stream.
     An erased event has no labels, so a repeated call finds exactly what an interrupted one has left.
     """
-    labels = set(first.labels)
-    pending = Counter([timer.stream async for timer in timers if labels.issubset(timer.labels)])
+    all_timers = _PendingTimers(first.labels)
+    await all_timers.read(timers)
+    pending = all_timers.labelled
     versions, is_restricted = await _versions_found(first, partition_count, fetch)
     planned = {stream: len(versions[stream]) for stream in sorted(versions)}
 
@@ -171,8 +215,10 @@ async def erase_by_label(
             await remove(erasure(stream, [1], NEVER_MET))
 
     await for_each({*planned, *pending}, check_grant)
+    remaining = all_timers.remaining_in(planned)
     if dry_run:
-        return LabelErasure(planned, is_restricted, pending.total())
+        return LabelErasure(planned, is_restricted, pending.total(), remaining_timers=remaining)
+    _warn_of_timers(remaining)  # now, because a repeated call does not find the streams that are done
     erased: Counter[str] = Counter()
     refusals: list[AllsourceError] = []
     removals = _Removals(remove)
@@ -202,7 +248,14 @@ async def erase_by_label(
     if append is not None:
         await record_erasure(append)
     is_covered = await erase_ended_timers(remove, partition_count)
-    return LabelErasure(dict(sorted(erased.items())), is_restricted, pending.total(), not is_covered)
+    return LabelErasure(
+        dict(sorted(erased.items())), is_restricted, pending.total(), not is_covered, remaining
+    )
+
+
+def _warn_of_timers(remaining: dict[str, int]) -> None:
+    if remaining:
+        ERASURE_LOG.warning(remaining_timers_warning(remaining))
 
 
 async def record_erasure(append: Append) -> None:

@@ -1,11 +1,12 @@
-"""An erasure by label records its time, for `import --undelete`."""
+"""An erasure by label records its time, for `import --undelete`, and reports the timers that it leaves."""
 
+from datetime import timedelta
 from unittest.mock import AsyncMock
 
 import aiohttp
 import pytest
 
-from allsource import open_repository
+from allsource import NewEvent, Timer, open_repository
 from allsource.client import Client, MarkRefused, OutcomeUnknown, Unavailable
 from allsource.storage.model.deletion.deletions import LABEL_ERASURE_MARK
 from allsource.storage.subscriptions.searches import record_erasure
@@ -45,3 +46,25 @@ async def test_the_other_interfaces_record_it(through):
                 await events.erase_by_label(["customer:7"])
         async with node.client() as client:
             assert (await client.read_mark(0, LABEL_ERASURE_MARK)).position
+
+
+async def test_it_warns_of_the_other_timers_in_the_affected_streams(caplog):
+    def timer(name, *labels):
+        return Timer(name, timedelta(days=1), NewEvent.json("T", "private"), labels)
+
+    with MemoryNode(partitions=2) as node:
+        async with node.client() as client:
+            label = "customer:7"
+            await client.append(
+                "a", NewEvent.json("T"), labels=[label], timers=[timer("x"), timer("y", "z")]
+            )
+            await client.append("b", [], timers=[timer("x", label), timer("y")])
+            await client.append("covered", [], timers=[timer("x", label)])
+            await client.append("unrelated", [], timers=[timer("x")])
+            for dry_run in (True, False):
+                erased = await client.erase_by_label([label], dry_run=dry_run)
+                assert (erased.timers, erased.remaining_timers) == (2, {"a": 2, "b": 1})
+            assert len([each async for each in client.scan_timers()]) == 4
+    [warning] = [record.getMessage() for record in caplog.records if record.name == "allsource.erasure"]
+    assert "'a', 'b'" in warning
+    assert label not in warning

@@ -417,6 +417,10 @@ async def erase_by_label(world: World, which: int, is_shared: bool) -> None:
     only_if(labelled)
     label = labelled[which % len(labelled)].labels[-1 if is_shared else 0]
     events = [event for event in labelled if label in event.labels]
+    others = {stream for stream, timer in world.model.timers.items() if label not in timer.labels}
+    planned = await world.client.erase_by_label([label], dry_run=True)
+    left = planned.remaining_timers.keys()
+    require(left == others & planned.streams.keys(), f"the erasure warns of the timers of {sorted(left)}")
     await remove(world, events, "erase", "--label", label)
     for stream in [stream for stream, timer in world.model.timers.items() if label in timer.labels]:
         timers.note_removed(world, stream)

@@ -698,6 +698,10 @@ export interface components {
              * @description The number of events.
              */
             events: number;
+            /** @description For each affected stream, the number of pending timers that lack the labels. */
+            remaining_timers?: {
+                [key: string]: number;
+            };
             /** @description The caller may not read all streams, and the others were not searched. */
             restricted?: boolean;
             /** @description Ended timers are not covered: the caller may delete nothing, or a node runs 0.4. */

@@ -21,6 +21,8 @@ export interface LabelErasure {
   restricted: boolean;
   /** Present if ended timers are not covered: the user may delete nothing, or a node runs 0.4. */
   skipsEndedTimers?: true;
+  /** Present if affected streams keep pending timers that lack the labels: their number for each stream. */
+  remainingTimers?: Record<string, number>;
 }
 
 export async function eraseByLabel(transport: Transport, labels: string[], options: EraseByLabelOptions) {
@@ -36,6 +38,7 @@ export async function eraseByLabel(transport: Transport, labels: string[], optio
 
 function erasureOf(erased: Schemas["ErasedByLabel"]): LabelErasure {
   const { events, streams, timers = 0, restricted = false } = erased;
-  const erasure = { events, streams, timers, restricted };
+  const erasure: LabelErasure = { events, streams, timers, restricted };
+  if (erased.remaining_timers) erasure.remainingTimers = erased.remaining_timers;
   return erased.skips_ended_timers ? { ...erasure, skipsEndedTimers: true } : erasure;
 }

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import AsyncIterator
+from datetime import timedelta
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -12,7 +13,7 @@ import aiohttp
 import msgpack
 import pytest
 
-from allsource.client import AccessDenied, Client, InvalidRequest, NewEvent, NotFound, Unavailable
+from allsource.client import AccessDenied, Client, InvalidRequest, NewEvent, NotFound, Timer, Unavailable
 from allsource.cluster.protocol.requests import FindEvents, FoundPage, ReadTag, TagPage
 from allsource.config.schema import AuthSettings
 from allsource.node.http.identity import Identity
@@ -180,6 +181,33 @@ async def test_the_copy_of_a_restricted_erasure_is_restricted(shop: Shop, monkey
     for events in (3, 0):
         _, result = await shop.ask("/v1/erasures", {"labels": [LABEL]}, "orders")
         assert (result["events"], result["restricted"]) == (events, True)
+
+
+async def test_an_erasure_counts_the_pending_timers_that_it_leaves(shop: Shop) -> None:
+    await shop.client.append("order-1", [], timers=[Timer("t", timedelta(days=1), NewEvent.json("T"))])
+    assert (await shop.ask("/v1/erasures", {"labels": [LABEL]}))[1]["remaining_timers"] == {"order-1": 1}
+
+
+@pytest.mark.regression
+async def test_a_page_counts_only_the_deleted_events_that_the_user_may_read(shop: Shop) -> None:
+    for stream in ("order-{x}", "invoice-{x}", "seat-{x}"):
+        end = await shop.client.append(stream, [NewEvent.json("T") for _ in range(4)])
+    for before in (2, 4):  # the second record supersedes the first
+        await shop.client.truncate("invoice-{x}", before=before)
+    await shop.client.delete("seat-{x}")
+    await shop.client.truncate("order-{x}", before=3)
+
+    async def deleted(path: str, user: str, **query: Any) -> int:
+        status, page = await shop.ask(path, user=user, **query)
+        assert status == 200, page
+        return page.get("deleted", 0)
+
+    assert (await deleted("/v1/log", "orders", prefix="order-"), await deleted("/v1/log", "ada")) == (2, 9)
+    path = f"/v1/partitions/{end.partition}/events"
+    for offset in range(12):
+        query = {"prefix": "order-", "from": end.first_position - 8 + offset}
+        assert await deleted(path, "orders", **query) == max(0, 2 - offset)
+        assert await deleted(path, "orders", **query, direction="backward") == min(2, offset + 1)
 
 
 async def test_an_erasure_says_if_it_leaves_ended_timers(shop: Shop) -> None:
