@@ -14,7 +14,12 @@ from typing import Any, TypeVar
 
 import click
 
+from allsource.cli.database_rules import NODE_VARIABLE
+from allsource.cli.output import note
+from allsource.config.load import ConfigFault, load_settings
 from allsource.config.pipes import kept
+from allsource.config.server import lists_nodes
+from allsource.config.values import written_address
 
 CONFIG_VARIABLE = "ALLSOURCE_CONFIG"
 LOCAL_CONFIG = Path("allsource.yaml")
@@ -60,6 +65,31 @@ def require_config(argument: str = "--config FILE") -> Path:
     return path
 
 
+def config_without_node() -> Path:
+    """`require_config` for a command that has no `--node`. Warns if the variable for that option names
+    another store. Its value may contain a password."""
+    file = require_config()
+    if nodes := set(os.environ.get(NODE_VARIABLE, "").replace(",", " ").split()):
+        listed = addresses_in(file)
+        if listed is None or (listed and not nodes <= listed):  # the file of `serve` names no store
+            note(
+                f"allsource: warning: ignoring ${NODE_VARIABLE}, because this command needs a config file."
+                f" It uses {file}; to choose one, pass --config"
+            )
+    return file
+
+
+def addresses_in(file: Path) -> set[str] | None:
+    """The addresses of a config file's nodes, or None if they are unknown."""
+    if not file.is_file():  # a pipe can be read only once
+        return None
+    try:
+        nodes = load_settings(file, as_client=True).nodes if lists_nodes(file) else ()
+    except ConfigFault:
+        return None
+    return {written_address(node.host, node.port) for node in nodes}
+
+
 def _problem_with(path: Path) -> str:
     if path.is_dir():
         return "is a directory"
@@ -72,7 +102,9 @@ def given_or_default(context: click.Context, parameter: click.Parameter, given: 
     """A click callback that replaces an omitted config file with the default one."""
     if given is not None or context.resilient_parsing:
         return given
-    return require_config()
+    # A node is no client, and its standard error is a log.
+    is_node = context.info_name == "node" and context.parent is context.find_root()
+    return require_config() if is_node else config_without_node()
 
 
 class _OptionalFile(click.Path):

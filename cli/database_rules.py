@@ -19,6 +19,7 @@ ONLY_READ = frozenset(
     }
 )
 """These commands, and all with `--dry-run`, get read-only sessions."""
+_ONLY_READ_NODES = frozenset({"backup", "backup create", "backup status", "checkpoint list"})
 
 _NO_PROCESS = "A database needs no node: pass its address to `Client`, or to `allsource serve`"
 _DUMP = "Back up a database with pg_dump"
@@ -64,6 +65,14 @@ def only_reads() -> bool:
     if (context := click.get_current_context(silent=True)) is None:
         return False
     return _name_of(context) in ONLY_READ or bool(context.params.get("dry_run"))
+
+
+def changes_store() -> bool:
+    """Whether the running command may change the store that it has selected."""
+    if (context := click.get_current_context(silent=True)) is None:
+        return False
+    lists_checkpoints = _name_of(context) == "checkpoint" and context.params["name"] is None
+    return not (only_reads() or lists_checkpoints or _name_of(context) in _ONLY_READ_NODES)
 
 
 def needs_cluster() -> bool:

@@ -2,6 +2,7 @@
 
 - A command that reads a config file takes `--config` (`config_file`, `targets`).
 - A command that asks before a change takes `--yes` to skip the question, and `--dry-run` to stop before it.
+- A command that may change a store names it, and warns of a target that it ignores (`targets`).
 - `--json` prints the result for programs.
 - A word that looks like a subcommand never becomes the name of something that a command creates.
 - A prefix or a tag is literal, and the user is told when it looks like a pattern.

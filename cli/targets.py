@@ -2,7 +2,7 @@
 
 `--config FILE` selects the cluster by its config file, and `--node HOST:PORT` by a node's peer port. The
 default is `$ALLSOURCE_NODE`, then the file that `config_file` finds. `--node postgresql://...` selects a
-database instead.
+database instead. A command that may change the store names it on standard error.
 
 The caller authenticates with an access token or the client secret (from `--secret-file` or the
 environment), or with a certificate. Without these, the secrets in the config file are used.
@@ -21,9 +21,9 @@ from typing import Any, NamedTuple
 
 import click
 
-from allsource.cli.config_file import CONFIG_HELP, EXISTING_FILE, find_config, require_config
+from allsource.cli.config_file import CONFIG_HELP, EXISTING_FILE, addresses_in, find_config, require_config
 from allsource.cli.config_file import DEFAULT_CONFIG as DEFAULT_CONFIG
-from allsource.cli.database_rules import CREATE_A_STORE, needs_cluster, only_reads
+from allsource.cli.database_rules import CREATE_A_STORE, changes_store, needs_cluster, only_reads
 from allsource.cli.database_rules import NODE_VARIABLE as NODE_VARIABLE
 from allsource.cli.loop import run_loop
 from allsource.cli.output import note
@@ -33,7 +33,7 @@ from allsource.client.arguments import database_of, seeds
 from allsource.client.client import without_maintenance
 from allsource.config.load import ConfigFault, load_settings
 from allsource.config.schema import Settings
-from allsource.config.server import is_server_file, lists_nodes
+from allsource.config.server import is_server_file
 from allsource.config.text_file import NotText, read_text_file, trimmed
 from allsource.config.values import written_address
 from allsource.storage.model.errors import InvalidRequest
@@ -44,6 +44,7 @@ _NAMES_DATABASE = re.compile(r"^[\w+]+:|(?:^|\s)(?:host|hostaddr|dbname|service)
 """Distinguishes a connection string from other text of the form `key=value`."""
 _WITH_UNIT = re.compile(r"([0-9]*\.?[0-9]+) ?(ms|s|secs?|seconds?|m|mins?|minutes?|h|hours?)")
 _SECONDS = {"s": 1, "m": 60, "h": 3600}
+_ADDRESSES_SHOWN = 3
 
 
 class DurationOption(click.FloatRange):
@@ -96,11 +97,24 @@ class Target:
     """How to reach the HTTP API."""
     http_addresses: tuple[str, ...] = ()
     """The HTTP ports of those nodes that a config file lists."""
+    cluster_name: str = ""
+    """Empty without a config file."""
 
     @property
     def database(self) -> str:
         """The connection string if the store is a PostgreSQL database, else "". Never print it."""
         return database_of(self.addresses)
+
+    @property
+    def description(self) -> str:
+        """The store as messages name it, without a password."""
+        if self.database:
+            from allsource.storage.postgres.target import parse_target  # other targets need no storage code
+
+            return parse_target(self.database).description
+        cluster = f"cluster {self.cluster_name!r}" if self.cluster_name else "the cluster"
+        more = ", ..." if len(self.addresses) > _ADDRESSES_SHOWN else ""
+        return f"{cluster} at {', '.join(self.addresses[:_ADDRESSES_SHOWN])}{more}"
 
     def connect(self) -> Client:
         """A client that fires no timers; use it as an async context manager."""
@@ -120,6 +134,22 @@ class Target:
 def connect(settings: Settings) -> Client:
     """A client for the cluster with these settings; use it as an async context manager."""
     return _target_of(settings).connect()
+
+
+def name_store(store: Target | Settings) -> None:
+    """Say which store the running command has selected, if it may change that store."""
+    if isinstance(store, Settings):
+        store = Target(_addresses_of(store), "", cluster_name=store.cluster_name)
+    if changes_store():
+        note(f"allsource: using {store.description}")
+
+
+def name_store_of(client: Client) -> None:
+    """`name_store` for an application's client. Warns if the variable has another address."""
+    addresses = tuple(written_address(*seed) for seed in client._seeds) or (client._database,)
+    if not set(nodes_in_environment()) <= set(addresses):
+        note(f"allsource: warning: ignoring ${NODE_VARIABLE}, because the application selects the store")
+    name_store(Target(addresses, ""))
 
 
 def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -172,6 +202,8 @@ def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
         if config is None and not nodes:
             config, nodes = _default_store(is_cluster=needs_cluster() or any((secret_file, ca, cert, key)))
         target = find_target(config, nodes, secret_file, timeout, TlsFiles(ca, cert, key))
+        if "log_format" not in options:  # a command with a log names the store there
+            name_store(target)
         if target.database and not _may_create_store():
             from allsource.cli.database import require_store  # other targets need no storage code
 
@@ -197,7 +229,7 @@ def _default_store(*, is_cluster: bool) -> tuple[Path | None, tuple[str, ...]]:
         return None, ()
     if (file := find_config()) is None:
         return None, nodes
-    listed = _addresses_in(file)
+    listed = addresses_in(file)
     if listed is not None and set(nodes) <= listed:
         return file, nodes  # the file has the secret and the TLS settings of these nodes
     if listed is None or listed:
@@ -214,17 +246,6 @@ def _why_unusable(nodes: tuple[str, ...], *, is_cluster: bool) -> str:
     except InvalidRequest:
         return "it is neither HOST:PORT nor postgresql://USER@HOST/DATABASE"
     return ""
-
-
-def _addresses_in(file: Path) -> set[str] | None:
-    """The addresses of a config file's nodes, or None if they are unknown."""
-    if not file.is_file():  # a pipe can be read only once
-        return None
-    try:
-        nodes = load_settings(file, as_client=True).nodes if lists_nodes(file) else ()
-    except ConfigFault:
-        return None
-    return {written_address(node.host, node.port) for node in nodes}
 
 
 def _may_create_store() -> bool:
@@ -279,6 +300,7 @@ def find_target(
         timeout_s,
         web,
         tuple(http[address] for address in nodes or http if address in http),
+        known.cluster_name if known else "",
     )
 
 
@@ -310,9 +332,17 @@ def _target_in(config: Path) -> Target:
     )
 
 
+def _addresses_of(settings: Settings) -> tuple[str, ...]:
+    return tuple(written_address(node.host, node.port) for node in settings.nodes)
+
+
 def _target_of(settings: Settings) -> Target:
-    addresses = tuple(written_address(node.host, node.port) for node in settings.nodes)
     http = tuple(written_address(node.host, node.http_port) for node in settings.nodes)
     return Target(
-        addresses, settings.client_secret, settings.cluster_id, web=web_of(settings), http_addresses=http
+        _addresses_of(settings),
+        settings.client_secret,
+        settings.cluster_id,
+        web=web_of(settings),
+        http_addresses=http,
+        cluster_name=settings.cluster_name,
     )

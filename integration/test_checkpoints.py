@@ -13,6 +13,7 @@ from allsource.node.replica.exit import EXIT_STORAGE
 from allsource.storage.repository import open_repository
 from integration.harness import Clusters, append_body, ask, end, faults, wait_for, written_to
 from tests.support.checkpoint_commands import allsource, copy_of
+from tests.support.store_names import after_store_names
 
 SEED = 20261123
 
@@ -81,7 +82,7 @@ async def test_a_node_starts_from_its_own_directory_only(clusters: Clusters) -> 
     assert {node_id: one["ok"] for node_id, one in answers.items()} == {"n1": False, "n2": True, "n3": True}
     assert answers["n1"]["error"] == "unreachable"
     two = await allsource("checkpoint", "--config", cluster.config, "again", "--on", "n2", "--on", "n3")
-    assert (two.returncode, two.stderr, len(two.stdout.splitlines())) == (0, "", 3)
+    assert (two.returncode, after_store_names(two.stderr), len(two.stdout.splitlines())) == (0, "", 3)
 
     kept = store.with_name("kept")
     store.rename(kept)

@@ -20,6 +20,7 @@ from allsource.storage.model.partition import partition_of
 from integration.harness import Clusters, append_body, ask
 from tests.support.command_line import ALLSOURCE, allsource, exists, launched
 from tests.support.samples import slow_after
+from tests.support.store_names import after_store_names
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
@@ -111,7 +112,7 @@ async def test_append_read_and_status_in_text_and_json(one: ClusterProcess) -> N
     conflict = run("append", "s", "4", "--expected-version", "1")
     assert (conflict.returncode, conflict.stdout) == (1, "")
     assert "expected 1, got 3" in conflict.stderr
-    assert len(conflict.stderr.splitlines()) == 1
+    assert len(after_store_names(conflict.stderr).splitlines()) == 1
 
     read = run("read", "s", "--json")
     events = [json.loads(line) for line in read.stdout.splitlines()]

@@ -25,7 +25,7 @@ from allsource.cli.init.files import found_or_temporary_config
 from allsource.cli.loop import run_loop
 from allsource.cli.numbers import show_ms, show_rate
 from allsource.cli.output import echo, echo_json, echo_table, markdown_table, note, say
-from allsource.cli.targets import DurationOption, connect
+from allsource.cli.targets import DurationOption, connect, name_store
 from allsource.config.backends import BACKENDS
 from allsource.config.load import load_settings
 from allsource.config.resources import usable_cores
@@ -170,6 +170,7 @@ def bench(  # noqa: C901, PLR0913, PLR0917
     with contextlib.ExitStack() as stack:
         config = stack.enter_context(found_or_temporary_config(config, running=running))
         if running:
+            name_store(load_settings(config))
             path, place = config, Path(stack.enter_context(tempfile.TemporaryDirectory(dir=directory)))
         else:
             scratch = stack.enter_context(Scratch(config, "bench", backend=backend, within=directory))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Any
 
 import click
@@ -12,6 +14,7 @@ from allsource.cli.options import json_option
 from allsource.cli.output import echo_json, echo_table, note, say
 from allsource.cli.targets import Target, target_options
 from allsource.outbox import HeldRows
+from allsource.outbox.term import LOG
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.worker.process import run_worker
 from allsource.worker.relays import relay_target
@@ -33,7 +36,14 @@ def relay(target: Target, url: str, once: bool, **options: Any) -> int:
     Each committed append is stored exactly once. Several relays may run, of which one is active. A relay
     waits out outages of the database and the cluster. SIGTERM and Ctrl-C let the appends in flight finish.
     """
-    return run_worker([relay_target(target.connect(), url, once=once)], **options)
+    opened = asynccontextmanager(relay_target(target.connect(), url, once=once))
+
+    async def relay() -> AsyncIterator[object]:  # the worker names the job after this function
+        LOG.info("using %s", target.description)
+        async with opened() as job:
+            yield job
+
+    return run_worker([relay], **options)
 
 
 @click.group()

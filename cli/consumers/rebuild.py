@@ -18,6 +18,7 @@ from allsource.cli.consumers.skips import read_skips, skip_lines
 from allsource.cli.loop import run_loop
 from allsource.cli.options import NOTHING_CHANGED, confirm, dry_run_option, yes_option
 from allsource.cli.output import note, say, to_type
+from allsource.cli.targets import name_store_of
 from allsource.client import AllsourceError, Client, Consumer, EventsDeleted, GroupState, HandlerFailed
 from allsource.client.blocking import BlockingConsumer
 from allsource.client.client import without_maintenance
@@ -80,6 +81,8 @@ async def _rebuild(
     async with AsyncExitStack() as stack:
         job = _chosen(await start(loaded, stack, partial(_leave_timers, only_reads=dry_run)), group)
         assert job.consumer is not None
+        if isinstance(client := job.consumer._access.store, Client):
+            name_store_of(client)
         checked_table(job.consumer._options, clear)
         is_strict = job.consumer._options.on_deleted == "raise"
         if not skip_deleted or is_strict:

@@ -34,7 +34,7 @@ from allsource.cli.options import (
     json_option,
 )
 from allsource.cli.output import echo_json, note, say
-from allsource.cli.targets import DurationOption, connect
+from allsource.cli.targets import DurationOption, connect, name_store
 from allsource.config.backends import BACKENDS
 from allsource.config.durability import losses_survived
 from allsource.config.load import load_settings
@@ -170,6 +170,8 @@ def _drill(
     fault: InjectedFault, *, config: Path | None, as_json: bool, seed: int | None, **options: Any
 ) -> int:
     with found_or_temporary_config(config, running=options["running"]) as file:
+        if options["running"]:
+            name_store(load_settings(file))
         plan = _DrillOptions(fault, file, seed=secrets.randbits(32) if seed is None else seed, **options)
         return _run(plan, as_json=as_json)
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import click
 
 from allsource.cli.atomic_file import NewFile, put
-from allsource.cli.config_file import LOCAL_CONFIG, find_config, require_config
+from allsource.cli.config_file import LOCAL_CONFIG, config_without_node, find_config
 from allsource.cli.init.plan import USERS_FILE, Plan, config_text, local_plan
 from allsource.cli.output import note
 from allsource.cli.preflight import require_platform
@@ -74,7 +74,7 @@ def found_or_created_config() -> Path:
 def found_or_temporary_config(given: Path | None, *, running: bool) -> Iterator[Path]:
     """The config file for a drill or benchmark: the given one, the default one, or else a temporary one for
     three local nodes. A cluster that is `running` must have a file."""
-    if path := given or (require_config("--config FILE") if running else find_config()):
+    if path := given or (config_without_node() if running else find_config()):
         yield path
         return
     with tempfile.TemporaryDirectory(prefix="allsource-config-") as directory:

@@ -52,6 +52,7 @@ from allsource.cli.options import (
     yes_option,
 )
 from allsource.cli.output import echo_json, echo_table, note, plain_table, say, to_type
+from allsource.cli.targets import name_store
 from allsource.cluster.membership import changes
 from allsource.cluster.membership.addresses import check_reachable
 from allsource.cluster.membership.cluster_map import ClusterMap, Member, MemberState
@@ -191,6 +192,7 @@ def uncordon(node: str, config: Path, no_wait: bool) -> int:
 
 
 async def _cordon(settings: Settings, verb: str, node: str, *, waits: bool) -> None:
+    name_store(settings)
     async with ClusterApi(settings) as api:
         try:
             version = await _commit_cordon(api, verb, node)
@@ -294,6 +296,7 @@ class _Plan(NamedTuple):
 
 
 def _run(change: _Change) -> int:
+    name_store(change.settings)
     change.plan = plan = run_loop(_plan(change))
     try:
         _review(change, plan)

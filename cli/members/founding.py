@@ -19,6 +19,7 @@ from allsource.cli.loop import run_loop
 from allsource.cli.members.api import ClusterApi
 from allsource.cli.options import confirm, dry_run_option, yes_option
 from allsource.cli.output import say
+from allsource.cli.targets import name_store
 from allsource.cluster.membership.changes import founding_map
 from allsource.cluster.membership.founding import FounderState, FounderStatus, awaited_in, founded_without
 from allsource.config.load import load_settings
@@ -53,6 +54,7 @@ def found(config: Path, names: Sequence[str], yes: bool, dry_run: bool) -> int:
     and are down, no node can know that. Repeating the command on a founded cluster changes nothing.
     """
     settings = load_settings(config, as_client=True)
+    name_store(settings)
     missing = awaited_in(founded_without(founding_map(settings), _nodes_named(settings, names)))
     cluster, absent = f"cluster {settings.cluster_name!r}", ", ".join(missing)
     founders = run_loop(_check(settings, missing))

@@ -35,6 +35,7 @@ from allsource.cli.options import (
 )
 from allsource.cli.output import echo_json, echo_table, note, require_terminal, say, to_type
 from allsource.cli.preflight import reject_misplaced_data, require_platform
+from allsource.cli.targets import name_store
 from allsource.cluster.consensus.quorum import has_majority
 from allsource.cluster.consensus.validation import MISSED_TERMS_MAX, SURPLUS
 from allsource.cluster.membership.changes import by_id, is_awaited
@@ -100,6 +101,7 @@ def unsafe_recover(
     consider `allsource restore`.
     """
     settings = load_settings(file)
+    name_store(settings)
     require_platform(settings.storage.traits)
     storage = _open(settings, file, node_id)
     try:

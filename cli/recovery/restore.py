@@ -26,6 +26,7 @@ from allsource.cli.options import (
 from allsource.cli.output import display_path, echo_json, note, to_type
 from allsource.cli.preflight import reject_leaving_a_volume
 from allsource.cli.recovery.restore_report import OpenSource, RestoreReport
+from allsource.cli.targets import name_store
 from allsource.cli.transfer.progress import ProgressLine
 from allsource.cluster.membership.changes import founding_map
 from allsource.cluster.membership.recovery import highest_generation, offset_above, restored
@@ -142,6 +143,7 @@ def restore(
     options.check(is_backup=archive is not None)
     options = options._replace(undelete=options.undelete or options.before_deletion is not None)
     settings = load_settings(file)
+    name_store(settings)
     nodes = _chosen_nodes(settings, file, wanted)
     # A new data directory must not lie beside a mounted volume, where a container would lose it.
     reject_leaving_a_volume(settings, nodes)

@@ -16,7 +16,7 @@ import click
 from rich.console import Console
 from rich.progress import Progress
 
-from allsource.cli.config_file import optional_config_argument, require_config
+from allsource.cli.config_file import config_without_node, optional_config_argument
 from allsource.cli.options import (
     json_option,
 )
@@ -56,7 +56,7 @@ def verify(file: Path | None, node_id: str | None, data_dir: Path | None, as_jso
     stopped node or a closed repository.
     """
     if file is None and data_dir is None and node_id is not None:
-        file = require_config()
+        file = config_without_node()
     names_node = file is not None and node_id is not None and data_dir is None
     names_directory = data_dir is not None and file is None and node_id is None
     if not (names_node or names_directory):

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import ast
+import json
 import os
 import re
 from collections.abc import Iterator
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import click
 import pytest
 
-from allsource.cli import options
+from allsource.cli import options, targets
 from allsource.cli.app import cli, run
+from allsource.cli.database_rules import ONLY_READ
 from allsource.storage.model.printable import pluralize
 
 WITHOUT_A_CLUSTER = {
@@ -220,3 +223,72 @@ def test_no_message_puts_a_count_before_a_fixed_plural() -> None:
     ]
     assert offenders == []
     assert [pluralize(count, "event") for count in (0, 1, 1200)] == ["0 events", "1 event", "1,200 events"]
+
+
+NO_STORE_CHANGES = ONLY_READ | {
+    *(WITHOUT_A_CLUSTER - {"worker", "rebuild"}),
+    *(path for path in COMMANDS if path.startswith(("backup", "certs", "config", "users"))),
+    *("checkpoint list", "cluster status", "verify"),
+}
+PROCESSES = {"launch", "node", "serve", "worker", "relay"}
+"""Their standard error is a log."""
+ARGUMENTS = {
+    "append": "s 1",
+    "bench": "--running",
+    "cluster found": "--without n2",
+    "groups reset": "g --to start",
+    "import": "c.yaml",
+    "move": "postgresql://ada:hunter2@/production?host=/nonexistent",
+    "restore": ".",
+    "truncate": "s --before 1",
+    "unsafe-recover": "--id n1",
+    **{path: "--running" for path in COMMANDS if path.startswith("drill")},
+}
+
+
+@pytest.fixture
+def beside_production(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The default config file is that of another cluster than the variable's."""
+    nodes = [{"id": f"n{n}", "host": "127.0.0.1", "port": n, "http_port": 10 + n} for n in (1, 2)]
+    settings = {"cluster_name": "production", "secret": "s" * 40, "nodes": nodes}
+    Path("allsource.yaml").write_text(json.dumps(settings))
+    monkeypatch.setenv("ALLSOURCE_NODE", "127.0.0.1:3")
+    monkeypatch.setenv("ALLSOURCE_SECRET", "a-token")
+    monkeypatch.setattr("socket.socket.connect", lambda *_: pytest.fail("it connects to an unnamed store"))
+
+
+def shortest_line(path: str) -> str:
+    required = [each for each in COMMANDS[path].params if each.required]
+    words = [each.type.choices[0] if isinstance(each.type, click.Choice) else "1" for each in required]
+    return f"{path} {ARGUMENTS.get(path, ' '.join(words))}"
+
+
+# `rebuild` needs an application, so its own tests cover it.
+@pytest.mark.parametrize("path", sorted(COMMANDS.keys() - NO_STORE_CHANGES - PROCESSES - {"rebuild"}))
+@pytest.mark.usefixtures("beside_production")
+def test_a_command_names_the_store_before_it_changes_it(path, monkeypatch, capsys) -> None:
+    def note_until_named(text: str) -> None:
+        options.note(text)
+        if re.match("allsource: using (the )?cluster", text):
+            raise click.exceptions.Exit
+
+    monkeypatch.setattr(targets, "note", note_until_named)
+    monkeypatch.setattr("allsource.cli.transfer.move.command.require_store", AsyncMock())
+    status, (out, err) = run(shortest_line(path).split()), capsys.readouterr()
+    assert (status, out) == (0, ""), err
+    *_, warning, name = err.splitlines()
+    assert "$ALLSOURCE_NODE" in warning
+    assert "allsource.yaml" in warning
+    assert ("127.0.0.1:3" if "--node" in documented_flags(COMMANDS[path]) else "'production'") in name
+    assert "hunter2" not in err
+
+
+@pytest.mark.parametrize("line", ["cluster status", "users remove ada", "certs node n1", "config check"])
+@pytest.mark.usefixtures("beside_production")
+def test_only_a_default_file_of_another_cluster_causes_a_warning(line, monkeypatch, capsys) -> None:
+    parse(line)
+    assert "ignoring $ALLSOURCE_NODE" in capsys.readouterr().err
+    parse(f"{line} --config allsource.yaml")
+    monkeypatch.setenv("ALLSOURCE_NODE", "127.0.0.1:2")
+    parse(line)
+    assert not capsys.readouterr().err

@@ -11,6 +11,7 @@ import pytest
 
 from allsource.cli.app import run
 from allsource.testing.node import MemoryNode
+from tests.support.store_names import after_store_names
 
 NAMED = ("--stream", "who", "--type", "what")
 
@@ -26,7 +27,7 @@ class Commands:
         key = ["--secret-file", str(self.file.with_name("key"))]
         status = run([*map(str, arguments), "--node", self.node.address, *key, "--timeout", "60"])
         printed = self._capsys.readouterr()
-        return status, printed.out + printed.err
+        return status, printed.out + after_store_names(printed.err)
 
     def load(self, text, *options):
         self.file.write_bytes(text)

@@ -16,6 +16,7 @@ from allsource.storage.model.answers import removals_of
 from allsource.storage.repository import open_repository
 from allsource.testing.node import MemoryNode
 from tests.node.users import listed, token_of, write_users
+from tests.support.store_names import after_store_names
 from tests.support.stores import Database, set_partition_count
 
 
@@ -47,7 +48,7 @@ class Cluster:
         options = ["--node", self.node.address, *self._credentials(), "--timeout", "60"]
         status = run([*map(str, arguments), *options])
         printed = self._capsys.readouterr()
-        return status, (printed.out + printed.err).strip()
+        return status, (printed.out + after_store_names(printed.err)).strip()
 
     def export(self, *options):
         status, printed = self.run("export", self.file, *options)

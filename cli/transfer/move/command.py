@@ -11,7 +11,8 @@ import click
 from allsource.cli.database import require_store
 from allsource.cli.loop import run_loop
 from allsource.cli.options import dry_run_option
-from allsource.cli.targets import Target, target_options
+from allsource.cli.output import note
+from allsource.cli.targets import Target, name_store, target_options
 from allsource.cli.transfer.move.moving import abandon_move, move_store
 from allsource.client.arguments import database_of
 
@@ -30,6 +31,9 @@ def _or_abandon(command: Callable[..., int]) -> Callable[..., int]:
             raise click.UsageError("--force needs --abandon")
         if abandon and options["dry_run"]:
             raise click.UsageError("--abandon has no dry run; `allsource status` shows an unfinished move")
+        if abandon and (options["config"] or options["nodes"]):
+            note("allsource: warning: ignoring --config and --node, because --abandon changes no cluster")
+        name_store(Target((database,), ""))
         run_loop(require_store(database))
         if not abandon:
             return command(database=database, **options)
@@ -56,9 +60,10 @@ def move(target: Target, database: str, marks: str | None, dry_run: bool) -> int
     positions. Deletions, timers, retention policies and consumer groups move too, and read models
     need no rebuild.
 
-    Stop the application first. The command refuses while a group has a member, an unhandled event or a
-    parked one, or the outbox has a row. Otherwise it makes the database's store read-only, and copies it,
-    which takes minutes for a million events. --dry-run works while the application runs.
+    First stop the application, and `allsource serve`, which also fires timers. The command refuses while a
+    group has a member, an unhandled event or a parked one, or the outbox has a row. Otherwise it makes the
+    database's store read-only, and copies it, which takes minutes for a million events. --dry-run works
+    while the application runs.
 
     If the command is interrupted, run it again. When it has succeeded, start the application with the
     cluster's address.

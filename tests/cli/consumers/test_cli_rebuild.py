@@ -120,6 +120,14 @@ def query(sql, file="seen.db"):
         return sorted(db.execute(sql))
 
 
+def test_a_rebuild_names_its_store_and_warns_of_another_one(allsource, node, monkeypatch):
+    for address in (node.address, "staging.invalid:1"):
+        monkeypatch.setenv("ALLSOURCE_NODE", address)
+        printed = allsource(f"rebuild {TARGETS[0]} --clear shop:clear --yes")
+        assert node.address in printed
+        assert ("$ALLSOURCE_NODE" in printed) == (address != node.address)
+
+
 @pytest.mark.parametrize("target", TARGETS)
 def test_a_rebuild_replaces_the_rows(allsource, target):
     command = f"rebuild {target} --clear shop:clear"

@@ -20,6 +20,7 @@ from allsource.client import BlockingClient, NewEvent, StreamDeleted, Timer
 from allsource.testing.node import MemoryNode
 from tests.examples import fenced, page, replaced
 from tests.node.users import grant, listed, token_of, write_users
+from tests.support.store_names import after_store_names
 
 STREAMS = {"a-1": 3, "a-2": 5, "a-{t}": 2, "b-{t}": 2, "b-t": 1}
 INTACT = {stream: list(range(1, count + 1)) for stream, count in STREAMS.items()}
@@ -41,7 +42,8 @@ class Shop:
         self._patch.setenv(SECRET_VARIABLE, token_of(user).text if user else self.node.secret)
         self._capsys.readouterr()
         status = run([*shlex.split(line), "--node", self.node.address])
-        self.out, self.err = self._capsys.readouterr()
+        self.out, err = self._capsys.readouterr()
+        self.err = after_store_names(err)
         return status
 
     def answer(self, meanwhile: Callable[[], object]) -> None:
@@ -292,3 +294,12 @@ def test_find_and_erase_by_label(shop: Shop) -> None:
     shop.answer(lambda: shop.client.append("b-t", NewEvent.json("L", "late"), labels=["ada"]))
     assert shop.run("erase --label ada") == 0
     assert (shop.out.splitlines()[-1], shop.left()) == ("erased 2 events of 2 streams", INTACT)
+
+
+def test_an_erasure_by_label_warns_once_of_the_timers_that_it_leaves(shop: Shop) -> None:
+    event = NewEvent.json("T", "private")
+    shop.client.append("parcel", event, labels=["ada"], timers=[Timer("t", timedelta(days=1), event)])
+    for flag in ("--dry-run", "--yes"):
+        assert shop.run(f"erase --label ada --json {flag}") == 0
+        assert json.loads(shop.out)["remaining_timers"] == {"parcel": 1}
+        assert shop.err.count("'parcel'") == 1
