@@ -16,10 +16,12 @@ from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.database import Database
 
 THREADS = 16
-THREADS_PER_FETCH = 12
+THREADS_PER_FETCH = 8
 """A fetch that is stuck leaves threads to the others."""
-_RUN_BYTES = 8 << 10
-"""A thread takes about this much of consecutive records, so that the threads read different blocks."""
+_RUN_BYTES = 32 << 10
+"""A thread takes about this much in a turn, so that the threads read different blocks of a range."""
+_KEYS_AT_ONCE = 4
+"""After each `get`, a thread competes with the loop for the GIL. But any record can have megabytes."""
 _KEY_BYTES = 128
 """What a lookup counts towards the size of a fetch, besides its record."""
 
@@ -63,15 +65,17 @@ class Fetch:
         with self._lock:
             run = self._indexes[self._taken : self._taken + self._run_length] if self._has_more() else ()
             self._taken += len(run)
-        for index in run:
-            record = self.records[index] = _read(database, keys.entry_key(self.partition, index))
-            size = len(record) + _KEY_BYTES
+        for at in range(0, len(run), _KEYS_AT_ONCE):
+            some = run[at : at + _KEYS_AT_ONCE]
+            records = _read(database, [keys.entry_key(self.partition, index) for index in some])
+            size = sum(map(len, records)) + _KEY_BYTES * len(some)
+            length = max(1, _RUN_BYTES * len(some) // size)
             with self._lock:
+                self.records.update(zip(some, records, strict=True))
                 self._bytes_left -= size
-                if isinstance(run, range):
-                    self._run_length = max(1, _RUN_BYTES // size)
-                if self._bytes_left <= 0:
-                    break
+                self._run_length = length if isinstance(run, range) else min(length, _KEYS_AT_ONCE)
+            if self._bytes_left <= 0:
+                break
         return self._has_more()
 
     def _has_more(self) -> bool:
@@ -88,13 +92,14 @@ class Fetch:
                 self._callbacks.pop()()
 
 
-def _read(database: Database, key: bytes) -> bytes:
+def _read(database: Database, wanted: list[bytes]) -> list[bytes]:
     try:
-        if (record := cached_record(database, key)) is None:
-            [record] = database.events.get([key]) or [None]
+        records = [cached_record(database, key) for key in wanted]
+        if None in records:
+            records = database.events.get(wanted) or records
     except Exception:
-        return b""
-    return record or b""
+        return [b""] * len(wanted)
+    return [record or b"" for record in records]
 
 
 class FetchThreads:
@@ -105,21 +110,27 @@ class FetchThreads:
         self._turns: SimpleQueue[Fetch | None] = SimpleQueue()
         self._threads: list[Thread] = []
         self._is_closed = False
+        self._starting = Lock()
 
     def start(self, fetch: Fetch) -> bool:
         """Begin a fetch. Returns False if there is no thread for it."""
-        with suppress(RuntimeError):  # the process may start no more threads
-            for _ in range(0 if self._is_closed else min(fetch.threads, THREADS - len(self._threads))):
-                thread = Thread(target=self._serve, name="allsource-fetch", daemon=True)
-                thread.start()
-                self._threads.append(thread)
+        if not self._threads:
+            self._add_thread()
         if not self._threads:
             return False
         for _ in range(fetch.threads):
             self._turns.put(fetch)
         return True
 
+    def _add_thread(self) -> None:
+        with self._starting, suppress(RuntimeError):  # the process may start no more threads
+            if not self._is_closed and len(self._threads) < THREADS:
+                thread = Thread(target=self._serve, name="allsource-fetch", daemon=True)
+                thread.start()
+                self._threads.append(thread)
+
     def _serve(self) -> None:
+        self._add_thread()  # starting a thread waits until it runs, so the loop starts only the first
         while (fetch := self._turns.get()) is not None:
             if not self._is_closed and fetch.read_some(self._database):
                 self._turns.put(fetch)
@@ -129,7 +140,8 @@ class FetchThreads:
 
     def close(self) -> None:
         """Wait for the reads in progress, which need the database, and end all fetches."""
-        self._is_closed = True
+        with self._starting:
+            self._is_closed = True
         for _ in self._threads:
             self._turns.put(None)
         while self._threads:

@@ -239,10 +239,10 @@ def stuck(cold, monkeypatch):
     read, events = fetching._read, SimpleNamespace(reached=threading.Event(), release=threading.Event())
 
     def read_and_stop(*arguments):
-        record = read(*arguments)
+        records = read(*arguments)
         events.reached.set()
         events.release.wait(DEADLINE_S)
-        return record
+        return records
 
     monkeypatch.setattr(fetching, "_read", read_and_stop)
     yield events

@@ -110,12 +110,12 @@ def stuck(writer, monkeypatch):
     """Stops the thread that has read entry 10, until `release` is set."""
     read, events = fetching._read, SimpleNamespace(reached=threading.Event(), release=threading.Event())
 
-    def read_and_stop(database, key):
-        record = read(database, key)
-        if key == keys.entry_key(P, 10):
+    def read_and_stop(database, wanted):
+        records = read(database, wanted)
+        if keys.entry_key(P, 10) in wanted:
             events.reached.set()
             events.release.wait(DEADLINE_S)
-        return record
+        return records
 
     monkeypatch.setattr(fetching, "_read", read_and_stop)
     yield events
