@@ -158,7 +158,7 @@ COUNTERPARTS = {
     "EventStreamRepository": "Client",
 }
 """For a class, another one with calls of the same names. A link replaces a signature that would repeat the
-other's."""
+other's, and the whole entry if the defaults and the result are the same too."""
 
 INSTANTIATED = ("Backoff", "Decision", "Mark", "RetentionPolicy", "StreamAppend", "Timer")
 """The records that applications create, for which the defaults of the fields matter."""
@@ -442,9 +442,7 @@ def comparison(name: str, function: Callable[..., Any], owner: str) -> str:
 def function_entry(name: str, function: Callable[..., Any], owner: str) -> Iterator[str]:
     docstring = inspect.getdoc(function) or ""
     if sentence := comparison(name, function, owner):
-        mention = f"`{COUNTERPARTS[owner]}.{name}`"
-        adds_nothing = mention in docstring and sentence.endswith(f"{mention}.")
-        yield markdown(docstring if adds_nothing else f"{docstring}\n\n{sentence}", owner)
+        yield markdown(f"{docstring}\n\n{sentence}", owner)
         return
     is_async = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
     opening = f"{'async ' * is_async}def {name}"
@@ -473,8 +471,12 @@ def class_entry(name: str) -> Iterator[str]:
     documented = members(name)
     if attributes := [member for member in documented.values() if isinstance(member, Attribute)]:
         yield attribute_list(attributes, name)
-    for key, member in documented.items():
-        if not isinstance(member, Attribute):
+    other = COUNTERPARTS.get(name)
+    same = [key for key, one in methods(name).items() if comparison(key, one, name).endswith(f".{key}`.")]
+    if same:
+        yield linked(f"It also has these calls: {', '.join(f'`{other}.{key}`' for key in same)}.", name)
+    for key, member in methods(name).items():
+        if key not in same:
             yield f"### `{name}.{key}`"
             yield from function_entry(key, member, name)
 
