@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from typing import Any
 
 from allsource.node.cut import CutParticipant
@@ -51,20 +51,27 @@ class Backups:
         indexes = await self._cuts.commit_indexes(hold=hold)
         return {"node": self._storage.identity.node_id, "commit_indexes": indexes}
 
-    def page(self, partition: int, first: int, last: int) -> LogPage:
+    async def page(self, partition: int, first: int, last: int) -> LogPage:
         """The first of the records `first..last`; none if `first` is greater. Raises `Unavailable`."""
+        return await self._host_of(partition).scavenger.background.run(self._page, partition, first, last)
+
+    def _host_of(self, partition: int) -> ServingNode:
         member = self._member()
         if member is None or not member.replica.hosts(partition):
             raise Unavailable(f"this node has no replica of partition {partition}", partition=partition)
+        return member
+
+    def _page(self, partition: int, first: int, last: int) -> LogPage:
+        member = self._host_of(partition)
         if (commit := member.replica.commit_index(partition)) < last:
             raise Unavailable(
                 f"this node has committed partition {partition} up to index {commit}, not {last}",
                 partition=partition,
             )
         try:
-            records = self._storage.records(partition, first, last, PAGE_BYTES) if first <= last else []
             pending = self._first_pending(partition)
             keeps_errors = member.stored_errors.is_refused or self._awaits_errors(partition)
+            records = self._storage.records(partition, first, last, PAGE_BYTES) if first <= last else []
         except Corrupt as error:
             member.driver.quarantine(partition, error)
             raise Unavailable(f"this replica is corrupt: {error.message}", partition=partition) from error
@@ -125,7 +132,7 @@ class Backups:
         examined = 0
         while walks and examined < EXAMINED_MAX:
             partition, walk = walks.popleft()
-            if (step := next(walk, None)) is not None:
+            if (step := await anext(walk, None)) is not None:
                 count, records = step
                 found += [(at.timestamp_us, partition, at.first_version, each) for at, each in records]
                 counts[partition] += len(records)
@@ -141,9 +148,9 @@ class Backups:
         ]
         return WaitingDeletions(counts, listed, is_complete=not walks)
 
-    def _waiting_in(
+    async def _waiting_in(
         self, member: ServingNode, partition: int, wait: BackupWait
-    ) -> Iterator[tuple[int, list[tuple[StreamSlice, Deletion]]]]:
+    ) -> AsyncIterator[tuple[int, list[tuple[StreamSlice, Deletion]]]]:
         """A partition's waiting deletions in short steps, each with the number of records examined.
 
         The steps alternate between the newest records and those at which the scavenger stands. It stops at
@@ -151,23 +158,29 @@ class Backups:
         """
         storage, low, high, forward = self._storage, 1, NUMBER_MAX, False
         stream = deletions_stream(partition, storage.partition_count)
-        while low <= high and member.replica.hosts(partition):
-            low = max(low, progress_of(storage, partition).cleared + 1)
+
+        def read() -> tuple[list[StreamSlice], list[tuple[StreamSlice, Deletion]]]:
+            if not member.replica.hosts(partition):
+                return [], []
+            first = max(low, progress_of(storage, partition).cleared + 1)
             commit = member.replica.commit_index(partition)
+            pieces = [
+                piece
+                for piece in storage.slices(
+                    partition,
+                    stream,
+                    first if forward else high,
+                    forward=forward,
+                    slices_max=_RECORDS_AT_ONCE,
+                )
+                if first <= piece.first_version <= high
+                and (forward or piece.timestamp_us >= wait.period_us.start)
+            ]
+            return pieces, list(self._held(partition, [p for p in pieces if p.index <= commit], wait))
+
+        while low <= high:
             try:
-                pieces = [
-                    piece
-                    for piece in storage.slices(
-                        partition,
-                        stream,
-                        low if forward else high,
-                        forward=forward,
-                        slices_max=_RECORDS_AT_ONCE,
-                    )
-                    if low <= piece.first_version <= high
-                    and (forward or piece.timestamp_us >= wait.period_us.start)
-                ]
-                records = list(self._held(partition, [p for p in pieces if p.index <= commit], wait))
+                pieces, records = await member.scavenger.background.run(read)
             except Corrupt as error:
                 member.driver.quarantine(partition, error)
                 return

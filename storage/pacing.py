@@ -8,15 +8,20 @@ run until the `Progress` is ready, and then repeats the attempt with it.
 * Every attempt gets further than the previous one, whatever the caches hold.
 * An attempt must have no effect before its last lookup. Attempts do not nest.
 
-`Storage.check` returns early instead of raising. Writes are never interrupted.
+`Storage.check` and `Storage.records` return less instead of raising. Of the writes, only `Storage.rewrite`
+can be interrupted, before it has changed anything.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Protocol, runtime_checkable
 
 from allsource.storage.interface import Storage
+
+BACKGROUND_GRACE_S = 0.005
+"""The `grace_s` of background work. On a local SSD, its attempts end sooner, and so are not repeated."""
 
 
 class Progress(Protocol):
@@ -44,12 +49,18 @@ class Interrupted(Exception):
 class Pacer:
     """Marks the attempts on one storage. This base class never interrupts them."""
 
-    def begin(self, progress: Progress | None = None, uses_threads: bool = True) -> None:
+    def begin(
+        self, progress: Progress | None = None, uses_threads: bool = True, grace_s: float = 0.0
+    ) -> None:
         """Begin the first attempt, or repeat an interrupted one. Without `uses_threads`, all lookups stay
-        on the loop, and the progress is always ready."""
+        on the loop, and the progress is always ready. The attempt may take `grace_s` in any case."""
 
     def end(self) -> None:
         """End the attempt, whatever its outcome."""
+
+    def waited_s(self) -> float:
+        """A clock that runs while the loop's thread is blocked. It stands still if there is no disk."""
+        return 0.0
 
 
 @runtime_checkable
@@ -63,3 +74,13 @@ class Paced(Protocol):
 def pacer_of(store: Storage) -> Pacer:
     """The storage's pacer, or one that never interrupts."""
     return store.pacer if isinstance(store, Paced) else Pacer()
+
+
+@contextmanager
+def background_scan(pacer: Pacer) -> Iterator[None]:
+    """An attempt of background work whose reads return less instead of raising."""
+    pacer.begin(None, False, BACKGROUND_GRACE_S)
+    try:
+        yield
+    finally:
+        pacer.end()

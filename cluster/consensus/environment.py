@@ -111,6 +111,11 @@ class Environment(ABC):
         it does (rules 23 and 37). `from_disk`: the entries must be read from storage."""
 
     @abstractmethod
+    def may_read(self, partition: int, now: int) -> bool:
+        """Whether the node has time to read entries from its disk now. If not, the group is touched again
+        (rule 23)."""
+
+    @abstractmethod
     def has_room(self, peer: str, partition: int, *, from_disk: bool) -> bool:
         """Whether more entries may be in flight to the peer, counting all groups. If not, this group is
         touched again when there may be capacity."""

@@ -353,6 +353,8 @@ class Leadership:
             bytes_max = 0  # one record
         size, last_sent = 0, first - 1
         if from_disk:
+            if not self._environment.may_read(partition, now):
+                return None
             entries, records = [], log.records(first, last, bytes_max)
             size = sum(map(len, records))
             progress.fetched = last_sent = indexes_of(records[-1])[1]

@@ -16,7 +16,7 @@ corrupt (`quarantine`). The map also defines the peers: messages from and to any
 from __future__ import annotations
 
 import random
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 from allsource.cluster.consensus.balance import Balance
 from allsource.cluster.consensus.environment import ConsensusConfig, Environment
@@ -44,7 +44,7 @@ from allsource.cluster.consensus.messages import (
     is_of,
     size_of,
 )
-from allsource.cluster.consensus.progress import SendBudget
+from allsource.cluster.consensus.progress import SLICE_US, SendBudget
 from allsource.cluster.consensus.reads import INCARNATION_SHIFT, ReadRounds
 from allsource.cluster.consensus.reassignment import Reassignment, Reassignments
 from allsource.cluster.consensus.syncs import StoredEnd, Syncs
@@ -174,6 +174,10 @@ class MultiRaft(Environment):
         """Whether a starved group is waiting for a peer to acknowledge the entries in flight to it."""
         self.groups: dict[int, Group] = {}
         self._reader = reader
+        self.has_time_to_read: Callable[[], bool] = lambda: True
+        """Whether `reader` may wait for the disk now. A node replaces it."""
+        self._read_last = -1
+        """The partition that has last read from disk for a follower."""
         self._released: list[int] = []
         for partition in sorted(states):
             self.groups[partition] = self._begin(states[partition], generations.get(partition, 0), now)
@@ -247,6 +251,17 @@ class MultiRaft(Environment):
             return True
         self._starved[partition] = None
         self.wake_at(opens_at)
+        return False
+
+    def may_read(self, partition: int, now: int) -> bool:
+        if self.has_time_to_read():
+            self._read_last = partition
+            return True
+        self._starved[partition] = None
+        if self._read_last in self._starved:  # the groups take turns
+            del self._starved[self._read_last]
+            self._starved[self._read_last] = None
+        self.wake_at(now + SLICE_US)
         return False
 
     def has_room(self, peer: str, partition: int, *, from_disk: bool) -> bool:

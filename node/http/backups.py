@@ -79,7 +79,7 @@ class BackupSource(Protocol):
 
     async def commit_indexes(self, *, hold: bool) -> dict[str, Any]: ...
 
-    def page(self, partition: int, first: int, last: int) -> LogPage: ...
+    async def page(self, partition: int, first: int, last: int) -> LogPage: ...
 
     async def completed(self, age_s: float) -> None: ...
 
@@ -134,7 +134,7 @@ class BackupRoutes:
         """Read committed log records of this node's replica of a partition."""
         query = Query(request)
         user = self._administrator(request)
-        log_page = self.backups.page(
+        log_page = await self.backups.page(
             partition_in(request, self.partitions), query.number("from", 1), query.number("to", 1)
         )
         self._audit_read(user.name, request.remote or "")

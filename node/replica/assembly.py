@@ -21,6 +21,7 @@ from allsource.cluster.membership.pauses import MEMORY_US
 from allsource.cluster.membership.recovery import highest_generation
 from allsource.cluster.membership.router import RequestRouter
 from allsource.cluster.protocol.incarnations import LogEnd
+from allsource.cluster.shell.log_reader import LogReader
 from allsource.cluster.shell.replica import Links
 from allsource.config.schema import Settings
 from allsource.node.activity.recorder import ActivityRecorder
@@ -40,6 +41,7 @@ from allsource.node.replica.monitors import ClockWatch, DiskWatch, PeerWatch, Po
 from allsource.node.replica.scavenger import Scavenger
 from allsource.node.replica.scrub import Scrub
 from allsource.node.replica.timers import Timers
+from allsource.node.requests.background import Background
 from allsource.node.requests.context import RequestContext
 from allsource.node.requests.faults import FaultLog
 from allsource.node.requests.queue import LockFreeEventQueue
@@ -148,6 +150,7 @@ class _Base(NamedTuple):
     service: Service
     reconciler: Reconciler
     cluster_clock: ClusterClock
+    background: Background
 
     def timestamp_us(self) -> int:
         clocks = self.context.clocks
@@ -179,6 +182,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
     states = damage.states()
     core = _build_core(context, present, local.kept, states)
     core.cordon(present.cordoned)
+    core.has_time_to_read = Background(storage).may_read  # its own turns, because a quorum may need them
     driver = _build_driver(context, core, states)
     cluster_clock, entries = ClusterClock(), RecentEntries(storage)
     clocks, window_us = context.clocks, settings.scavenge.deduplication_window_ms * 1000
@@ -190,7 +194,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
     )
     service, batcher = _build_requests(context, driver, entries, pages, cluster_clock)
     reconciler = _build_reconciler(context, local, driver, pages, damage)
-    base = _Base(context, driver, service, reconciler, cluster_clock)
+    base = _Base(context, driver, service, reconciler, cluster_clock, Background(storage))
     disk = DiskWatch(storage, core, driver.yield_leadership, context.clocks.steady, log)
     hung_disks = HungDisks(driver.replica, context.network.send_beat, log)
     clock = _build_clock_watch(base)
@@ -211,7 +215,9 @@ def build_member(context: ReplicaContext) -> ServingNode:
         hung_disks.poll,
         PauseWatch(core, log).poll,
         clock.poll,
-        ClockMarks(context.storage, driver.replica, service.submit, base.timestamp_us).poll,
+        ClockMarks(
+            context.storage, driver.replica, service.submit, base.timestamp_us, base.background
+        ).poll,
         reconciler.poll,
         controller.poll,
         retention.poll,
@@ -322,6 +328,7 @@ def _build_retention(base: _Base) -> Retention:
         replica,
         replica.core.groups,
         base.service.submit,
+        background=base.background,
         refusal=context.deletion_refusal,
         steady_us=context.clocks.steady,
         earliest_us=base.earliest_us,
@@ -337,6 +344,7 @@ def _build_stored_errors(base: _Base) -> StoredErrors:
         replica,
         replica.core.groups,
         base.service.submit,
+        background=base.background,
         refusal=context.archive_refusal,
         steady_us=context.clocks.steady,
         log=context.log,
@@ -351,6 +359,7 @@ def _build_timers(base: _Base) -> Timers:
         replica.core.groups,
         base.service.submit,
         context.settings.limits,
+        background=base.background,
         quarantine=base.driver.quarantine,
         steady_us=context.clocks.steady,
         earliest_us=base.earliest_us,
@@ -395,6 +404,7 @@ def _build_scavenger(
         base.driver.replica,
         local.kept,
         context.settings.scavenge,
+        background=base.background,
         submit=base.service.submit,
         quarantine=base.driver.quarantine,
         refusal=context.deletion_refusal,
@@ -404,7 +414,6 @@ def _build_scavenger(
         },
         last_backup=last_backup,
         map_version=lambda: base.reconciler.map.version,
-        loop=context.loop,
         steady_us=context.clocks.steady,
         wall_us=base.timestamp_us,
         log=context.log,
@@ -438,7 +447,7 @@ def _build_core(
         context.node_id,
         tuple(member.id for member in present.members),
         states,
-        context.storage,
+        LogReader(context.storage),
         config=ConsensusConfig(
             heartbeat_us=settings.heartbeat_interval_ms * 1000,
             suspicion_us=settings.suspicion_timeout_ms * 1000,

@@ -11,6 +11,7 @@ from contextlib import suppress
 
 from allsource.cluster.protocol.requests import AppendRequest
 from allsource.cluster.shell.replica import Replica
+from allsource.node.requests.background import Background
 from allsource.node.requests.internal import TIMEOUT_MS, SubmitSystem
 from allsource.storage.interface import Storage
 from allsource.storage.model.errors import AllsourceError
@@ -21,9 +22,14 @@ class ClockMarks:
     """Stores the marks of the partitions that this node leads. `timestamp_us` is the cluster's clock."""
 
     def __init__(
-        self, storage: Storage, replica: Replica, submit: SubmitSystem, timestamp_us: Callable[[], int]
+        self,
+        storage: Storage,
+        replica: Replica,
+        submit: SubmitSystem,
+        timestamp_us: Callable[[], int],
+        background: Background,
     ) -> None:
-        self._storage, self._replica = storage, replica
+        self._storage, self._replica, self._background = storage, replica, background
         self._submit, self._timestamp_us = submit, timestamp_us
         self._pauses: dict[int, range] = {}
         """By partition, the times at which it is not checked again."""
@@ -36,6 +42,8 @@ class ClockMarks:
                 continue
             if (mark := ahead_mark(self._replica.last_timestamp_us(partition), now_us)) is None:
                 continue
+            if not self._background.may_read():
+                return
             self._pauses[partition] = range(now_us, now_us + 1000 * TIMEOUT_MS)
             with suppress(AllsourceError):  # the write path reports a storage failure
                 if self._storage.mark(partition, mark.name) is None:

@@ -32,6 +32,7 @@ from allsource.cluster.protocol.requests import ReadStream, StreamPage
 from allsource.cluster.shell.replica import Replica
 from allsource.config.schema import ScavengeSettings
 from allsource.node.replica.last_backup import LastBackup
+from allsource.node.requests.background import Background
 from allsource.node.requests.internal import SubmitSystem, call
 from allsource.storage.interface import INDEX_MAX, Storage
 from allsource.storage.model.appends.priority import Priority
@@ -185,13 +186,13 @@ class Scavenger:
         kept: Mapping[int, int],
         settings: ScavengeSettings,
         *,
+        background: Background,
         submit: SubmitSystem,
         quarantine: Callable[[int, Corrupt], None],
         refusal: Callable[[], AllsourceError | None],
         preparations: Mapping[str, Callable[[], Awaitable[None]]],
         last_backup: LastBackup,
         map_version: Callable[[], int],
-        loop: asyncio.AbstractEventLoop,
         steady_us: Callable[[], int],
         wall_us: Callable[[], int],
         log: FilteringBoundLogger,
@@ -203,6 +204,7 @@ class Scavenger:
         self._replica = replica
         self._kept = kept
         self._settings = settings
+        self.background = background
         self._submit = submit
         self._quarantine = quarantine
         self._refusal = refusal
@@ -211,7 +213,7 @@ class Scavenger:
         self._examined: dict[int, int] = {}
         """By partition, `Scavenge.examined`."""
         self._map_version = map_version
-        self._loop = loop
+        self._loop = asyncio.get_running_loop()
         self._steady_us = steady_us
         self._wall_us = wall_us
         self._log = log
@@ -361,7 +363,10 @@ class Scavenger:
             return 0
         stored, began_us = self._stored or _DurableState(), self._steady_us()
         age_ms = abs(self._wall_us() // 1000 - stored.purged_s * 1000)
-        if age_ms >= self._settings.purge_interval_ms and self._cleared() != stored.cleared:
+        if (
+            age_ms >= self._settings.purge_interval_ms
+            and await self.background.run(self._cleared) != stored.cleared
+        ):
             await self._purge_completely()
         elif self._rewritten_entries != self._purged_entries and began_us >= self._purge_at_us:
             await self._purge(complete=False)
@@ -428,12 +433,33 @@ class Scavenger:
     ) -> Collection[int]:
         """Scavenge each partition once. With `at_least`, only those that it names. Returns the partitions
         that have more to prune, or whose stored commit index is below their value in `at_least`."""
-        storage, groups, unfinished = self._storage, self._replica.core.groups, []
-        self._pending = {p: self._pending_in(p) for p in self._partitions if p in groups}
+        groups, unfinished = self._replica.core.groups, []
+        self._pending = await self.background.run(
+            lambda: {p: self._pending_in(p) for p in self._partitions if p in groups}
+        )
         began_us, self._worked_us = self._steady_us(), 0
         commits = self._commits()  # what is committed during the round must not prolong it
         wait = None if is_requested else self.last_backup.wait()
         self._state, self._slice_began_us = "rewriting", began_us
+
+        def plan(partition: int, examined: int) -> tuple[Scavenge, int]:
+            stored = min(self._storage.load(partition).hard.commit, commits[partition])
+            bound = min(stored, self.cuts.limit(partition, is_requested=is_requested))
+            forget_until_us = self._wall_us() - self._settings.deduplication_window_ms * 1000
+            run = Scavenge(
+                self._storage,
+                partition,
+                bound,
+                forget_until_us,
+                prune_until_us,
+                _PRUNED_PER_ROUND,
+                is_thorough=is_requested,
+                wait=wait,
+                examined=examined,
+                pace=self.background,
+            )
+            return run, bound
+
         for partition in self._partitions:
             if not is_requested and self._requested > self._finished:
                 return self._partitions[partition:]
@@ -442,21 +468,8 @@ class Scavenger:
             ):
                 continue
             try:
-                stored = min(storage.load(partition).hard.commit, commits[partition])
-                bound = min(stored, self.cuts.limit(partition, is_requested=is_requested))
-                forget_until_us = self._wall_us() - self._settings.deduplication_window_ms * 1000
-                run = Scavenge(
-                    storage,
-                    partition,
-                    bound,
-                    forget_until_us,
-                    prune_until_us,
-                    _PRUNED_PER_ROUND,
-                    is_thorough=is_requested,
-                    wait=wait,
-                    examined=self._examined.pop(partition, 0),
-                )
-                is_done = await self._follow(partition, run)
+                run, bound = await self.background.run(plan, partition, self._examined.pop(partition, 0))
+                is_done = await self._follow(partition, group, run)
                 if groups.get(partition) is not group:
                     continue
                 self._examined[partition] = run.examined
@@ -475,10 +488,10 @@ class Scavenger:
         self._round_began_us = began_us
         return unfinished
 
-    async def _follow(self, partition: int, run: Scavenge) -> bool:
+    async def _follow(self, partition: int, group: object, run: Scavenge) -> bool:
         """Do the steps of a run. Returns False if it had to be abandoned, which only repeats work."""
         groups, steps = self._replica.core.groups, run.steps()
-        group, entries, size = groups[partition], 0, 0
+        entries = size = 0
         while groups.get(partition) is group and not self._obstacle():
             try:
                 next(steps)
@@ -505,6 +518,7 @@ class Scavenger:
             percent = max(percent, RAISED_PERCENT)
         pause_us = min(_PAUSE_US_MAX, worked_us * (100 - percent) // percent)
         await asyncio.sleep(pause_us / 1e6)
+        await self.background.turn()
         self._slice_began_us = self._steady_us()
         late_us = max(0, self._slice_began_us - now - pause_us)
         self._slice_us = min(SLICE_US_MAX, SLICE_US + late_us * percent // max(1, 100 - percent))
@@ -526,7 +540,7 @@ class Scavenger:
         self._purged_entries = entries
 
     async def _purge_completely(self) -> None:
-        cleared, began_s = self._cleared(), self._wall_us() // 1_000_000
+        cleared, began_s = await self.background.run(self._cleared), self._wall_us() // 1_000_000
         absent = _Absent(self._map_version(), tuple(p for p in self._partitions if p not in self._kept))
         await self._purge(complete=True)
         async with self._saving:

@@ -25,6 +25,7 @@ from structlog.typing import FilteringBoundLogger
 
 from allsource.storage.interface import Storage
 from allsource.storage.model.errors import AllsourceError, Corrupt
+from allsource.storage.pacing import BACKGROUND_GRACE_S, background_scan, pacer_of
 
 STEP_BYTES = 128 << 10
 """Bytes read in one step, which takes half a millisecond from the page cache."""
@@ -35,6 +36,8 @@ REPAIR_BYTES_PER_S = 8 << 20
 PASS_EVERY_S = 24 * 3600
 AGAIN_S = 1.0
 """The pause before retrying something that may soon succeed."""
+_REST_FACTOR = 4
+"""After a step that a slow disk has cut short, the scrub rests this many times as long."""
 _PROGRESS_KEY = "scrub"
 
 
@@ -75,6 +78,7 @@ class Scrub:
         """`partitions` is the number of partitions to scan, starting at 0. `hosts` returns whether this
         node serves a partition. `now_s` returns seconds since 1970."""
         self._storage = storage
+        self._pacer = pacer_of(storage)
         self._partitions = partitions
         self._hosts = hosts
         self._quarantine = quarantine
@@ -111,7 +115,12 @@ class Scrub:
     def _step(self) -> None:
         pause_s = 60 * AGAIN_S
         try:
-            pause_s = self._repair() or self._verify_more()
+            before_s = self._pacer.waited_s()
+            with background_scan(self._pacer):
+                repair_pause_s = self._repair()
+                pause_s = repair_pause_s or self._verify_more()
+            if (waited_s := self._pacer.waited_s() - before_s) >= BACKGROUND_GRACE_S:
+                pause_s = max(pause_s, min(AGAIN_S, waited_s * (1 if repair_pause_s else _REST_FACTOR)))
         except AllsourceError as error:  # a storage failure also reaches the driver
             self._log.warning("the scrub failed; retrying in a minute", reason=error.message)
         finally:  # the loop logs any other error

@@ -22,6 +22,7 @@ from allsource.cluster.protocol.requests import AppendRequest, AppendResult
 from allsource.cluster.shell.replica import Replica
 from allsource.config.schema import Limits
 from allsource.node.observe.log_backoff import LogBackoff
+from allsource.node.requests.background import Background
 from allsource.node.requests.internal import SubmitSystem, call, gather_all
 from allsource.storage.interface import Storage
 from allsource.storage.model.errors import (
@@ -76,6 +77,7 @@ class Timers:
         submit: SubmitSystem,
         limits: Limits,
         *,
+        background: Background,
         quarantine: Callable[[int, Corrupt], None],
         steady_us: Callable[[], int],
         earliest_us: Callable[[], int],
@@ -89,6 +91,7 @@ class Timers:
         self._hosted = hosted
         self._submit = submit
         self._limits = limits
+        self._background = background
         self._quarantine = quarantine
         self._steady_us = steady_us
         self._earliest_us = earliest_us
@@ -195,13 +198,17 @@ class Timers:
     async def _pages(
         self, partition: int, state: _Partition, now_us: int
     ) -> AsyncGenerator[QueuePage, None]:
+        def read(after: str) -> QueuePage | None:
+            if self._hosted.get(partition) is not state.role[0]:
+                return None
+            return state.queue.page(self._replica.commit_index(partition), now_us, after)
+
         after = ""
         while True:
             async with self._turn:
                 await asyncio.sleep(0)
-                if self._hosted.get(partition) is not state.role[0]:
-                    return
-                page = state.queue.page(self._replica.commit_index(partition), now_us, after)
+            if (page := await self._background.run(read, after)) is None:
+                return
             yield page
             if not (after := page.next_after):
                 return

@@ -10,4 +10,5 @@
     routing/   requests that this node cannot serve now: forwarded, queued or retried
     faults     handling of internal errors and of protocol violations by peers
     internal   requests that the node itself makes, for system streams
+    background the pace at which background work reads the store beside the requests
 """

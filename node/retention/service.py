@@ -30,12 +30,14 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.cluster.shell.replica import Replica
 from allsource.node.observe.log_backoff import LogBackoff
+from allsource.node.requests.background import Background
 from allsource.node.requests.internal import SubmitSystem, call, gather_all
 from allsource.node.retention.policies import read_policies
 from allsource.storage.groups.group_records import apply_link, parked_event
 from allsource.storage.interface import Storage
 from allsource.storage.model.appends.append import deletion_request
 from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.storage.model.cleanup.pace import Pace
 from allsource.storage.model.cleanup.retention_plan import Effect as Effect
 from allsource.storage.model.cleanup.retention_plan import (
     Expired,
@@ -112,7 +114,8 @@ class GroupPositions:
     0.2.
     """
 
-    def __init__(self, store: RetentionLog) -> None:
+    def __init__(self, store: RetentionLog, pace: Pace) -> None:
+        self._pace = pace
         self._store = store
         self._parked: dict[int, dict[str, _Parked]] = {}
 
@@ -126,8 +129,9 @@ class GroupPositions:
         }
         positions = []
         for name in groups:
-            yield from parked[name].follow(bound)
-            positions.append(self._position(partition, name, bound)._replace(parked=parked[name].versions))
+            yield from parked[name].follow(bound, self._pace)
+            position = yield from self._pace.read(self._position, partition, name, bound)
+            positions.append(position._replace(parked=parked[name].versions))
         return positions
 
     def may_need_more(
@@ -156,20 +160,23 @@ class _Parked:
         self._read = self._indexed = 0
         """The last link that `_events` accounts for, and the last one that `versions` does."""
 
-    def follow(self, bound: int) -> Iterator[None]:
+    def follow(self, bound: int, pace: Pace) -> Iterator[None]:
         """Apply the new links up to the committed log index `bound`. It may be abandoned at any step."""
-        head = self._store.head(self._partition, self._links)
+        head = yield from pace.read(self._store.head, self._partition, self._links)
         version = head.version if head is not None and not self._read else 0
-        while version and (
-            link_part := self._part(version)
-        ):  # only the links from the last `DELETED` count
+        # Only the links from the last `DELETED` count.
+        while version and (link_part := (yield from pace.read(self._part, version))):
             entry, located = link_part
             version = located.part.first_version - 1
             if entry.index <= bound and DELETED in located.part.types:
                 self._read = version
                 break
             yield
-        while head and self._read < head.version and (link_part := self._part(self._read + 1)):
+        while (
+            head
+            and self._read < head.version
+            and (link_part := (yield from pace.read(self._part, self._read + 1)))
+        ):
             entry, located = link_part
             if entry.index > bound:
                 break
@@ -217,6 +224,7 @@ class Retention:
         hosted: Mapping[int, object],
         submit: SubmitSystem,
         *,
+        background: Background,
         refusal: Callable[[], AllsourceError | None],
         steady_us: Callable[[], int],
         earliest_us: Callable[[], int],
@@ -230,13 +238,14 @@ class Retention:
         self._replica = replica
         self._hosted = hosted
         self._submit = submit
+        self._background = background
         self.refusal = refusal
         self._steady_us = steady_us
         self._earliest_us = earliest_us
         self._timestamp_us = timestamp_us
         self._log = log
         self._failures = LogBackoff(steady_us)
-        self._last = _PlannerRun(RetentionPlanner(storage, ()), GroupPositions(storage), {}, (), {})
+        self._last = _PlannerRun(*self._without_caches(()), {}, (), {})
         """The newest round, whose caches the next one uses."""
         self._lock = asyncio.Lock()
         self._is_awaited = 0
@@ -287,15 +296,17 @@ class Retention:
         partition of which this node has a current replica."""
         names = await self._groups_for(policies)
         hosted = await self._current(self._data_groups(), names)
-        run = _PlannerRun(
-            RetentionPlanner(self._storage, policies), GroupPositions(self._storage), hosted, names, {}
-        )
+        run = _PlannerRun(*self._without_caches(policies), hosted, names, {})
         effects: dict[int, dict[str, Effect]] = {partition: {} for partition in hosted}
         async with aclosing(self._plan(run, self._timestamp_us, hosted, exact=True)) as plan:
             async for expired in plan:
                 if expired.stream.startswith(under):
                     expired.add_to(effects[expired.partition])
         return {partition: list(sums.values()) for partition, sums in effects.items()}
+
+    def _without_caches(self, policies: Policies) -> tuple[RetentionPlanner, GroupPositions]:
+        storage, pace = self._storage, self._background
+        return RetentionPlanner(storage, policies, pace), GroupPositions(storage, pace)
 
     def _is_due(self, now: int) -> bool:
         partition = partition_of(POLICY_STREAM, self._storage.partition_count)
@@ -347,7 +358,7 @@ class Retention:
         planner, progress = self._last.planner, self._last.progress
         is_new = policies != planner.policies
         if is_new or not self._still_hosts(self._last.hosted):
-            planner, progress = RetentionPlanner(self._storage, policies), GroupPositions(self._storage)
+            planner, progress = self._without_caches(policies)
         self._last = run = _PlannerRun(planner, progress, hosted, names, {})
         # Followers plan too if a group can hold events back, so that every node's status names the group.
         partitions = [p for p in hosted if names or self._replica.is_leader(p)]
@@ -374,10 +385,10 @@ class Retention:
             policy, planned = policy_for(policies, expired.stream), run.groups[expired.partition]
             assert policy is not None
             # Nothing is awaited between this check and the request, which is queued behind the log's end.
-            if not self._replica.is_leader(expired.partition) or (
-                policy.wait_for_groups
-                and run.progress.may_need_more(expired.partition, expired.stream, planned, names)
-            ):
+            is_needed = policy.wait_for_groups and await self._background.run(
+                run.progress.may_need_more, expired.partition, expired.stream, planned, names
+            )
+            if is_needed or not self._replica.is_leader(expired.partition):
                 return
             command, partitions = expiry(expired.stream, expired.before), self._storage.partition_count
             await call(self._submit, deletion_request(command, new_event_id(), partitions), AppendResult)
@@ -407,7 +418,9 @@ class Retention:
             moved = max((unstamped(mark.index)[0] for mark in marks), default=0)
             last, deadline = page.last_position, self._steady_us() + CATCH_UP_US
             while self._hosted.get(partition) is hosted[partition] and self._steady_us() < deadline:
-                index = self._storage.index_of_position(partition, last) if last else 0
+                index = last and await self._background.run(
+                    self._storage.index_of_position, partition, last
+                )
                 if index is not None and max(index, moved) <= self._replica.commit_index(partition):
                     return True
                 await asyncio.sleep(SLICE_PAUSE_S)
@@ -430,6 +443,7 @@ class Retention:
                 now_us(), bounds, partitions=partitions, groups=run.groups, exact=exact
             )
 
+        await self._background.turn()
         steps, until = every_step(), self._steady_us() + SLICE_US
         while self._still_hosts(run.hosted):
             for expired in steps:
@@ -442,6 +456,7 @@ class Retention:
                 return
             if self._steady_us() >= until:
                 await asyncio.sleep(0 if self._is_awaited else SLICE_PAUSE_S)
+                await self._background.turn()
                 until = self._steady_us() + SLICE_US
         raise Unavailable("this node gave up a replica while it applied retention; try again")
 

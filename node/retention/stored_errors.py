@@ -15,6 +15,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import suppress
+from functools import partial
+from typing import TypeVar
 
 from structlog.typing import FilteringBoundLogger
 
@@ -31,6 +33,7 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.cluster.shell.replica import Replica
 from allsource.node.observe.log_backoff import LogBackoff
+from allsource.node.requests.background import Background
 from allsource.node.requests.internal import SubmitSystem, call, gather_all
 from allsource.storage.groups.resolved_errors import ResolvedErrors
 from allsource.storage.model.appends.append import deletion_request
@@ -47,7 +50,7 @@ from allsource.storage.model.deletion.stored_errors import (
 from allsource.storage.model.deletion.views import DeletionView
 from allsource.storage.model.errors import AllsourceError, NotFound, Unavailable
 from allsource.storage.model.events import Event, new_event_id
-from allsource.storage.model.log import StreamHead
+from allsource.storage.model.log import StreamHead, StreamSlice
 from allsource.storage.model.partition import GROUPS, SYSTEM_PREFIX, deletions_stream
 from allsource.storage.model.stream_names.groups import PARKED, has_failures
 
@@ -58,6 +61,8 @@ IDLE_PAUSE_US = 15_000_000
 _PAUSE_FACTOR = 9
 _SLICE_US = 2_000
 _PAGE = 200
+
+_T = TypeVar("_T")
 
 
 class StoredErrors:
@@ -70,6 +75,7 @@ class StoredErrors:
         hosted: Mapping[int, object],
         submit: SubmitSystem,
         *,
+        background: Background,
         refusal: Callable[[], AllsourceError | None],
         steady_us: Callable[[], int],
         log: FilteringBoundLogger,
@@ -80,6 +86,7 @@ class StoredErrors:
         self._replica = replica
         self._hosted = hosted
         self._submit = submit
+        self._background = background
         self._refusal = refusal
         self._steady_us = steady_us
         self._log = log
@@ -155,60 +162,80 @@ class StoredErrors:
     async def _check_partition(self, partition: int, group: object, bound: int) -> None:
         store, checked = self._storage, {}
         records = deletions_stream(partition, store.partition_count)
-        newest = store.head(partition, records) if store.has_deletions else None
+        newest = (
+            await self._read(partition, group, partial(store.head, partition, records))
+            if store.has_deletions
+            else None
+        )
         has_deleted = newest is not None and newest.version != self._versions.get(records)
         if newest is not None and newest.index <= bound:
             checked[records] = newest.version
         if has_deleted:
             self._due_partitions.add(partition)
         view = DeletionView(store, partition, bound)
-        for stream, head in self._group_streams(partition):
+        async for stream, head in self._group_streams(partition, group):
             known = self._versions.get(stream, 0)
             if has_failures(stream):
                 if head.version > known:
                     self._due_streams.setdefault(stream, known + 1)
             elif newest is not None:
-                outdated: list[int] = []
-                for versions in self._outdated_links(partition, stream, 0 if has_deleted else known, view):
-                    outdated += versions
-                    await self._pause(partition, group)
-                await self._erase(stream, outdated)
+                after = 0 if has_deleted else known
+                await self._erase(stream, await self._outdated_links(partition, group, stream, after, view))
             if head.index <= bound:
                 checked[stream] = head.version
             await self._pause(partition, group)
         self._versions.update(checked)
 
-    def _group_streams(self, partition: int) -> Iterator[tuple[str, StreamHead]]:
+    async def _group_streams(self, partition: int, group: object) -> AsyncIterator[tuple[str, StreamHead]]:
         """The streams below those of the groups."""
-        after = ""
-        while page := self._storage.streams(partition, prefix=GROUPS, after=after, limit=_PAGE):
-            yield from (each for each in page if "/" in each[0].removeprefix(GROUPS))
+        list_streams, after = partial(self._storage.streams, partition, prefix=GROUPS, limit=_PAGE), ""
+        while page := await self._read(partition, group, partial(list_streams, after=after)):
+            for stream, head in page:
+                if "/" in stream.removeprefix(GROUPS):
+                    yield stream, head
             after = page[-1][0]
 
-    def _outdated_links(
-        self, partition: int, stream: str, after: int, view: DeletionView
-    ) -> Iterator[list[int]]:
-        """For each part after this version, the versions of the links whose errors must go."""
-        store = self._storage
+    async def _outdated_links(
+        self, partition: int, group: object, stream: str, after: int, view: DeletionView
+    ) -> list[int]:
+        """The versions after this one of the links whose errors must go."""
+        store, outdated = self._storage, list[int]()
+
+        def in_part(piece: StreamSlice) -> list[int]:
+            (entry,) = store.entries_at(partition, [piece.index])
+            located = entry.located_parts()[piece.part]
+            return [
+                link.version
+                for link in (entry.events_of(located) if PARKED in located.part.types else ())
+                if (stored := error_in(link.type, link.data))
+                and is_outdated(stored, link.metadata, view)
+                and not view.is_removed(stream, link.version)
+            ]
+
         while pieces := store.slices(partition, stream, after + 1, forward=True, slices_max=_PAGE):
             for piece in pieces:
                 if piece.index > view.bound:
-                    return
-                (entry,) = store.entries_at(partition, [piece.index])
-                located = entry.located_parts()[piece.part]
-                yield [
-                    link.version
-                    for link in (entry.events_of(located) if PARKED in located.part.types else ())
-                    if (stored := error_in(link.type, link.data))
-                    and is_outdated(stored, link.metadata, view)
-                    and not view.is_removed(stream, link.version)
-                ]
-                after = located.part.last_version
+                    return outdated
+                outdated += await self._read(partition, group, partial(in_part, piece))
+                after = piece.first_version + piece.count - 1
+        return outdated
+
+    async def _read(self, partition: int, group: object, attempt: Callable[[], _T]) -> _T:
+        """`Background.read`, with a `_pause` before each step."""
+        steps = self._background.read(attempt)
+        while True:
+            await self._pause(partition, group)
+            try:
+                next(steps)
+            except StopIteration as done:
+                result: _T = done.value
+                return result
 
     async def _pause(self, partition: int, group: object) -> None:
         """Let other tasks run now and then. Raises `Unavailable` if the replica is gone."""
         if self._steady_us() >= self._slice_ends_us:
             await asyncio.sleep(0)
+            await self._background.turn()
             self._slice_ends_us = self._steady_us() + _SLICE_US
         if self._hosted.get(partition) is not group:
             raise Unavailable("this node gave up a replica while it checked stored errors; try again")
@@ -219,7 +246,7 @@ class StoredErrors:
         resolved = ResolvedErrors(self._events_of, self._mark, self._storage.partition_count)
         for partition in self._led_partitions():
             group = self._hosted[partition]
-            for stream, _ in self._group_streams(partition):
+            async for stream, _ in self._group_streams(partition, group):
                 await self._erase(stream, await resolved.versions_in(stream))
                 await self._pause(partition, group)
 

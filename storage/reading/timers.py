@@ -31,11 +31,14 @@ from allsource.storage.model.timer_state.timer_records import (
     stream_mark_of,
     timers_in,
 )
+from allsource.storage.pacing import Interrupted
 
 NEVER = INDEX_MAX
 STALE_MAX = 256
 """After this many stale marks, the start of the queue is worth storing."""
 _MARKS_AT_ONCE = 64
+_SLOW_PAGE_STREAMS = 8
+"""On a slow disk, this many due streams fire without waiting for the rest of their page."""
 _PAGE_MARKS = 256
 _PAGE_BYTES = 256 << 10
 _DECODED_BYTES = 2 << 20
@@ -382,10 +385,16 @@ class TimerQueue:
         is_at_start = after <= self._after
         names = log.mark_names(partition, QUEUE_MARKS, max(after, self._after), _MARKS_AT_ONCE)
         due, records = DueStreams(now_us), _Records(log, partition, TimersAsOf(bound), self._decoded)
-        for name in names:
+        for at, name in enumerate(names):
             if (time_us := queued_at(name)) > now_us:
                 return QueuePage(due.streams, "", time_us)
-            if (found := records.pending(name)) is not None:
+            try:
+                found = records.pending(name)
+            except Interrupted:
+                if len(due.streams) < _SLOW_PAGE_STREAMS:
+                    raise
+                return QueuePage(due.streams, names[at - 1])
+            if found is not None:
                 due.add(found[0], found[1])
                 if due.is_full or records.decoded.has_read_much:
                     return QueuePage(due.streams, name)

@@ -19,6 +19,7 @@ from allsource.storage.model.recent import Recent
 from allsource.storage.model.structs import NativeStruct
 from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.database import Batch, Database, of_partition
+from allsource.storage.rocksdb.pacer import RocksPacer
 
 HeadCache: TypeAlias = Recent[bytes, StreamHead]
 """Recently used stream heads, by key. A read adds a head, and writes keep it current. Creating a stream
@@ -205,12 +206,12 @@ class BatchBuilder:
         for row in label_rows(entry):
             put(label_key(partition, row), keys.pack_tag_slice(entry.index, row[4], row[2]), self._tags)
 
-    def replace(self, new: Entry) -> None:
+    def replace(self, new: Entry, pacer: RocksPacer) -> None:
         """Replace the stored entries that `new` stands for, and remove the index rows that it lacks."""
         partition, index, old = new.partition, new.index, []
         delete, prefix = self.batch.delete, keys.partition_prefix(partition)
         while index >= new.first_index:  # point lookups, because a cursor would step over every tombstone
-            old.append(self._entry(partition, index))
+            old.append(self._decoded(partition, index, pacer.record(partition, index)))
             self.replaced_bytes += len(old[-1].record)
             if index < new.index:
                 delete(keys.entry_key(partition, index), self._events)
@@ -226,6 +227,7 @@ class BatchBuilder:
         for row in moves:
             delete(keys.prefix_of(partition, row[0]) + keys.pack_place(row[1], row[2]), self._marks)
         for row in ids:
+            pacer.admit(row[0])
             if self._database.ids.get(prefix + row[0]) == keys.pack_place(row[1], row[2]):
                 delete(prefix + row[0], self._ids)
         if new.timestamp_us != old[0].timestamp_us:
@@ -272,7 +274,9 @@ class BatchBuilder:
         return Tail(last.index, last.term, last.next_position, last.timestamp_us)
 
     def _entry(self, partition: int, index: int) -> Entry:
-        record = self._database.events.get(keys.entry_key(partition, index))
+        return self._decoded(partition, index, self._database.events.get(keys.entry_key(partition, index)))
+
+    def _decoded(self, partition: int, index: int, record: bytes | None) -> Entry:
         if record is None:
             raise Corrupt(f"{self._database.path}: partition {partition} has no entry {index}")
         return decode_entry(record, whole=False)

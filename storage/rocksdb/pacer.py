@@ -107,18 +107,22 @@ class RocksPacer(Pacer):
         self._threads = FetchThreads(database)
         self._unfinished: WeakSet[_Progress] = WeakSet()
         self._uses_threads = self._has_advanced = False
-        self._began = self._measure_at = 0.0
+        self._began = self._measure_at = self._grace_s = 0.0
+        self._waits = WaitClock()
         self._clock: WaitClock | None = None
         self._noted: deque[tuple[_Rows, Callable[[int], _Rows]]] = deque(maxlen=_LOOKUPS_NOTED)
 
-    def begin(self, progress: Progress | None = None, uses_threads: bool = True) -> None:
+    def begin(
+        self, progress: Progress | None = None, uses_threads: bool = True, grace_s: float = 0.0
+    ) -> None:
         self.is_on = True
-        self._measure_at = 0.0
+        self._measure_at, self._grace_s = 0.0, grace_s
         if progress is not None:
             assert isinstance(progress, _Progress)
             progress.collect()
             self.progress, self._uses_threads, self._has_advanced = progress, uses_threads, False
-            self._began = self._measure_at = monotonic()
+            self._began = monotonic()
+            self._measure_at = self._began + grace_s
             self._clock = WaitClock()
 
     def end(self) -> None:
@@ -126,6 +130,9 @@ class RocksPacer(Pacer):
         if self.progress is not None:
             self.progress = None
             self._noted.clear()
+
+    def waited_s(self) -> float:
+        return self._waits.waited_s()
 
     def is_overdue(self) -> bool:
         """Whether an attempt is running, and has waited long enough. Measuring that takes system calls, so
@@ -138,7 +145,7 @@ class RocksPacer(Pacer):
             self._clock = WaitClock()
         elif self._clock.waited_s() >= min(max(WAIT_S, (now - self._began) / 2), WAIT_S_MAX):
             return True
-        self._measure_at = now + WAIT_S
+        self._measure_at = max(now + WAIT_S, self._began + self._grace_s)
         return False
 
     def admit(self, lookup: Hashable) -> None:

@@ -27,7 +27,7 @@ from rocksdict import DbClosedError, WriteBatch
 
 from allsource.storage.files.directory import DataDirectory
 from allsource.storage.interface import Storage
-from allsource.storage.model.entry import Entry, indexes_of
+from allsource.storage.model.entry import Entry, decode_entry, indexes_of
 from allsource.storage.model.errors import STORE_ADVICE, Corrupt
 from allsource.storage.model.recent import Recent
 from allsource.storage.rocksdb import keys
@@ -184,19 +184,19 @@ class Copying:
 
     def _copy_some(self, bytes_max: int) -> int:
         partition, first = self._partition, self._next
-        if self.family != keys.EVENTS:
+        is_index = self.family != keys.EVENTS
+        if is_index:
             bytes_max >>= 1  # an index takes longer
-            entries = self._log.entries(partition, first, keys.INDEX_MAX, bytes_max)
-            if entries:
-                self._database.db.write(self._indexed(entries))
-            return entries[-1].index + 1 - first if entries else 0
-        batch = WriteBatch(raw_mode=True)
-        records = self._log.records(partition, first, keys.INDEX_MAX, bytes_max)
-        for record in records:
-            batch.put(keys.entry_key(partition, indexes_of(record)[1]), record, self._copy)
-        if records:
-            self._database.db.write(batch)
-        return indexes_of(records[-1])[1] + 1 - first if records else 0
+        if not (records := self._log.records(partition, first, keys.INDEX_MAX, bytes_max)):
+            return 0
+        if is_index:
+            batch = self._indexed([decode_entry(record, whole=False) for record in records])
+        else:
+            batch = WriteBatch(raw_mode=True)
+            for record in records:
+                batch.put(keys.entry_key(partition, indexes_of(record)[1]), record, self._copy)
+        self._database.db.write(batch)
+        return indexes_of(records[-1])[1] + 1 - first
 
     def _indexed(self, entries: Sequence[Entry]) -> WriteBatch:
         """The rows that these entries have in this index."""

@@ -197,6 +197,8 @@ class RocksStorage:
         for partition in range(partitions):
             with suppress(Exception):  # `load` reports it
                 last_indexes[partition] = self._last_index(partition)
+        # Hosting one of these partitions later then needs no read.
+        self._tails.update({partition: Tail() for partition, last in last_indexes.items() if not last})
         count = count_keys(self._database.events)
         self._holes = find_holes(self._database.events, None if self.has_deletions else count, last_indexes)
         if count is None or not count.range_tombstones:
@@ -321,7 +323,7 @@ class RocksStorage:
         )
         builder = BatchBuilder(self._database, self._heads, self._tail, dropping(self._database, (), meta))
         for entry in entries:
-            builder.replace(entry)
+            builder.replace(entry, self.pacer)
         if entries:
             self._allow_deletions()
         self._commit(builder.batch)
@@ -429,14 +431,14 @@ class RocksStorage:
 
     @named_faults
     def records(self, partition: int, first: int, last: int, bytes_max: int) -> list[bytes]:
-        records = self._raw(partition, first, last, bytes_max)
+        records = self._raw(partition, first, last, bytes_max, may_stop=True)
         for record in records:
             first = check_record(record, partition, first) + 1
         return records
 
     @named_faults
     def check(self, partition: int, first: int, bytes_max: int) -> Checked:
-        records = self._raw(partition, first, keys.INDEX_MAX, bytes_max, is_check=True)
+        records = self._raw(partition, first, keys.INDEX_MAX, bytes_max, _uncached(), may_stop=True)
         # RocksDB has verified each block and blob. Verifying the chunks too would cost ten times as much.
         index = first
         for record in records:
@@ -459,6 +461,8 @@ class RocksStorage:
             ranges += [(database.meta, b""), (database.db, b"")]
         size, first, resume = 0, start[0] if start else 0, start[1:]
         for number, (family, prefix) in enumerate(ranges[first:], first):
+            if self.pacer.is_overdue() and number > first:
+                return size, bytes([number])
             cursor = family.iter(options)
             cursor.seek(resume if number == first and resume else prefix)
             while cursor.valid() and (key := cursor.key()).startswith(prefix):
@@ -470,24 +474,38 @@ class RocksStorage:
         return size, b""
 
     def _raw(
-        self, partition: int, first: int, last: int, bytes_max: int, *, is_check: bool = False
+        self,
+        partition: int,
+        first: int,
+        last: int,
+        bytes_max: int,
+        options: ReadOptions | None = None,
+        *,
+        may_stop: bool = False,
     ) -> list[bytes]:
         last = min(last, self._tail(partition).last_index)
         if first > last:
             return []
-        if is_check:
+        if may_stop:
             self.pacer.is_overdue()  # starts its clock
         elif self.pacer.progress is not None:
             return self._raw_by_lookup(partition, range(first, last + 1), bytes_max)
         else:
             self.pacer.admit(first)
-        return self._raw_by_cursor(partition, first, last, bytes_max, is_check=is_check)
+        return self._raw_by_cursor(partition, first, last, bytes_max, options, may_stop=may_stop)
 
     def _raw_by_cursor(
-        self, partition: int, first: int, last: int, bytes_max: int, *, is_check: bool
+        self,
+        partition: int,
+        first: int,
+        last: int,
+        bytes_max: int,
+        options: ReadOptions | None,
+        *,
+        may_stop: bool,
     ) -> list[bytes]:
         # Keys are not checked, because each record holds its partition and index under its CRC.
-        cursor = self._database.events.iter(_uncached() if is_check else None)
+        cursor = self._database.events.iter(options)
         cursor.seek(keys.entry_key(partition, first))
         records: list[bytes] = []
         size, block_end, index, has_gaps = 0, _BLOCK_BYTES, first, self.has_deletions
@@ -503,7 +521,7 @@ class RocksStorage:
                 break
             if size >= block_end:
                 block_end = size + _BLOCK_BYTES
-                if not is_check:
+                if not may_stop:
                     self.pacer.admit(index)
                 elif self.pacer.is_overdue():
                     break

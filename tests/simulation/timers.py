@@ -19,6 +19,7 @@ from unittest import mock
 from allsource.client import NewEvent, OutcomeUnknown, Overloaded, Timer, TimerFired, Unavailable
 from allsource.cluster.protocol.requests import AppendRequest
 from allsource.node.replica import timers as node_timers
+from allsource.node.requests.background import Background
 from allsource.storage.model import timers
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.timer_rules import timed_append
@@ -111,6 +112,7 @@ class TimedOrders(Programs):
             hosted,
             submit,  # type: ignore[arg-type]  # only appends are submitted
             self.plan.limits_of(node.number),
+            background=Background(NodeLog(node)),  # type: ignore[arg-type]
             quarantine=lambda _, damage: self.exception(damage.message),
             steady_us=node.clock,
             earliest_us=lambda: self.world.now,

@@ -29,7 +29,7 @@ class StubCheckpoints:
 class StubBackups(StubCheckpoints):
     """A stub with empty logs, which enables the backup routes."""
 
-    def page(self, partition: int, first: int, last: int) -> LogPage:
+    async def page(self, partition: int, first: int, last: int) -> LogPage:
         return LogPage([], 0, (), 0)
 
     async def completed(self, age_s: float) -> None: ...

@@ -5,6 +5,7 @@ Modules
     retention_sizes  measures the streams under a prefix, for `max_bytes`
     backup_wait      which deletions scavenging leaves for the next backup
     scavenge         rewrites a log without its deleted data
+    pace             lets a node pause these steps while its disk is slow
 
 Constraints
     Pure, like all of `model`.

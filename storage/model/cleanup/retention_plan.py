@@ -20,10 +20,12 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from operator import attrgetter
 from typing import NamedTuple
 
 from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.storage.model.cleanup.pace import UNPACED, Pace
 from allsource.storage.model.cleanup.retention_sizes import PrefixSize, RetentionLog
 from allsource.storage.model.deletion.deletions import Deletion, expiry
 from allsource.storage.model.deletion.retention import Policies, RetentionPolicy, StoredPolicies, policy_for
@@ -230,13 +232,14 @@ class RetentionPlanner:
     """Plans the rounds for one set of policies. Create another when the policies change, or when the store
     drops a partition."""
 
-    def __init__(self, store: RetentionLog, policies: Policies) -> None:
+    def __init__(self, store: RetentionLog, policies: Policies, pace: Pace = UNPACED) -> None:
         self.policies = policies
         self.progress: Progress | None = None
         """The current round has yielded everything before this."""
         self._store = store
+        self._read = pace.read
         self._sizes = {
-            policy.prefix: PrefixSize(store, policies, policy) for policy in policies if policy.size
+            policy.prefix: PrefixSize(store, policies, policy, pace) for policy in policies if policy.size
         }
         self._empty_below: dict[tuple[int, str], int] = {}
         """By partition and prefix: a stream whose last append is below this log index had no events left
@@ -302,17 +305,23 @@ class RetentionPlanner:
         prefix = policy.prefix
         empty_below = self._empty_below.get((partition, prefix), 0)
         next_empty_below = bound + 1
-        while heads := store.streams(partition, prefix=prefix, after=after, limit=_STREAMS_AT_ONCE):
+        list_streams = partial(store.streams, partition, prefix=prefix, limit=_STREAMS_AT_ONCE)
+
+        def examine(name: str, head: StreamHead) -> tuple[bool, Expired | None]:
+            """Whether all events of the stream are deleted, and what has expired."""
+            stream = _LiveVersions(store, partition, name, head, bound)
+            return (True, None) if stream.first > head.version else (False, stream.expired(prefix, limits))
+
+        while heads := (yield from self._read(partial(list_streams, after=after))):
             after, _ = heads[-1]
             for name, head in heads:
                 if head.index < empty_below or policy_for(self.policies, name) is not policy:
                     continue
                 if limits.may_affect(head):
-                    stream = _LiveVersions(store, partition, name, head, bound)
-                    if stream.first > head.version:  # all its events are deleted
-                        yield None
+                    is_empty, expired = yield from self._read(examine, name, head)
+                    yield expired
+                    if is_empty:
                         continue
-                    yield stream.expired(prefix, limits)
                 next_empty_below = min(next_empty_below, head.index)
             self.progress = Progress(number, partition, after)
             yield None

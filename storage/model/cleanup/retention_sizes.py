@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from allsource.storage.model.chunks import unpack_chunk
+from allsource.storage.model.cleanup.pace import UNPACED, Pace
 from allsource.storage.model.deletion.deletions import record_in
 from allsource.storage.model.deletion.retention import Policies, RetentionPolicy, policy_for
 from allsource.storage.model.deletion.views import DeletionLookup, DeletionView
@@ -29,6 +30,9 @@ from allsource.storage.model.partition import DELETIONS
 _STEP_BYTES = 64 << 10
 _SEGMENTS = 32
 """The approximate number of segments of each partition, when the streams have reached their limit."""
+
+_Runs = list[tuple[int, int, int, int]]
+"""Runs, each prefixed with its entry's offset in a page."""
 
 
 class RetentionLog(DeletionLookup, Protocol):
@@ -65,7 +69,10 @@ class PrefixSize:
     """The size of the streams to which `policy`, one of `policies`, applies. The generators yield after
     each short step, and raise `Corrupt`."""
 
-    def __init__(self, store: RetentionLog, policies: Policies, policy: RetentionPolicy) -> None:
+    def __init__(
+        self, store: RetentionLog, policies: Policies, policy: RetentionPolicy, pace: Pace = UNPACED
+    ) -> None:
+        self._read = pace.read
         self._store = store
         self._policies = policies
         self._policy = policy
@@ -113,7 +120,7 @@ class PrefixSize:
                 excess -= segment.size
                 continue
             for runs in self._runs_of(segment):
-                for position, count, size in runs:
+                for _, position, count, size in runs or ():
                     # Enough of the run's events to cover the excess, rounded up.
                     taken = min(count, -(-excess * count // size))
                     cuts[segment.partition] = position + taken - 1
@@ -132,15 +139,18 @@ class PrefixSize:
         segments = self._segments.setdefault(partition, [])
         view = DeletionView(self._store, partition, bound)
         segment_bytes = self._limit // (_SEGMENTS * self._store.partition_count)
-        for entries in self._pages(partition, self._measured.setdefault(partition, 0) + 1, bound):
+        self._measured.setdefault(partition, 0)
+        while entries := (yield from self._page(partition, self._measured[partition] + 1, bound)):
             sizes = [0] * len(entries)
-            for runs in self._steps(entries, view):
-                for at, _, _, size in runs:
-                    sizes[at] += size
-                yield
+            for at, _, _, size in (yield from self._runs_in(entries, view)):
+                sizes[at] += size
+            reach = yield from self._reach_of_deletions(entries)
             # No pause from here on: a caller that abandons the work must not count an entry twice.
+            for segment in segments:
+                if segment.first_index > reach:
+                    break
+                segment.is_stale = True
             for entry, size in zip(entries, sizes, strict=True):
-                self._note_deletions(entry, segments)
                 if size:
                     if not segments or segments[-1].size + size > segment_bytes:
                         segments.append(_Segment(partition, entry.index, first_us=entry.timestamp_us))
@@ -150,58 +160,65 @@ class PrefixSize:
             self._measured[partition] = min(bound, entries[-1].index)
             yield
 
-    def _note_deletions(self, entry: Entry, segments: list[_Segment]) -> None:
-        """Mark as stale the segments up to the last event that each deletion record of the entry
-        removes."""
-        for located in entry.located_parts():
-            # Deletion records are the events of a system stream. A scavenged one has no chunks.
-            if not (located.part.stream.startswith(DELETIONS) and located.part.chunks):
-                continue
-            command, state = record_in(entry.chunks(located)[0])
-            if policy_for(self._policies, command.stream) is not self._policy:
-                continue
-            _, last_erased = state.erased[-1] if state.erased else (0, 0)
-            last_removed = max(1, state.first_version - 1, last_erased)
-            # Find the log index of that version. If it is unknown, all segments become stale.
-            slices = self._store.slices(
-                entry.partition, command.stream, last_removed, forward=True, slices_max=1
-            )
-            for segment in segments:
-                if slices and segment.first_index > slices[0].index:
-                    break
-                segment.is_stale = True
+    def _reach_of_deletions(self, entries: list[Entry]) -> Generator[None, None, int]:
+        """The log index of the last event that a deletion record in these entries removes, or 0."""
+        reach = 0
+        for entry in entries:
+            for located in entry.located_parts() if entry.needs_deletions else ():
+                # Deletion records are the events of a system stream. A scavenged one has no chunks.
+                if located.part.stream.startswith(DELETIONS) and located.part.chunks:
+                    reach = max(reach, (yield from self._read(self._reach_of, entry, located)))
+        return reach
+
+    def _reach_of(self, entry: Entry, record: LocatedPart) -> int:
+        command, state = record_in(entry.chunks(record)[0])
+        if policy_for(self._policies, command.stream) is not self._policy:
+            return 0
+        _, last_erased = state.erased[-1] if state.erased else (0, 0)
+        last_removed = max(1, state.first_version - 1, last_erased)
+        # Find the log index of that version. If it is unknown, all segments become stale.
+        slices = self._store.slices(
+            entry.partition, command.stream, last_removed, forward=True, slices_max=1
+        )
+        return slices[0].index if slices else entry.index
 
     def _size_of(self, segment: _Segment) -> Generator[None, None, int]:
         total = 0
         for runs in self._runs_of(segment):
-            total += sum(size for _, _, size in runs)
+            total += sum(size for _, _, _, size in runs or ())
             yield
         return total
 
-    def _runs_of(self, segment: _Segment) -> Iterator[list[tuple[int, int, int]]]:
+    def _runs_of(self, segment: _Segment) -> Iterator[_Runs | None]:
+        """Yield the runs of each page of a segment, and None after each other step."""
         view = DeletionView(self._store, segment.partition, self._measured[segment.partition])
-        for entries in self._pages(segment.partition, segment.first_index, segment.last_index):
-            for runs in self._steps(entries, view):
-                yield [(position, count, size) for _, position, count, size in runs]
-
-    def _pages(self, partition: int, first: int, last: int) -> Iterator[list[Entry]]:
-        while first <= last and (entries := self._store.entries(partition, first, last, _STEP_BYTES)):
-            yield entries
+        first = segment.first_index
+        while entries := (yield from self._page(segment.partition, first, segment.last_index)):
+            runs = yield from self._runs_in(entries, view)
+            yield runs
             first = entries[-1].index + 1
 
-    def _steps(self, entries: list[Entry], view: DeletionView) -> Iterator[list[tuple[int, int, int, int]]]:
-        """Yield the runs of the policy's streams, each prefixed with its entry's offset in `entries`. A
-        list ends after one step's work, because looking up a stream's deletions can be slow."""
-        runs: list[tuple[int, int, int, int]] = []
-        end = view.end_of_step()
+    def _page(self, partition: int, first: int, last: int) -> Generator[None, None, list[Entry]]:
+        if first > last:
+            return []
+        return (yield from self._read(self._store.entries, partition, first, last, _STEP_BYTES))
+
+    def _runs_in(self, entries: list[Entry], view: DeletionView) -> Generator[None, None, _Runs]:
+        """The runs of the policy's streams. It yields after one step's work, because looking up a stream's
+        deletions can be slow."""
+        runs: _Runs = []
+        end, has_deletions = view.end_of_step(), self._store.has_deletions
         for at, entry in enumerate(entries):
             for located in entry.located_parts():
                 if view.work > end:
-                    yield runs
-                    runs, end = [], view.end_of_step()
-                if located.part.chunks and policy_for(self._policies, located.part.stream) is self._policy:
+                    yield
+                    end = view.end_of_step()
+                stream = located.part.stream
+                if located.part.chunks and policy_for(self._policies, stream) is self._policy:
+                    if has_deletions and not view.is_cached(stream):
+                        yield from self._read(view.state_of, stream)
                     runs += [(at, *run) for run in _runs(entry, located, view)]
-        yield runs
+        return runs
 
 
 def _runs(entry: Entry, located: LocatedPart, view: DeletionView) -> Iterator[tuple[int, int, int]]:

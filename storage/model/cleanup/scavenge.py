@@ -38,6 +38,7 @@ import msgspec
 from allsource.storage.model.appends.kept_ids import keeps_ids
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.cleanup.backup_wait import BackupWait
+from allsource.storage.model.cleanup.pace import UNPACED, Pace
 from allsource.storage.model.cleanup.retention_sizes import RetentionLog
 from allsource.storage.model.deletion.deletions import (
     INTACT,
@@ -172,6 +173,7 @@ class Scavenge:
         is_thorough: bool = False,
         wait: BackupWait | None = None,
         examined: int = 0,
+        pace: Pace = UNPACED,
     ) -> None:
         """Only moves dated `prune_until_us` or earlier supersede others, and pruning examines about
         `prune_entries_max` entries. Superseded timer records also stay for the window, unless the run
@@ -184,6 +186,7 @@ class Scavenge:
         self.rewritten_entries = 0
         self.removed_bytes = 0
         self._store = store
+        self._read = pace.read
         self._partition = partition
         self._bound = bound
         self._stream = deletions_stream(partition, store.partition_count)
@@ -227,7 +230,7 @@ class Scavenge:
             yield from self._clear_ahead(self._wait)
         yield from self._prune("pruned")
         # `COUNT_MARK` exists once the partition has had a timer.
-        if self._store.has_format_4 and self._store.mark(self._partition, COUNT_MARK) is not None:
+        if self._store.has_format_4 and (yield from self._read(self._mark, COUNT_MARK)) is not None:
             yield from self._prune("timers")
 
     # -- finding the affected entries
@@ -235,7 +238,8 @@ class Scavenge:
     def _find_waiting(self, wait: BackupWait) -> Iterator[None]:
         """Move `_clearable` back to before the first record that waits for a backup."""
         for piece in self._records_after(self.progress.cleared):
-            record = self._record_at(piece) if piece.timestamp_us in wait.period_us else None
+            may_wait = piece.timestamp_us in wait.period_us
+            record = (yield from self._read(self._record_at, piece)) if may_wait else None
             if record and wait.holds(*record):
                 self._clearable = DeletionView(self._store, self._partition, piece.index - 1)
                 return
@@ -247,9 +251,9 @@ class Scavenge:
         while True:
             indexes, last = set[int](), 0
             for piece in records:
-                last, record = piece.first_version, self._record_at(piece)
-                if record and not wait.holds(*record) and not self._covers_waiting(*record):
-                    yield from self._collect_ahead(piece, record[0], indexes)
+                last = piece.first_version
+                if command := (yield from self._read(self._command_ahead, piece, wait)):
+                    yield from self._collect_ahead(piece, command, indexes)
                 yield
                 if len(indexes) + len(self._ahead) >= _INDEXES_MAX:
                     break
@@ -259,6 +263,11 @@ class Scavenge:
             self.examined = last
             self._ahead.clear()
             self._timers_cleared.clear()
+
+    def _command_ahead(self, piece: StreamSlice, wait: BackupWait) -> Deletion | None:
+        """The command of the record at `piece`, if it can be cleared ahead of the cursor."""
+        record = self._record_at(piece)
+        return record[0] if record and not (wait.holds(*record) or self._covers_waiting(*record)) else None
 
     def _covers_waiting(self, command: Deletion, state: DeletionState) -> bool:
         """Whether this is a truncation by retention that follows a user's waiting deletion of the same
@@ -272,7 +281,8 @@ class Scavenge:
         yield from self._collect(piece, indexes, forgets=False)
         if command.operation == "truncate" and not command.only_truncates:  # it concerns only timers
             return
-        state = self._ahead[stream] = state_at(self._store, self._partition, stream, piece.index)[0]
+        state, _ = yield from self._state_at(stream, piece.index)
+        self._ahead[stream] = state
         if command.operation == "erase":  # it also covers the deleted events that wait
             first, last = self._clearable.state_of(stream).first_version, state.first_version - 1
             # An erasure without `versions` covers the whole stream.
@@ -300,9 +310,10 @@ class Scavenge:
         done = self.progress.forgotten if forgets else self.progress.cleared
         indexes: set[int] = set()
         while True:
+            pieces = yield from self._read(self._slices, self._stream, done + 1, _RECORDS_AT_ONCE)
             due = [
                 piece
-                for piece in self._slices(self._stream, done + 1, _RECORDS_AT_ONCE)
+                for piece in pieces
                 if piece.index <= self._clearable.bound
                 and (not forgets or piece.timestamp_us <= self._forget_until_us)
             ]
@@ -329,13 +340,13 @@ class Scavenge:
     ) -> Generator[None, None, bool]:
         """Add the indexes of the entries that the deletion record at `piece` affects. Returns False if it
         is too early to forget them."""
-        if (record := self._record_at(piece)) is None:
+        if (record := (yield from self._read(self._record_at, piece))) is None:
             return True
         command, state = record
         # An import can start the window later than the record's timestamp.
         if forgets and state.remembered_from_us > self._forget_until_us:
             return False
-        previous, previous_index = state_at(self._store, self._partition, command.stream, piece.index - 1)
+        previous, previous_index = yield from self._state_at(command.stream, piece.index - 1)
         if forgets:
             # 0 means no previous record. The record's own entry may hold an earlier record too.
             indexes.update({previous_index, piece.index} - {0})
@@ -378,7 +389,7 @@ class Scavenge:
     ) -> Iterator[None]:
         """Add the stream's records that the one at `index` replaces, back to the first that must stay."""
         name, bound = mark_name(command.stream), index - 1
-        while bound and (mark := self._store.mark(self._partition, name, index_max=bound)):
+        while bound and (mark := (yield from self._read(self._mark, name, bound))):
             # A record is in the first chunk of its append's first part.
             earlier = record_in(self._entry(mark.index).content(mark.ordinal)[0][0])
             _, earlier_state = earlier
@@ -396,7 +407,7 @@ class Scavenge:
         kept for `--before-deletion`, and a newer deletion by a user now supersedes it (rule 114)."""
         first_version = 0
         while bound:
-            state, index = state_at(self._store, self._partition, stream, bound)
+            state, index = yield from self._state_at(stream, bound)
             if not index or state.first_version < first_version:
                 return
             if state.by_user:
@@ -409,7 +420,7 @@ class Scavenge:
         """The last of these entries in which a timer of the stream has fired, or 0. The timer records
         before it have a copy of that event."""
         name, first, index = stream_mark(stream), min(indexes, default=1), max(indexes, default=0)
-        while index >= first and (record := self._store.mark(self._partition, name, index_max=index)):
+        while index >= first and (record := (yield from self._read(self._mark, name, index))):
             parts = self._entry(record.index).parts if record.index in indexes else ()
             if any(part.stream == stream and may_be_timer_id(part.first_id) for part in parts):
                 return record.index
@@ -419,7 +430,7 @@ class Scavenge:
 
     def _collect_timers(self, name: str, index: int, indexes: set[int]) -> Iterator[None]:
         """Add the indexes of a stream's timer records up to `index`."""
-        while index and (record := self._store.mark(self._partition, name, index_max=index)):
+        while index and (record := (yield from self._read(self._mark, name, index))):
             self._timers_cleared[name] = max(record.index, self._timers_cleared.get(name, 0))
             indexes.add(record.index)
             index = record.index - 1
@@ -432,15 +443,17 @@ class Scavenge:
         indexes: set[int] = set()
         examined, is_last, has_more = 0, pruned[cursor] == self._bound, False
         while not is_last:
-            for entry in store.entries(partition, pruned[cursor] + 1, self._bound, STEP_BYTES // 2):
+            first = pruned[cursor] + 1
+            entries = yield from self._read(store.entries, partition, first, self._bound, STEP_BYTES // 2)
+            for entry in entries:
                 if is_last := entry.timestamp_us > self._until_us[cursor]:
                     break
-                names = _moved_in(entry, timers=cursor == "timers")
-                if len(set(names)) < len(names):  # the entry supersedes one of its own moves
-                    indexes.add(entry.index)
-                for name in set(names):
-                    if previous := store.mark(partition, name, index_max=entry.index - 1):
-                        indexes.add(previous.index)
+                if names := _moved_in(entry, timers=cursor == "timers"):
+                    if len(set(names)) < len(names):  # the entry supersedes one of its own moves
+                        indexes.add(entry.index)
+                    for name in set(names):
+                        if previous := (yield from self._read(self._mark, name, entry.index - 1)):
+                            indexes.add(previous.index)
                 pruned[cursor] = min(entry.index, self._bound)
                 examined += 1
             yield
@@ -457,31 +470,37 @@ class Scavenge:
 
     def _rewrite(self, indexes: Iterable[int]) -> Iterator[None]:
         """Scavenge the entries at these indexes, and store them in steps of bounded work."""
-        changed: list[Entry] = []
+        changed: list[tuple[Entry, Entry]] = []
         clearable, expired = self._clearable, self._expired
         # A step ends when the lookup work of both views together exceeds `end`.
         size, end = 0, clearable.end_of_step() + expired.work
         for index in sorted(indexes):
-            entry = self._entry(index)
+            entry = yield from self._read(self._entry, index)
             for part, view in product(entry.parts, (clearable, expired)):
-                self._state_of(part, view)  # this fills the view's cache, and can read another entry
+                if view.bound and not view.is_cached(part.stream):
+                    yield from self._read(self._state_of, part, view)  # this can read another entry
                 if clearable.work + expired.work > end:
-                    self._write(changed)
+                    yield from self._write(changed)
                     changed, size, end = [], 0, clearable.end_of_step() + expired.work
                     yield
             size += entry.memory_bytes
-            new = self._scavenged(entry) if entry.kind == EVENTS else entry
+            new = (yield from self._read(self._scavenged, entry)) if entry.kind == EVENTS else entry
             if new is not entry:
-                self.rewritten_entries += 1
-                self.removed_bytes += len(entry.record) - len(new.record)
-                changed.append(new)
+                changed.append((entry, new))
             if size >= STEP_BYTES:
-                self._write(changed)
+                yield from self._write(changed)
                 changed, size = [], 0
                 yield
-        self._write(changed)
+        yield from self._write(changed)
 
-    def _write(self, changed: Sequence[Entry]) -> None:
+    def _write(self, changed: Sequence[tuple[Entry, Entry]]) -> Iterator[None]:
+        """Replace the first entry of each pair with the second."""
+        if changed:
+            yield from self._read(self._replace, [new for _, new in changed])
+            self.rewritten_entries += len(changed)
+            self.removed_bytes += sum(len(old.record) - len(new.record) for old, new in changed)
+
+    def _replace(self, changed: Sequence[Entry]) -> None:
         """Store the rewritten entries, with each gap extended over the gaps next to it."""
         merged: list[Entry] = []
         indexes = {entry.index for entry in changed}
@@ -496,9 +515,8 @@ class Scavenge:
                 if entry.index < self._bound and entry.index + 1 not in indexes:
                     entry = self._joined(entry, self._entry(entry.index + 1)) or entry
             merged.append(entry)
-        if merged:
-            as_of = max(self._bound, self.progress.pruned)  # an earlier run may have had a higher bound
-            self._store.rewrite(self._partition, merged, {_bound_key(self._partition): b"%d" % as_of})
+        as_of = max(self._bound, self.progress.pruned)  # an earlier run may have had a higher bound
+        self._store.rewrite(self._partition, merged, {_bound_key(self._partition): b"%d" % as_of})
 
     def _save(self, progress: ScavengeProgress) -> None:
         if progress != self.progress:
@@ -616,6 +634,12 @@ class Scavenge:
 
     def _state_of(self, part: Part, view: DeletionView) -> DeletionState:
         return INTACT if not view.bound or is_filler(part) else view.state_of(part.stream)
+
+    def _state_at(self, stream: str, bound: int) -> Generator[None, None, tuple[DeletionState, int]]:
+        return self._read(state_at, self._store, self._partition, stream, bound)
+
+    def _mark(self, name: str, bound: int = NUMBER_MAX) -> MarkAt | None:
+        return self._store.mark(self._partition, name, index_max=bound)
 
     def _entry(self, index: int) -> Entry:
         return self._store.entries_at(self._partition, [index])[0]

@@ -169,6 +169,10 @@ class DeletionView:
         # Steps are short, because other requests wait for one in each iteration of the event loop.
         return self.work + STEP_WORK // 4
 
+    def is_cached(self, stream: str) -> bool:
+        """Whether `state_of` needs no lookup."""
+        return self._states[stream] is not None
+
     def state_of(self, stream: str) -> DeletionState:
         """The stream's state, which is `INTACT` itself if it has no record. Raises `Corrupt`."""
         state = self._states[stream]

@@ -75,6 +75,9 @@ class FakeNode(Environment):
     def may_send(self, partition: int, now: int, *, from_disk: bool) -> bool:
         return self.disk_budget or not from_disk
 
+    def may_read(self, partition: int, now: int) -> bool:
+        return True
+
     def has_room(self, peer: str, partition: int, *, from_disk: bool) -> bool:
         return True
 

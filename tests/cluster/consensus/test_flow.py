@@ -58,3 +58,20 @@ def test_a_follower_that_lags_in_all_groups_is_served_over_many_iterations() -> 
     assert all(last >= ENTRIES + 1 for last in reached.values()), reached
     assert len([partitions for partitions in served if partitions]) >= 8
     assert set.union(*served[:6]) == set(range(PARTITIONS)), "each group has its turn"
+
+
+def test_the_groups_take_turns_if_there_is_time_for_only_one_read() -> None:
+    node, reads, served = Node(), list[bool](), []
+    node.core.has_time_to_read = lambda: bool(reads and reads.pop())
+    node.hear_that_c_has_nothing()
+    for _ in range(2 * PARTITIONS):
+        reads.append(True)
+        (message,) = (m for m in node.turn() if m.records)
+        served.append(message.partition)
+        last = message.prev_index + len(message.records)
+        node.core.receive("c", [AppendReply(message.partition, message.term, True, last, 0)], node.now)
+        assert not [m for m in node.turn() if m.records]
+        assert node.core.next_deadline() <= node.now + SLICE_US
+        node.now += SLICE_US
+        node.core.tick(node.now)
+    assert sorted(served) == sorted([*range(PARTITIONS)] * 2)

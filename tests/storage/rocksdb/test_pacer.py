@@ -49,7 +49,7 @@ def writer(tmp_path):
 
 
 def whole_log(store):
-    return store.records(P, 1, ENTRIES, ALL_BYTES)
+    return [entry.record for entry in store.entries(P, 1, ENTRIES, ALL_BYTES)]
 
 
 def scattered(store):

@@ -1,0 +1,22 @@
+"""Reads the stored log for the consensus core."""
+
+from __future__ import annotations
+
+from allsource.storage.interface import Storage
+from allsource.storage.model.entry import Entry
+from allsource.storage.pacing import background_scan, pacer_of
+
+
+class LogReader:
+    """An `EntryReader` that returns fewer records for a lagging follower if the disk is slow (rule 23)."""
+
+    def __init__(self, storage: Storage) -> None:
+        self._storage = storage
+        self._pacer = pacer_of(storage)
+
+    def entries(self, partition: int, first: int, last: int, bytes_max: int) -> list[Entry]:
+        return self._storage.entries(partition, first, last, bytes_max)
+
+    def records(self, partition: int, first: int, last: int, bytes_max: int) -> list[bytes]:
+        with background_scan(self._pacer):
+            return self._storage.records(partition, first, last, bytes_max)
