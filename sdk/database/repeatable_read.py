@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import AsyncExitStack
+from functools import partial
 from typing import Any
 
 from allsource.database.store import Store
 from allsource.storage.postgres.driver import set_statement
 from allsource.storage.postgres.failures import connection_errors, explain
+from allsource.storage.postgres.liveness import repeating
 from allsource.storage.postgres.pool import Pool
 
 _NO_TIMEOUTS = {"idle_in_transaction_session_timeout": "0", "lock_timeout": "0"}
@@ -29,16 +31,22 @@ class _RepeatableReadPool(Pool):
     async def fetch(self, query: str, *arguments: Any) -> list[Any]:
         async with self._lock:
             try:
-                if self._reader is None:
-                    self._reader = await self._holding.enter_async_context(self.connection())
-                    settings = self._settings | _NO_TIMEOUTS
-                    await self._reader.execute(
-                        f"BEGIN ISOLATION LEVEL REPEATABLE READ; {set_statement(settings, local=True)}"
-                    )
-                return list(await self._reader.fetch(query, *arguments))
+                return await repeating(partial(self._read, query, arguments))
             except connection_errors() as error:
-                await self._end()
                 raise explain(error, self._target) from error
+
+    async def _read(self, query: str, arguments: tuple[Any, ...]) -> list[Any]:
+        try:
+            if self._reader is None:
+                self._reader = await self._holding.enter_async_context(self.connection())
+                settings = self._settings | _NO_TIMEOUTS
+                await self._reader.execute(
+                    f"BEGIN ISOLATION LEVEL REPEATABLE READ; {set_statement(settings, local=True)}"
+                )
+            return list(await self._reader.fetch(query, *arguments))
+        except connection_errors():
+            await self._end()
+            raise
 
     async def _end(self) -> None:
         self._reader = None

@@ -47,6 +47,7 @@ from allsource.storage.model.reads.finding import Found, Search
 from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.postgres.appending import has_delay
 from allsource.storage.postgres.driver import IS_WRITABLE, holds, untraced
+from allsource.storage.postgres.driver_internals import receive_notifications
 from allsource.storage.postgres.failures import connection_errors
 from allsource.storage.postgres.group_commit import (
     Deferred,
@@ -214,15 +215,18 @@ class Store(PostgresEventStreamRepository):
         and serves other calls meanwhile. Returns at once behind a pooler, and on a standby."""
         if self._pool._is_pooled:
             return
-        has_ended = asyncio.Event()
-        async with self._pool.connection() as connection:
+
+        async def begin(connection: Any) -> asyncio.Event | None:
             if self._pool._is_pooled or await holds(connection, "pg_is_in_recovery()"):
-                return
+                return None
+            has_ended = asyncio.Event()
             connection.add_termination_listener(lambda _: has_ended.set())
-            # With `add_listener`, the driver would warn each time the connection returns to the pool.
-            connection._con._process_notification = lambda _pid, _channel, payload: receive(payload)
-            await connection.execute(f"LISTEN {channel}")
-        await has_ended.wait()
+            if receive_notifications(connection, receive):
+                await connection.execute(f"LISTEN {channel}")
+            return has_ended
+
+        if has_ended := await self._pool.run(begin):
+            await has_ended.wait()
 
     async def with_labels(self, read: Callable[[bool], Awaitable[_T]]) -> _T:
         """Call `read` with whether the schema has its tables for labels and timers."""
@@ -313,8 +317,8 @@ class Store(PostgresEventStreamRepository):
         """See `store_all`. If the server refuses the statement, or it meets a lock, each append needs a
         transaction, so that only the caller whom that concerns gets the error, or waits."""
 
-        def work(connection: Any) -> Awaitable[list[Verdict]]:
-            return store_all(connection, appends, self._clock_us(), self._history, known, waits=waits)
+        def work(connection: Any, wait_s: float | None) -> Awaitable[list[Verdict]]:
+            return store_all(connection, appends, self._clock_us(), self._history, known, wait_s=wait_s)
 
         async with self._turn(appends[0].partition) if waits else nullcontext(), self._writing():
             await self._verify_clock()

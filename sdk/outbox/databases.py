@@ -20,7 +20,7 @@ from allsource.config.connection_string import unwrapped
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, StorageFault, Unavailable
 from allsource.storage.postgres.driver import dial, quoted, untraced
 from allsource.storage.postgres.failures import connection_errors, explain, is_lost
-from allsource.storage.postgres.liveness import Liveness, connection_class
+from allsource.storage.postgres.liveness import Liveness, Replaced, connection_class, repeating
 from allsource.storage.postgres.target import parse_target
 
 Statement = tuple[str, Sequence[str]]
@@ -111,14 +111,20 @@ class _Postgres:
         self._lock, self._liveness = asyncio.Lock(), Liveness(self._target)
 
     async def run(self, *statements: Statement) -> list[Any]:
-        async with self._connected():
-            return await self._run(statements)
+        async def attempt() -> list[Any]:
+            async with self._connected():
+                return await self._run(statements)
+
+        return await repeating(attempt)  # all statements on an outbox are idempotent
 
     async def try_update(self, statement: Statement) -> bool:
-        async with self._connected():
-            if self._isolation != "read committed":  # at other levels, a concurrent change is an error
-                return False
-            return bool(await self._connection.execute(self._inline_values(*statement)) != "UPDATE 0")
+        async def attempt() -> bool:
+            async with self._connected():
+                if self._isolation != "read committed":  # at other levels, a concurrent change is an error
+                    return False
+                return bool(await self._connection.execute(self._inline_values(*statement)) != "UPDATE 0")
+
+        return await repeating(attempt)
 
     @asynccontextmanager
     async def _connected(self) -> AsyncIterator[None]:
@@ -140,7 +146,7 @@ class _Postgres:
                         yield
             except BaseException as error:
                 await self.close()  # which also rolls back
-                if isinstance(error, connection_errors()):
+                if isinstance(error, connection_errors()) and not isinstance(error, Replaced):
                     raise self._translate_error(error) from None
                 raise
 

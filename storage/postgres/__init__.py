@@ -3,6 +3,7 @@
 Shared modules
     target         what a connection string means: servers, schema and libpq's parameters
     driver         opens connections, also through a pooler
+    driver_internals  what we use of asyncpg's private members
     failures       imports asyncpg lazily, and translates errors
     migrations/    the schema, as versioned SQL files
     migrate        creates or upgrades a schema, and rejects a foreign one
@@ -28,7 +29,7 @@ Modules of the repository
     server_clock   bounds this process's clock by the server's
     pool           the connection pool
     lock_waits     keeps the calls that wait for a lock from occupying the pool
-    liveness       finds the connections that have died silently
+    liveness       repeats a call whose connection is silent while a new one responds
     histories      starts a new history after a failover, a restore or a crash
 
 Modules of a node's storage

@@ -21,6 +21,7 @@ from typing import Any, TypeVar
 from urllib.parse import urlencode
 
 from allsource.storage.model.errors import AllsourceError, StorageFault, Unavailable
+from allsource.storage.postgres.driver_internals import transport_of
 from allsource.storage.postgres.failures import connection_errors, driver, explain
 from allsource.storage.postgres.target import Server, Target
 
@@ -213,7 +214,8 @@ async def _open(target: Target, server: Server, options: Mapping[str, Any]) -> A
         _require_files(parameters)
     connection = await driver().connect(f"postgresql://?{urlencode(parameters)}", timeout=None, **options)
     try:
-        _keep_alive(connection._transport.get_extra_info("socket"), target)
+        if transport := transport_of(connection):
+            _keep_alive(transport.get_extra_info("socket"), target)
     except BaseException:
         connection.terminate()
         raise
@@ -288,7 +290,8 @@ async def _probe(family: int, address: Any) -> None:
 async def watched(target: Target, connection: Any, work: Awaitable[T]) -> T:
     """Await work that has no time limit, such as a migration, while the server responds. Aborts the work's
     connection once a new one gets no response."""
-    transport = connection._transport
+    if (transport := transport_of(connection)) is None:
+        return await work
     family, address = transport.get_extra_info("socket").family, transport.get_extra_info("peername")
 
     async def watch() -> None:

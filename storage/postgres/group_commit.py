@@ -220,20 +220,29 @@ async def store_all(
     history: int,
     known: KnownTimers | None = None,
     *,
-    waits: bool,
+    wait_s: float | None,
 ) -> list[Verdict]:
     """Run the appends' common statement, either for events of different partitions or for different marks.
-    Changes of timers need `known`. If it `waits` for the lock, all appends must have the same partition."""
+    Changes of timers need `known`. With `wait_s`, it waits that long for the lock, and all appends must
+    have the same partition."""
     if any(each.request.marks_history not in (None, history) for each in appends):
         return [Deferred.NEEDS_TRANSACTION] * len(appends)
     statement, arguments = appends[0].statement, _arguments(appends, now_us)
     if known is not None:
         arguments += zip(*[_timer_change(each, known, now_us) for each in appends], strict=True)
-    rows = await connection.fetch(statement.replace(" SKIP LOCKED", "") if waits else statement, *arguments)
+    rows = await connection.fetch(statement if wait_s is None else _waiting(statement, wait_s), *arguments)
     verdicts: list[Verdict] = [Deferred.LOCKED] * len(appends)
     for number, *row in rows:
         verdicts[number - 1] = _verdict(appends[number - 1], row, history)
     return verdicts
+
+
+def _waiting(statement: str, wait_s: float) -> str:
+    """The statement sets its own timeout, because a transaction would hold the lock for a round trip."""
+    is_set = f"set_config('lock_timeout', '{int(wait_s * 1000)}', true) IS NOT NULL"
+    return statement.replace(_LOCK, _LOCK.replace("WHERE", f"WHERE {is_set} AND")).replace(
+        " SKIP LOCKED", ""
+    )
 
 
 def _arguments(appends: Sequence[SmallAppend], now_us: int) -> list[Sequence[Any]]:

@@ -1,7 +1,11 @@
 """Keeps the calls that wait for a lock from occupying a pool.
 
-A call's first attempt waits only `BRIEF_S`. The call then gives up its connection and its slots, and takes
-turns with the other waiting calls on half of the pool. However many rows are locked, other calls go on.
+A call whose first attempt times out gives up its connection and its slots, and takes turns with the other
+waiting calls on half of the pool. However many rows are locked, other calls go on.
+
+The server logs each timeout as an error, and the call loses its place in the queue. So a write's first
+attempt waits `QUEUE_S`, which covers a queue of other writers. While a call is *blocked*, which means that
+it has waited longer, first attempts are short. Those of reads and shared statements always are.
 
 The server ends a frozen process's transaction only between two statements. No timeout covers the wait
 between Parse and Bind, or for a client to take its rows. So a waiting call ends such sessions between its
@@ -20,6 +24,7 @@ from allsource.storage.postgres.driver import literal, quoted
 from allsource.storage.postgres.failures import driver
 
 BRIEF_S = 0.2
+QUEUE_S = 1.5
 ATTEMPTS = 5
 """How many long attempts fit into the time for which a frozen process may hold a lock."""
 _PAUSES = 3
@@ -69,7 +74,23 @@ class LockWaits:
         )
         self._width, self._takes_all = max(1, pool_size // 2), pool_size == 1
         self._turns = asyncio.Semaphore(self._width)
-        self._callers = 0
+        self._queue_s = min(QUEUE_S, self._long_s)
+        self._callers = self._blocked = 0
+
+    def first_attempt_s(self) -> float:
+        """The lock timeout of a write's first attempt. The short one makes up for the time that the blocked
+        calls have taken from the others."""
+        return self.brief_s / 2 if self._blocked else self._queue_s
+
+    @contextmanager
+    def after_first_attempt(self, waited_s: float | None) -> Iterator[None]:
+        """The further attempts of a call, whose first one had this lock timeout."""
+        is_blocked = waited_s == self._queue_s
+        self._blocked += is_blocked
+        try:
+            yield
+        finally:
+            self._blocked -= is_blocked
 
     @asynccontextmanager
     async def turn(self) -> AsyncIterator[None]:

@@ -6,8 +6,8 @@ own settings, and statements are prepared by name only if the pooler tracks them
 Every result belongs to the current history (`histories`). A connection that turns out to be in another one
 is replaced, like one that was closed.
 
-A call that meets a lock leaves the pool to the others (`lock_waits`), and a connection that has died
-silently is replaced within seconds (`liveness`).
+A call that meets a lock leaves the pool to the others (`lock_waits`), and one whose connection has died
+silently continues on another within seconds (`liveness`).
 """
 
 from __future__ import annotations
@@ -18,7 +18,8 @@ import os
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
-from functools import partial
+from functools import cache, partial
+from itertools import chain, repeat
 from math import inf
 from time import monotonic
 from typing import Any, TypeVar
@@ -36,7 +37,7 @@ from allsource.storage.postgres.driver import (
 )
 from allsource.storage.postgres.failures import connection_errors, driver, explain, is_lost, is_read_only
 from allsource.storage.postgres.histories import Histories, Intent, load_histories
-from allsource.storage.postgres.liveness import Liveness, connection_class
+from allsource.storage.postgres.liveness import Liveness, Replaced, connection_class, repeating
 from allsource.storage.postgres.lock_waits import LockWaits
 from allsource.storage.postgres.target import Target
 
@@ -167,9 +168,9 @@ class Pool:
             if isinstance(error, TimeoutError):  # `_acquire` would take it for its own
                 raise explain(error, self._target) from error
             raise
-        is_checked = self._is_pooled or not histories.is_final
+        connection.is_checked = self._is_pooled or not histories.is_final
         connection.histories = histories
-        connection.begin = begin_statement(settings, histories.condition) if is_checked else "BEGIN"
+        connection.begin = cache(partial(_begin, settings, histories if connection.is_checked else None))
         return connection
 
     async def _load_histories(self, connection: Any, intent: Intent) -> Histories:
@@ -342,6 +343,8 @@ class Pool:
                 f"{self._target.description}: no connection became free within {self._acquire_timeout_s:g}"
                 f" s; the pool has {self._size}"
             ) from error
+        except Replaced:
+            raise
         except connection_errors() as error:
             raise explain(error, self._target) from error
 
@@ -364,7 +367,7 @@ class Pool:
 
         for left in (1, 0):
             try:
-                rows, history = await self._waiting_for_locks(read)
+                rows, history = await self._waiting_for_locks(read, queues=False)
                 self._require_current(history)  # releasing the connection has let other calls run
                 return rows
             except connection_errors() as error:
@@ -372,10 +375,13 @@ class Pool:
                     raise explain(error, self._target) from error
         raise AssertionError("the last attempt returns or raises")
 
-    async def transaction(self, work: Callable[[Any], Awaitable[T]]) -> T:
+    async def transaction(self, work: Callable[[Any], Awaitable[T]], *, is_idempotent: bool = False) -> T:
         """Run `work` in one transaction. Every error except `OutcomeUnknown` means that it had no
         effect. If the first connection turns out to be closed, it tries another. After a lock timeout,
-        it runs `work` again."""
+        or the replacement of a silent connection, it runs `work` again.
+
+        A silent COMMIT waits for its timeout, unless the work `is_idempotent`. Its caller must then repeat
+        it after an `OutcomeUnknown` whose cause is `Replaced`."""
         has_begun = False
 
         async def attempt(connection: Any, lock_timeout_s: float | None) -> T:
@@ -384,40 +390,54 @@ class Pool:
             async with self._begun(connection, lock_timeout_s):
                 has_begun = True
                 done = await work(connection)
-            await self._commit(connection)
+            with _opened(connection).traffic.expecting(0.0 if is_idempotent else inf):
+                await self._commit(connection)
             return done
 
         for left in (1, 0):
             try:
-                return await self._waiting_for_locks(attempt)
+                return await self._waiting_for_locks(attempt, queues=True)
             except connection_errors() as error:
                 if left == 0 or has_begun or not _was_closed(error):
                     raise
         raise AssertionError("the last attempt returns or raises")
 
-    async def autocommit(self, work: Callable[[Any], Awaitable[T]], *, waits: bool) -> T:
-        """Like `transaction`, for work that runs one statement. It omits BEGIN and COMMIT, unless the
-        connection needs them for its settings or to check its history. Unless it `waits`, it raises the
+    async def autocommit(self, work: Callable[[Any, float | None], Awaitable[T]], *, waits: bool) -> T:
+        """Like `transaction`, for idempotent work that runs one statement. It omits BEGIN and COMMIT,
+        unless the connection needs them for its settings or to check its history. If it `waits`, `work`
+        gets a lock timeout, which its statement must set. Otherwise it gets None, and the call raises the
         driver's error after a brief wait for a lock."""
+        has_met_lock = False  # a table's lock comes before the statement can set its timeout
 
         async def attempt(connection: Any, lock_timeout_s: float | None) -> T:
+            nonlocal has_met_lock
             self._require_current(_opened(connection).histories.current)
-            if connection.begin != "BEGIN" or lock_timeout_s is not None:
+            if connection.is_checked or has_met_lock:
                 async with self._begun(connection, lock_timeout_s):
-                    done = await work(connection)
+                    done = await work(connection, lock_timeout_s)
                 await self._commit(connection)
                 return done
             try:
-                return await work(connection)
+                return await work(connection, lock_timeout_s)
             except connection_errors() as error:
                 if is_lost(error):
                     raise self._unknown_outcome(error) from error
+                has_met_lock = isinstance(error, driver().LockNotAvailableError)
                 raise
 
         if waits:
-            return await self._waiting_for_locks(attempt)
-        async with self.connection() as connection:
-            return await attempt(connection, None)
+            return await self._waiting_for_locks(attempt, queues=True)
+        return await self.run(partial(attempt, lock_timeout_s=None))
+
+    def run(self, work: Callable[[Any], Awaitable[T]], pool: Any = None) -> Awaitable[T]:
+        """Call `work` with a connection, and with another if that is replaced. See `connection`."""
+        pools = chain([pool], repeat(pool or self._pool))  # a repetition is in flight
+
+        async def attempt() -> T:
+            async with self.connection(next(pools)) as connection:
+                return await work(connection)
+
+        return repeating(attempt)
 
     def _unknown_outcome(self, error: BaseException) -> OutcomeUnknown:
         return OutcomeUnknown(
@@ -439,18 +459,28 @@ class Pool:
             finally:
                 _drop(connection)
 
-    async def _waiting_for_locks(self, attempt: Callable[[Any, float | None], Awaitable[T]]) -> T:
+    async def _waiting_for_locks(
+        self, attempt: Callable[[Any, float | None], Awaitable[T]], *, queues: bool
+    ) -> T:
         """Call `attempt` with a connection and a lock timeout, which is None for the session's. Repeat it
-        after each lock timeout, until the statement timeout has passed."""
-        pool = self._pool
+        after each lock timeout, until the statement timeout has passed. A call `queues` if it normally
+        waits behind other writers."""
+        pool, waits, deadline = self._pool, self._lock_waits, inf
+        first_s: float | None = None
+
+        def first(connection: Any) -> Awaitable[T]:
+            nonlocal deadline, first_s
+            deadline = monotonic() + self._statement_timeout_s
+            first_s = waits.first_attempt_s() if queues else None
+            return attempt(connection, first_s)
+
         try:
-            async with self.connection() as connection:
-                deadline = monotonic() + self._statement_timeout_s
-                return await attempt(connection, None)
+            return await self.run(first)
         except driver().LockNotAvailableError:
             self._callers += 1  # also between its attempts
         try:
-            return await self._attempts_in_turns(attempt, pool, deadline)
+            with waits.after_first_attempt(first_s):
+                return await self._attempts_in_turns(attempt, pool, deadline)
         finally:
             self._leave()
 
@@ -458,18 +488,23 @@ class Pool:
         self, attempt: Callable[[Any, float], Awaitable[T]], pool: Any, deadline: float
     ) -> T:
         waits = self._lock_waits
-        while True:
-            async with waits.turn(), self.connection(pool) as connection:
-                traffic = _opened(connection).traffic
-                traffic.expected_s = waits.attempt_s(has_other_callers=self._callers > 2)  # it counts twice
+
+        async def again(connection: Any) -> T:
+            lock_timeout_s = waits.attempt_s(has_other_callers=self._callers > 2)  # it counts twice
+            with _opened(connection).traffic.expecting(lock_timeout_s):
                 try:
-                    return await attempt(connection, traffic.expected_s)
+                    return await attempt(connection, lock_timeout_s)
                 except driver().LockNotAvailableError:
                     await waits.end_frozen(connection)
-                    if monotonic() >= deadline:
-                        raise
-                finally:
-                    traffic.expected_s = 0.0
+                    raise
+
+        while True:
+            try:
+                async with waits.turn():
+                    return await self.run(again, pool)
+            except driver().LockNotAvailableError:
+                if monotonic() >= deadline:
+                    raise
 
     def _require_current(self, history: int) -> None:
         if history != self.histories.current:
@@ -481,10 +516,8 @@ class Pool:
         lost, or whose caller is cancelled."""
         try:
             history = _opened(connection).histories.current
-            if await connection.execute(connection.begin) == "SELECT 0":
+            if await connection.execute(connection.begin(lock_timeout_s)) == "SELECT 0":
                 raise _OtherHistory
-            if lock_timeout_s is not None:
-                await connection.execute(f"SET LOCAL lock_timeout = {int(lock_timeout_s * 1000)}")
             self._require_current(history)
             yield
         except Exception as error:
@@ -540,6 +573,14 @@ class _Unlimited:
     def __getattr__(self, name: str) -> Any:
         found = getattr(self._connection, name)
         return partial(found, timeout=_NO_TIMEOUT_S) if name.startswith(("execute", "fetch")) else found
+
+
+def _begin(settings: dict[str, str], histories: Histories | None, lock_timeout_s: float | None) -> str:
+    """SQL that begins a transaction. With `histories`, it also checks them, and applies the settings."""
+    own = {} if lock_timeout_s is None else {"lock_timeout": str(int(lock_timeout_s * 1000))}
+    if histories is not None:
+        return begin_statement(settings | own, histories.condition)
+    return f"BEGIN; SET LOCAL lock_timeout = {own['lock_timeout']}" if own else "BEGIN"
 
 
 def _opened(connection: Any) -> Any:

@@ -17,7 +17,8 @@ The outcome of an append after a failure::
     the task is cancelled                              the same as a lost connection
 
 A server that is silent for 5 s longer than `statement_timeout_s` counts as a lost connection. A read, or an
-append that has not begun, is retried once on another connection if its own was closed.
+append that has not begun, is retried once on another connection if its own was closed. A call whose
+connection `liveness` replaces is always repeated.
 """
 
 from __future__ import annotations
@@ -51,9 +52,12 @@ from allsource.storage.model.backoff import backoff_s
 from allsource.storage.model.chunks import CheckedEvents, unpack_chunks
 from allsource.storage.model.deletion.retention import RESUMED, SUSPENDED, Policies
 from allsource.storage.model.errors import (
+    AllsourceError,
     CheckpointsUnsupported,
+    ConditionFailed,
     InvalidRequest,
     NotFound,
+    OutcomeUnknown,
     Overloaded,
     StorageFault,
     StreamDeleted,
@@ -85,6 +89,7 @@ from allsource.storage.postgres.deleting import IS_LIVE, STREAM_STATES, state_in
 from allsource.storage.postgres.driver import IS_WRITABLE, NO_CHECKPOINTS, SILENCE_S
 from allsource.storage.postgres.failures import connection_errors, explain, is_transient
 from allsource.storage.postgres.leases import MAY_LEASE, Lease
+from allsource.storage.postgres.liveness import Replaced, repeating
 from allsource.storage.postgres.lookups import last_until, prefix_end
 from allsource.storage.postgres.migrate import (
     HAS_LABEL_TABLES,
@@ -319,26 +324,47 @@ class PostgresEventStreamRepository(EventStreamRepository):
         appending.has_label_tables = self._has_label_tables
         if has_delay(request):
             appending.server_us = await self._server_us()
+        appended = await self._commit_once(appending)
+        self._wake_firing_for(request)
+        return appended
+
+    async def _commit_once(self, appending: Appending) -> AppendResult:
+        """Repeat the append if its connection is replaced during COMMIT. The repetition waits for the
+        partition's lock, and then sees whether that commit has happened."""
+        parts, has_written = appending.request.parts, False
+        unknown: OutcomeUnknown | None = None
 
         async def run(connection: Any) -> AppendResult:
+            nonlocal has_written
+            if parts and parts[0].stream.startswith(DELETIONS):
+                await allow_deletions(connection, self.target)  # a rejection rolls the migration back too
             if appending.history != self._history:
                 appending.history, appending.checked_to = self._history, 0
-            return await appending.run(connection)
+            result = await appending.run(connection)
+            has_written |= not result.duplicate
+            return result
 
-        async def delete(connection: Any) -> AppendResult:
-            await allow_deletions(connection, self.target)  # a rejection rolls the migration back too
-            return await run(connection)
+        async def attempt() -> AppendResult:
+            nonlocal unknown
+            while True:
+                try:
+                    return await self._transact(run, is_idempotent=True)
+                except LongSearch:
+                    await appending.catch_up(self._pool)
+                except OutcomeUnknown as error:
+                    if not isinstance(error.__cause__, Replaced):
+                        raise
+                    unknown, appending.decides_first = error, True
+                    raise Replaced from error
 
-        if request.parts and request.parts[0].stream.startswith(DELETIONS):
-            return await self._transact(delete)
-        while True:
-            try:
-                appended = await self._transact(run)
-            except LongSearch:
-                await appending.catch_up(self._pool)
-            else:
-                self._wake_firing_for(request)
-                return appended
+        try:
+            result = await repeating(attempt)
+        except AllsourceError as error:
+            # `decide` finds these conflicts only after it has looked for the ids.
+            if unknown is None or isinstance(error, WrongExpectedVersion | ConditionFailed):
+                raise
+            raise unknown from error
+        return result._replace(duplicate=False) if unknown and has_written else result
 
     def _wake_firing_for(self, stored: AppendRequest) -> None:
         """The next poll finds a later timer in time, so only one that is due soon needs a statement now."""
@@ -356,11 +382,11 @@ class PostgresEventStreamRepository(EventStreamRepository):
         if self._pool.histories.is_replica and _is_applications(request):
             await self._pool.switch_over()
 
-    async def _transact(self, work: Callable[[Any], Awaitable[T]]) -> T:
+    async def _transact(self, work: Callable[[Any], Awaitable[T]], *, is_idempotent: bool = False) -> T:
         """Run an append in a transaction, with retries. The module docstring lists the outcomes."""
         for left in reversed(range(TRIES)):
             try:
-                return await self._pool.transaction(work)
+                return await self._pool.transaction(work, is_idempotent=is_idempotent)
             except LostRace as error:
                 if left == 0:
                     raise Overloaded(

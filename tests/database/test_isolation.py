@@ -230,6 +230,34 @@ async def test_the_other_calls_to_a_database_finish(postgres_server, own_url, mo
                     await call(client, name)
 
 
+@pytest.mark.parametrize("call", [append, in_a_transaction, move_mark])
+async def test_a_write_that_waits_its_turn_is_not_cancelled(own_url, monkeypatch, call):
+    """The server would log each cancellation as an error."""
+    monkeypatch.setattr(lock_waits, "ATTEMPTS", 1)
+    monkeypatch.setattr(lock_waits, "QUEUE_S", NEVER_S)
+    monkeypatch.delattr(lock_waits.LockWaits, "turn")  # which precedes each further attempt
+    has_waited = f"""SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock'
+        AND query_start < clock_timestamp() - interval '{2 * lock_waits.BRIEF_S} s'"""
+    async with without_maintenance(Client(own_url, timeout_s=DEADLINE_S)) as client:
+        other = await connect(parse_target(own_url))
+        try:
+            await other.execute("BEGIN; SELECT FROM partitions FOR NO KEY UPDATE")
+            write = asyncio.create_task(call(client, "a"))
+            await until(lambda: write.done() or sql(own_url, has_waited), pause_s=0.2)
+        finally:
+            other.terminate()
+        await write
+
+
+def test_first_attempts_are_short_only_while_a_call_is_blocked():
+    waits = lock_waits.LockWaits("schema", POOL_SIZE, NEVER_S, NEVER_S)
+    with waits.after_first_attempt(long_s := waits.first_attempt_s()):
+        short_s = waits.first_attempt_s()
+    assert short_s < lock_waits.BRIEF_S < long_s
+    with waits.after_first_attempt(short_s):
+        assert waits.first_attempt_s() == long_s
+
+
 async def test_the_other_timers_fire_beside_locked_streams(own_url, monkeypatch):
     monkeypatch.setattr("allsource.storage.embedded.firing.LATE_S", 0.1)
 

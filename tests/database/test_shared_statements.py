@@ -127,10 +127,10 @@ async def test_a_timer_that_is_set_after_the_lookup_stays(
         has_written.set()
         await asyncio.to_thread(may_commit.wait, DEADLINE_S)
 
-    async def after_the_rival(*arguments, waits):
+    async def after_the_rival(*arguments, wait_s):
         may_commit.set()
         await until(rival.done)
-        return await store_all(*arguments, waits=waits)
+        return await store_all(*arguments, wait_s=wait_s)
 
     async with Client(own_url, timeout_s=60) as one, Client(own_url, timeout_s=60) as two:
         await one.append(first_stream, NewEvent.json("T"), timers=[timer("first")])
@@ -214,8 +214,8 @@ async def test_statements_stay_prepared_if_the_pooler_tracks_them(postgres_serve
 async def test_appends_keep_their_order_if_the_connection_is_lost(own_url, monkeypatch, is_stored):
     failures = [ConnectionResetError()]
 
-    async def lose_first(*arguments, waits):
-        verdicts = await store_all(*arguments, waits=waits) if is_stored or not failures else None
+    async def lose_first(*arguments, wait_s):
+        verdicts = await store_all(*arguments, wait_s=wait_s) if is_stored or not failures else None
         if failures:
             raise failures.pop()
         return verdicts

@@ -2,16 +2,19 @@
 
 import asyncio
 from contextlib import ExitStack
+from datetime import timedelta
 from time import monotonic
 
 import pytest
 
+from allsource import Client, Mark, NewEvent, Timer
+from allsource.client.client import without_maintenance
 from allsource.outbox.databases import database_of
-from allsource.storage.model.errors import Unavailable
-from allsource.storage.postgres import liveness
-from allsource.storage.postgres.failures import connection_errors
+from allsource.storage.model.errors import OutcomeUnknown, Unavailable, WrongExpectedVersion
+from allsource.storage.postgres import driver_internals, liveness
 from allsource.storage.postgres.repository import PostgresEventStreamRepository
 from allsource.storage.postgres.target import parse_target
+from tests.storage.postgres_links import Link
 from tests.storage.postgres_proxies import Relay, pgbouncer
 from tests.storage.repository_contract import new
 from tests.waiting import DEADLINE_S, until
@@ -81,6 +84,8 @@ async def test_a_connection_that_responds_during_a_slow_check_is_kept(own_url, m
     has_responded = asyncio.Event()
 
     async def is_queued(_, traffic):
+        if has_responded.is_set():
+            return True
         await has_responded.wait()
         await until(lambda: traffic.is_overdue(monotonic()))
         return False
@@ -89,15 +94,16 @@ async def test_a_connection_that_responds_during_a_slow_check_is_kept(own_url, m
         await connection.execute("SELECT pg_sleep(1)")
         has_responded.set()
         while not checks:
-            await connection.execute("SELECT pg_sleep(1)")
+            await liveness.repeating(lambda: connection.execute("SELECT pg_sleep(1)"))
 
     async with asyncio.timeout(DEADLINE_S), Patient(own_url) as events:
         await events._stop_background_work()
         async with events._pool.connection() as connection:
             monkeypatch.setattr(liveness, "SILENT_S", 0.05)
             monkeypatch.setattr(liveness, "_is_running", is_queued)
+            monkeypatch.setattr(liveness, "_size", lambda _: 0)
             monkeypatch.setattr(liveness, "_RECHECK_S", DEADLINE_S)
-            await work(connection)
+            await liveness.repeating(lambda: work(connection))
     assert checks == [False]
 
 
@@ -107,27 +113,116 @@ async def test_the_locks_of_a_dead_connection_are_released(postgres_server, own_
 
             async def lock(connection):
                 await connection.execute("SELECT FROM partitions FOR UPDATE")
-                gateway.forget()
-                await connection.execute("SELECT")
+                await connection.execute("SELECT 'locked'")
 
-            with pytest.raises(connection_errors()):
-                await events._pool.transaction(lock)
-            await events.append("a", new(), 0)
+            gateway.forgets_at = b"'locked'"
+            await events._pool.transaction(lock)
+            assert gateway.forgets_at is None
 
 
-async def test_a_slow_transfer_is_not_overdue(own_url):
-    async with Patient(own_url) as events, events._pool.connection() as connection:
-        traffic, received_at = connection.traffic, connection.traffic.received_at
-        connection._transport.pause_reading()
-        sending = asyncio.create_task(
-            connection.fetchval("SELECT length(($1::bytea[])[1])", [bytes(1 << 20)])
-        )
-        await until(lambda: traffic.statement)
-        assert not traffic.is_overdue(traffic.sent_at + 5)
-        assert traffic.is_overdue(traffic.sent_at + 15)
-        connection._transport.resume_reading()
-        await sending
-        assert traffic.received_at > received_at
+@pytest.fixture
+async def link(postgres_server, monkeypatch):
+    monkeypatch.setattr(liveness, "SILENT_S", 0.1)
+    monkeypatch.setattr(liveness, "_TICK_S", 0.05)
+    async with Link(postgres_server) as link:
+        yield link
+
+
+@pytest.fixture
+async def events(link, own_url):
+    async with Patient(through(link, own_url)) as events:
+        await events._stop_background_work()
+        await events.append("a", new(), 0)
+        yield events
+
+
+def large(size):
+    return [NewEvent.json("Large", "x" * size)]
+
+
+@pytest.mark.parametrize(
+    ("text", "is_response"), [(b"Large", False), (b"COMMIT", False), (b"COMMIT", True)]
+)
+async def test_a_repository_repeats_an_append_that_is_late_or_lost(link, events, text, is_response):
+    link.lose(text, is_response=is_response)
+    result = await asyncio.wait_for(events.append("a", large(200_000)), DEADLINE_S)
+    assert (link.lost, result.duplicate, result.streams[0].last_version) == (1, False, 2)
+    assert len(await events.read_stream("a")) == 2
+
+
+WRITES = {
+    "timer": lambda events: events.append("a", [], 1, timers=[Timer("t", timedelta(days=1), new()[0])]),
+    "mark": lambda events: events.move_marks(0, [Mark("m", 1, 1)]),
+    "deletion": lambda events: events.delete("a", expected_version=1),
+}
+
+
+@pytest.mark.parametrize("write", WRITES)
+async def test_each_kind_of_write_recognizes_its_own_commit(link, events, write):
+    link.lose(b"COMMIT", is_response=True)
+    result = await asyncio.wait_for(WRITES[write](events), DEADLINE_S)
+    assert (link.lost, result.duplicate) == (1, False)
+
+
+@pytest.mark.parametrize(
+    ("error", "raised"),
+    [(Unavailable("down"), OutcomeUnknown), (WrongExpectedVersion("a", "1", 2), WrongExpectedVersion)],
+)
+async def test_only_a_conflict_shows_that_a_lost_commit_has_failed(
+    link, events, monkeypatch, error, raised
+):
+    transact = events._transact
+
+    async def fail_after_the_loss(*arguments, **options):
+        if link.lost:
+            raise error
+        return await transact(*arguments, **options)
+
+    monkeypatch.setattr(events, "_transact", fail_after_the_loss)
+    link.lose(b"COMMIT")
+    with pytest.raises(raised):
+        await asyncio.wait_for(events.append("a", new(), 1), DEADLINE_S)
+
+
+@pytest.mark.parametrize("text", [b"Large", b"COMMIT"])
+async def test_an_append_ends_although_each_attempt_is_late(link, events, text):
+    link.delays[text] = 1.0
+    await asyncio.wait_for(events.append("a", large(1)), DEADLINE_S)
+    assert len(await events.read_stream("a")) == 2
+
+
+async def test_a_commit_that_nobody_repeats_keeps_its_connection(link, events):
+    link.delays[b"COMMIT"] = 1.0
+    assert await events._pool.transaction(lambda connection: connection.fetchval("SELECT 7")) == 7
+
+
+async def test_slow_uploads_keep_their_connections(link, own_url):
+    async with without_maintenance(Client(through(link, own_url), timeout_s=DEADLINE_S)) as client:
+        link.bytes_per_s = 75_000
+        await asyncio.gather(*[client.append(name, large(70_000)) for name in "abc"])
+    assert link.uploaded.count(b"Large") == 3
+    assert link.uploaded.count(b"x") > len(link.uploaded) / 2, "the probe leaves the link to the uploads"
+
+
+async def test_a_client_works_without_the_drivers_private_members(own_url, monkeypatch, caplog):
+    for name in ("_TRANSPORT", "_POOLED_CONNECTION", "_ON_NOTIFICATION"):
+        monkeypatch.setattr(driver_internals, name, f"_no{name}")
+    driver_internals._warn_once.cache_clear()
+
+    def warnings():
+        return [each for each in caplog.records if each.module == "driver_internals"]
+
+    async with (
+        asyncio.timeout(DEADLINE_S),
+        Client(own_url, timeout_s=DEADLINE_S) as reader,
+        Client(own_url, timeout_s=DEADLINE_S) as writer,
+        reader.subscribe(stream="a") as subscription,
+    ):
+        received = asyncio.ensure_future(anext(aiter(subscription)))
+        await until(lambda: len(warnings()) == 2)
+        await writer.append("a", large(100_000))
+        assert (await received).type == "Large"
+    assert len(warnings()) == 2
 
 
 async def test_the_relay_replaces_its_connection(gateway, monkeypatch):
@@ -136,7 +231,5 @@ async def test_the_relay_replaces_its_connection(gateway, monkeypatch):
     async with asyncio.timeout(DEADLINE_S):
         await database.run(("SELECT 1", ()))
         gateway.forget()
-        with pytest.raises(Unavailable):
-            await database.run(("SELECT 1", ()))
         assert await database.run(("SELECT 1", ()))
     await database.close()

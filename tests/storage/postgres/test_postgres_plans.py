@@ -96,7 +96,7 @@ class OneConnection:
         self.histories = Histories()
         self._connection = connection
 
-    async def transaction(self, work: Callable[[Any], Awaitable[Any]]) -> Any:
+    async def transaction(self, work: Callable[[Any], Awaitable[Any]], **_: bool) -> Any:
         return await work(self._connection)
 
 
@@ -199,7 +199,7 @@ async def test_shared_statements(connection: Any, postgres_url: str, analyze: bo
     async def append(request: AppendRequest) -> None:
         small = SmallAppend(PARTITION, request, check_append(request, Limits()), 0)
         known = await read_timers(connection.fetch, [small], 0) if request.timers else None
-        (result,) = await store_all(connection, [small], 1 << 51, 0, known, waits=False)
+        (result,) = await store_all(connection, [small], 1 << 51, 0, known, wait_s=None)
         assert isinstance(result, AppendResult)
 
     def with_timer() -> AppendRequest:
