@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
 from typing import Generic, TypeVar
 
 from allsource.storage.model.answers import AppendResult
@@ -13,7 +14,6 @@ from allsource.storage.model.partition import check_stream_id
 from allsource.storage.model.stream_names.snapshots import SNAPSHOT as SNAPSHOT
 from allsource.storage.subscriptions.subscription import OnDeleted, check_on_deleted
 from allsource.typed.codecs import Codec
-from allsource.typed.commands import keyed_command
 from allsource.typed.loading import EVERY, Loader
 from allsource.typed.loading import Loaded as Loaded
 from allsource.typed.registry import UnreadableEvent
@@ -98,12 +98,13 @@ class Aggregate(Generic[S, V]):
         If a call with this `key` has stored events in the stream, the result is that call's, with
         `duplicate` set, and nothing is decided or checked. If both calls have a `fingerprint`, such as the
         request's body, and the two differ, it raises `KeyReused`. With a key, an append with an unknown
-        outcome is repeated up to `attempts` times. Without one, it raises `OutcomeUnknown` at once, and
-        ignores `fingerprint`.
+        outcome is repeated up to `attempts` times. Without one, it raises `OutcomeUnknown` at once. It
+        ignores a `fingerprint` without a key, and the key of a decision that only changes timers, and warns
+        once of each.
         """
         check_stream_id(stream)
         expected, events = parse_expected(expected_version), self._events
-        command = keyed_command(events.base, stream, key, fingerprint, attempts)
+        command = events._command(stream, key, fingerprint, attempts)
 
         async def load() -> Loaded[S] | AppendResult:
             try:
@@ -120,10 +121,8 @@ class Aggregate(Generic[S, V]):
             return loaded
 
         def store(decision: Decision[V], version: int) -> Awaitable[AppendResult]:
-            def append(decision: Decision[V]) -> Awaitable[AppendResult]:
-                return events.append(stream, **vars(decision), expected_version=version)
-
-            return command.store(events._encoded(decision), append) if command else append(decision)
+            append = partial(events.append, stream, expected_version=version)
+            return events._store(stream, decision, command, append)
 
         return await update(events.base, events._runner, stream, load, decide, store, attempts)
 

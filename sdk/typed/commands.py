@@ -10,10 +10,9 @@ from __future__ import annotations
 import json
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from hashlib import blake2b
-from typing import Any, TypeVar, cast
+from typing import TypeVar
 
 import msgspec
 
@@ -37,7 +36,6 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.events import Event, NewEvent
 from allsource.typed.bases import Base, pages, read_page
-from allsource.typed.updates import Decision
 
 R = TypeVar("R")
 
@@ -99,15 +97,13 @@ class KeyedCommand:
         return ids
 
     async def store(
-        self, decision: Decision[Any], append: Callable[[Decision[Any]], Awaitable[AppendResult]]
+        self, events: list[NewEvent], append: Callable[..., Awaitable[AppendResult]]
     ) -> AppendResult:
-        """Append the decision, unless another call with the key is first. Raises `KeyReused`.
-
-        The decision must have events in the place of values, because a retry needs the same ids."""
-        values = list(cast("list[NewEvent]", decision.values))
-        values[:1] = map(self._as_first, values[:1])
+        """Pass the events to `append` as its `values`, unless another call with the key is first. Raises
+        `KeyReused`."""
+        values = [*map(self._as_first, events[:1]), *events[1:]]
         try:
-            result = await resolving(partial(append, replace(decision, values=values)), self._attempts)
+            result = await resolving(partial(append, values=values), self._attempts)
         except EventIdConflict:
             if (stored := await self.earlier_result()) is None:
                 raise
@@ -147,13 +143,6 @@ class KeyedCommand:
                 stream=self._stream,
                 version=version,
             )
-
-
-def keyed_command(
-    base: Base, stream: str, key: object, fingerprint: object, attempts: int
-) -> KeyedCommand | None:
-    """None for a call without a key, whose fingerprint is ignored. Raises `InvalidRequest`."""
-    return None if key is None else KeyedCommand(base, stream, key, fingerprint, attempts)
 
 
 def _own_result(stream: str, stored: StoredPart) -> AppendResult:

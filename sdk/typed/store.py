@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing, nullcontext
-from dataclasses import replace
 from functools import partial
 from types import TracebackType
 from typing import Any, Generic, Literal, NamedTuple, Self, TypeVar, overload
@@ -23,8 +22,9 @@ from allsource.storage.model.reads.notices import Notice
 from allsource.storage.model.timers import Timer
 from allsource.storage.subscriptions.subscription import OnDeleted, Start, Subscription
 from allsource.typed.bases import Base, append, checked_base, pages
-from allsource.typed.commands import keyed_command
+from allsource.typed.commands import KeyedCommand
 from allsource.typed.equal_retries import as_stored
+from allsource.typed.ignored import warn_ignored
 from allsource.typed.matching_events import read_all, read_newest
 from allsource.typed.registry import EventTypes, Recorded, UnreadableEvent
 from allsource.typed.runners import Runner
@@ -185,6 +185,8 @@ class Typed(Generic[V]):
         a caller that then decides again acts twice.
         """
         events, timers = self._events(values, metadata), self._timers(timers)
+        if metadata and not events:
+            warn_ignored(self.types, "metadata", stream)
         part = StreamAppend(
             stream, events, expected_version, labels=labels, timers=timers, cancel_timers=cancel_timers
         )
@@ -208,6 +210,8 @@ class Typed(Generic[V]):
             if "timers" in options:
                 options = options | {"timers": self._timers(options["timers"])}
             packed.append(StreamAppend(stream, self._events(values, metadata), expected, **options))
+        if metadata and packed and not any(part.events for part in packed):
+            warn_ignored(self.types, "metadata", packed[0].stream)
         return await self._append(packed, expected_tag, marks, fail_if)
 
     async def _append(
@@ -256,7 +260,7 @@ class Typed(Generic[V]):
         if not tag:
             raise InvalidRequest(f"a query applies under a {{tag}}, and stream {stream!r} has none")
         count = None if last is None else whole_number("last", last)
-        command = keyed_command(self.base, stream, key, fingerprint, attempts)
+        command = self._command(stream, key, fingerprint, attempts)
         renames = self.types._renames
         for item in items:
             renames.report_unknown(item.types, "a query of Typed.update")
@@ -273,8 +277,7 @@ class Typed(Generic[V]):
             return values, Condition(items, found.last_number, history=found.history)
 
         def store(decision: Decision[V], condition: Condition) -> Awaitable[AppendResult]:
-            append = partial(self._append_unless, condition, stream)
-            return command.store(self._encoded(decision), append) if command else append(decision)
+            return self._store(stream, decision, command, partial(self._append_unless, condition, stream))
 
         distinct = list(dict.fromkeys(items)) or [Match()]  # an empty query selects every event too
         return await update(
@@ -289,18 +292,37 @@ class Typed(Generic[V]):
             matched_by=partial(self._matched_by, distinct),
         )
 
-    async def _append_unless(
-        self, condition: Condition, stream: str, decision: Decision[V]
-    ) -> AppendResult:
+    async def _append_unless(self, condition: Condition, stream: str, **arguments: Any) -> AppendResult:
         try:
-            return await self.append(stream, **vars(decision), fail_if=condition)
+            return await self.append(stream, **arguments, fail_if=condition)
         except UpgradeRequired:  # in a rolling upgrade, the leader may now run release 0.4
-            return await self.append(stream, **vars(decision), fail_if=condition._replace(history=None))
+            return await self.append(stream, **arguments, fail_if=condition._replace(history=None))
 
-    def _encoded(self, decision: Decision[V]) -> Decision[V]:
-        """The decision with events in the place of its values and of its timers' values."""
-        events = self._events(decision.values, decision.metadata)
-        return replace(decision, values=events, timers=self._timers(decision.timers), metadata=None)
+    def _command(self, stream: str, key: object, fingerprint: object, attempts: int) -> KeyedCommand | None:
+        """None for a call without a key. Raises `InvalidRequest`."""
+        if key is not None:
+            return KeyedCommand(self.base, stream, key, fingerprint, attempts)
+        if fingerprint is not None:
+            warn_ignored(self.types, "fingerprint", stream)
+        return None
+
+    def _store(
+        self,
+        stream: str,
+        decision: Decision[V],
+        command: KeyedCommand | None,
+        append: Callable[..., Awaitable[AppendResult]],
+    ) -> Awaitable[AppendResult]:
+        """Call `append` with the decision's fields. With a key, the values become events first, because a
+        retry needs the same ids."""
+        if command is None:
+            return append(**vars(decision))
+        arguments = vars(decision) | {"timers": self._timers(decision.timers)}
+        if events := self._events(arguments.pop("values"), decision.metadata):
+            arguments["metadata"] = None
+        else:
+            warn_ignored(self.types, "key", stream)
+        return command.store(events, partial(append, **arguments))
 
     def _matched_by(self, query: Sequence[Match], decision: Decision[V]) -> list[Match]:
         """The items that the decision's events match."""

@@ -12,6 +12,7 @@ from allsource import (
     StreamAppend,
     Timer,
     TimerFired,
+    open_repository,
 )
 from allsource.typed import Aggregate, Decision, Typed
 from tests.storage.conftest import postgres_own_schemas, postgres_schemas, postgres_server, postgres_url
@@ -108,3 +109,32 @@ async def test_a_key_resolves_an_unknown_outcome_with_the_same_timers(orders, su
     )
     assert sent[::2] == sent[1::2]
     assert await sums.load(STREAM) == (Sum(11), 2)
+
+
+@pytest.mark.parametrize(
+    ("decision", "arguments", "ignored"),
+    [
+        (Decision([], timers=[FEE]), {"key": "k"}, ["key"]),
+        (Decision([], cancel_timers=["fee"]), {"key": "k"}, ["key"]),
+        (Decision([], clear_timers=["fee"], metadata={"a": 1}), {"key": "k"}, ["key", "metadata"]),
+        (Decision([], timers=[FEE], metadata={"a": 1}), {}, ["metadata"]),
+        (OrderPaid(1), {"fingerprint": "f"}, ["fingerprint"]),
+        (Decision(OrderPaid(1), timers=[FEE], metadata={"a": 1}), {"key": "k", "fingerprint": "f"}, []),
+        (None, {"key": "k"}, []),
+    ],
+)
+async def test_an_ignored_argument_causes_one_warning(caplog, decision, arguments, ignored):
+    async with open_repository("memory://") as events:
+        sums = Aggregate(Typed(events, order_types()), Sum, Sum.after)
+        for _ in range(2):
+            await sums.update(STREAM, lambda _: decision, **arguments)
+    assert [message.split()[0] for message in caplog.messages] == ignored
+
+
+async def test_metadata_is_ignored_only_if_no_part_has_events(caplog):
+    async with open_repository("memory://") as events:
+        orders, timers = Typed(events, order_types()), StreamAppend(STREAM, [], timers=[FEE])
+        await orders.append_many([timers, ("other-{t}", OrderPaid(1), "any")], metadata={"a": 1})
+        assert not caplog.messages
+        await orders.append_many([timers], metadata={"a": 1})
+    assert [message.split()[0] for message in caplog.messages] == ["metadata"]
