@@ -55,7 +55,7 @@ class Connections:
                 self._failed.update({(alias, is_read_only): object() for alias in aliases})
         connections.close_all()
 
-    def _sql_replace_connections(self) -> None:
+    def replace_connections(self) -> None:
         """As a table does, for the databases that have refused a write."""
         for alias in self._were_read_only.copy():
             replace_pooled(alias)

@@ -15,26 +15,29 @@ from typing import Any
 from django.db import connections, transaction
 
 from allsource.client.consuming.options import Context
-from allsource.client.read_models.blocking_tables import BlockingTable, send_to_cursor
+from allsource.client.read_models.blocking_tables import THREADS_MAX, BlockingDriver, send_to_cursor
+from allsource.client.read_models.driver import Outcome, Statement
 from allsource.client.read_models.hooks import run_hook
 from allsource.client.read_models.open_transaction import Handler, OpenTransaction
 from allsource.client.read_models.search_path import is_present
-from allsource.client.read_models.tables import _CREATE, TABLE, Outcome, Statement
+from allsource.client.read_models.tables import _CREATE, TABLE, SqlTable
+from allsource.client.read_models.threads import Threads
 from allsource.django.connections import replace_pooled, return_pooled
 from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event
 
 
-class DjangoTable(BlockingTable):
+class DjangoTable(SqlTable):
     """A table in the PostgreSQL or SQLite database with the alias `using`. A migration of the app
     `allsource.django` creates it."""
 
+    _sql_driver: BlockingDriver
+
     def __init__(self, using: str = "default") -> None:
-        super().__init__(connections.close_all, return_pooled)
         if using not in connections:
             raise InvalidRequest(f"the setting DATABASES has no alias {describe_value(using)}")
-        self._set_dialect(connections[using].vendor)
+        super().__init__(_DjangoDriver(using))
         self._using = using
 
     def advance(self, context: Context) -> None:
@@ -42,17 +45,21 @@ class DjangoTable(BlockingTable):
         Raises `PartitionLost` if the event was already handled, or if another member has claimed the
         partition."""
         connection = connections[self._using]
-        self._sql_advance(
-            context, partial(self._sql_send, connection), in_transaction=connection.in_atomic_block
+        self._sql_rows.advance(
+            context, partial(self._sql_driver.send, connection), in_transaction=connection.in_atomic_block
         )
 
-    async def _sql_prepare(self) -> None:
-        """Leave the table to the migration."""
 
-    async def _sql_replace_connections(self) -> None:
+class _DjangoDriver(BlockingDriver):
+    def __init__(self, using: str) -> None:
+        threads = Threads(connections.close_all, THREADS_MAX, return_pooled)
+        super().__init__(connections[using].vendor, threads)
+        self._using = using
+
+    async def replace_connections(self) -> None:
         """The table's threads hold a connection each. A handler's thread closes its own when it fails."""
-        await self._sql_threads.call(partial(replace_pooled, self._using))
-        self._sql_threads.retire()
+        await self.threads.call(partial(replace_pooled, self._using))
+        self.threads.retire()
 
     @contextmanager
     def _transaction(self) -> Iterator[Any]:
@@ -60,8 +67,8 @@ class DjangoTable(BlockingTable):
             yield connections[self._using]
 
     @asynccontextmanager
-    async def _sql_open(self) -> AsyncIterator[OpenTransaction]:
-        async with super()._sql_open() as opened:
+    async def open(self) -> AsyncIterator[OpenTransaction]:
+        async with super().open() as opened:
             connection, depth = opened.connection, len(opened.connection.atomic_blocks)
             yield opened._replace(
                 driver=connection.connection,
@@ -69,7 +76,7 @@ class DjangoTable(BlockingTable):
                 invoke=_call,
             )
 
-    def _sql_send(self, connection: Any, statement: Statement) -> Outcome:
+    def send(self, connection: Any, statement: Statement) -> Outcome:
         with connection.cursor() as cursor:
             return send_to_cursor(cursor, statement)
 

@@ -54,10 +54,15 @@ def quotation_of(data: bytes) -> str:
 class NotingTable(SqliteTable):
     """Calls the functions in `at_commit` when the transaction of a read model has committed."""
 
+    def __init__(self, connection: sqlite3.Connection) -> None:
+        super().__init__(connection)
+        self._open = self._sql_driver.open
+        vars(self._sql_driver)["open"] = self._open_and_note
+
     @asynccontextmanager
-    async def _sql_open(self) -> AsyncIterator[Any]:
+    async def _open_and_note(self) -> AsyncIterator[Any]:
         self.at_commit: list[Callable[[], None]] = []
-        async with super()._sql_open() as opened:
+        async with self._open() as opened:
             yield opened
         for note in self.at_commit:
             note()

@@ -20,7 +20,8 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from allsource.client import Backoff, PostgresTable, PsycopgTable, SqlAlchemyTable, SqliteTable
-from allsource.client.read_models.tables import _CREATE, commits_each
+from allsource.client.read_models.driver import commits_each
+from allsource.client.read_models.tables import _CREATE
 from allsource.django import DjangoTable
 
 SQLITE_MODES = {
@@ -98,7 +99,7 @@ class Projection:
     def member(self, client, blocking, **options):
         """A consumer with `await`, whichever client the table needs."""
         options = {"table": self.table, "retry": Backoff(1), **options}
-        if self.table._sql_is_awaited:
+        if self.table._sql_driver.is_awaited:
             return client.consumer("g", **options)(self.handle_async)
         return InThread(blocking.consumer("g", **options)(self.handle))
 
@@ -115,7 +116,7 @@ class Projection:
                 await pending
 
         options = {"table": self.table, "retry": Backoff(1), **options}
-        if self.table._sql_is_awaited:
+        if self.table._sql_driver.is_awaited:
             return client.read_model("g", **options)(handle_async)
         return InThread(blocking.read_model("g", **options)(handle))
 

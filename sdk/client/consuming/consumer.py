@@ -11,8 +11,8 @@ import asyncio
 import os
 import socket
 import time
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import compress
 from math import inf
@@ -24,6 +24,7 @@ from allsource.client.consuming.log import LOG
 from allsource.client.consuming.lost_start import has_lost_its_stream
 from allsource.client.consuming.options import Context, Handle, Options, ReplayContext
 from allsource.client.consuming.ordered_worker import OrderedWorker
+from allsource.client.consuming.outages import ProbedConnections
 from allsource.client.consuming.partition_worker import PartitionWorker
 from allsource.client.consuming.positions import EventCalls, Positions, mark_positions
 from allsource.client.consuming.retry import RetryAbandoned, aligned, pause, persist
@@ -236,7 +237,7 @@ class Consumer(Generic[_H]):
         options: Options,
         handler: _H,
         *,
-        positions_of: Callable[[Options, object], Positions] = mark_positions,
+        positions_of: Callable[[Options, ProbedConnections | None], Positions] = mark_positions,
     ) -> None:
         """Raises `InvalidRequest` unless the handler is an `async def`."""
         if not is_async(handler):
@@ -261,7 +262,7 @@ class Consumer(Generic[_H]):
         self._failure: HandlerFailed | EventsDeleted | None = None
         self._is_running = False
         self._has_start = self._has_group = self._is_superseded = False
-        self._probed: object = None
+        self._probed: ProbedConnections | None = None
         """Has `probe_database` for the handler's database, if the consumer has no table."""
         self._positions_of = positions_of
         self._shared = SharedState(options, positions_of(options, None), _store_of(access))
@@ -609,6 +610,30 @@ async def _timed(on_call: OnCall, handle: Callable[..., Awaitable[object]], *arg
 def time_calls(consumer: Consumer[Any], on_call: OnCall) -> None:
     """Report each call of the handler, from the next run on."""
     consumer._on_call = on_call
+
+
+def options_of(consumer: Consumer[Any]) -> Options:
+    """The options with which the member runs."""
+    return consumer._options
+
+
+def access_of(consumer: Consumer[Any]) -> Access:
+    """The member's access to its store."""
+    return consumer._access
+
+
+@contextmanager
+def attended(consumer: Consumer[Any], *, skips_deleted: bool) -> Iterator[None]:
+    """Surrounds a run whose result somebody awaits: the member stops where it would wait at an event."""
+    options = consumer._options
+    consumer._options = options._replace(
+        poison="stop" if options.poison == "wait" else options.poison,
+        on_deleted="skip" if skips_deleted and options.on_deleted == "raise" else options.on_deleted,
+    )
+    try:
+        yield
+    finally:
+        consumer._options = options
 
 
 def _store_of(access: Access) -> str:

@@ -36,6 +36,7 @@ from enum import Enum, auto
 from functools import partial
 from math import inf
 from random import SystemRandom
+from typing import Protocol
 
 from allsource.client.consuming.database_errors import (
     Cause,
@@ -161,6 +162,22 @@ class Repeats:
         await pause(_jitter() * backoff_s(allowance.repeats, FIRST_S, MOST_S), given_up)
 
 
+class Connections(Protocol):
+    """The connections to a database that a member can replace."""
+
+    is_sqlite: bool
+
+    async def replace_connections(self) -> None:
+        """Close each connection once it is idle, because some may be read-only."""
+
+
+class ProbedConnections(Connections, Protocol):
+    """The connections of a handler without a table."""
+
+    async def probe_database(self) -> object:
+        """As a table's."""
+
+
 class Database:
     """The database of a table, as one run of a member sees it. Without a probe, it has no outages."""
 
@@ -168,24 +185,23 @@ class Database:
         self,
         table: object,
         group: str,
-        probed: object = None,
+        connections: Connections | None = None,
         *,
         are_lost: Callable[[], Awaitable[bool]] | None = None,
     ) -> None:
-        """`probed` has the probe of a consumer without a table. `are_lost` tells whether the database
+        """Without a table, `connections` are `ProbedConnections`. `are_lost` tells whether the database
         lacks positions that this member has stored."""
         self._has_table = table is not None
         self._probe: Callable[[], Awaitable[object]] | None
-        self._probe = getattr(probed or table, "probe_database", None)
+        self._probe = getattr(connections if table is None else table, "probe_database", None)
         if self._probe is not None and not is_async(self._probe):
             LOG.get().warning("group %s: `probe_database` is not used: it must be `async def`", group)
             self._probe = None
-        self._replace: Callable[[], Awaitable[None]] | None
-        self._replace = getattr(probed or table, "_sql_replace_connections", None)
+        self._connections = connections
         self._replaced_at = -inf
         self._successes = 0
         """Counts the commits and the probes that have succeeded."""
-        self._is_sqlite = getattr(table, "_sql_is_sqlite", False)
+        self._is_sqlite = connections is not None and connections.is_sqlite
         self._group = group
         self._probing = asyncio.Lock()  # a probe that has timed out keeps its thread
         self._probes = self._last_good_probe = 0
@@ -336,12 +352,12 @@ class Database:
     async def _replace_connections(self) -> None:
         """Ask the table once in `MOST_S`, however many calls wait. It applies `take_replacement`."""
         now = asyncio.get_running_loop().time()
-        if self._replace is None or now < self._replaced_at + MOST_S:
+        if self._connections is None or now < self._replaced_at + MOST_S:
             return
         self._replaced_at = now
         try:
             async with asyncio.timeout(PROBE_TIMEOUT_S):
-                await self._replace()
+                await self._connections.replace_connections()
         except Exception as error:  # whatever the database's library raises
             self.repeats.log("the read-only connections were not replaced", error)
 

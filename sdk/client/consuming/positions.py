@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from allsource.client.consuming.claim import Claim
 from allsource.client.consuming.options import Context, Handle, Options, Table
-from allsource.client.consuming.outages import Database
+from allsource.client.consuming.outages import Database, ProbedConnections
 from allsource.client.consuming.parking import Parking
 from allsource.client.consuming.release import Release
 from allsource.client.consuming.retry_reports import RetryReports
@@ -152,7 +152,7 @@ class ClaimPosition:
         self._parking.forget(stream, position)
 
 
-def mark_positions(options: Options, probed: object = None) -> Positions:
+def mark_positions(options: Options, probed: ProbedConnections | None = None) -> Positions:
     """The positions of a group without a table. `probed` has the probe of the handler's database."""
     if options.table is not None:
         raise InvalidRequest("create a consumer with a table through `Client.consumer`")

@@ -8,6 +8,7 @@ sqlite_turns      keeps coroutines out of each other's transactions on one SQLit
 retrying_table    retries a table's calls; last_commit notices that its database has lost commits
 advance_check     logs a forgotten `advance`
 tables            store the group's position in the user's database; table_parking adds dead letters to it
+driver            the interface to a table's library, as in sqlite_driver and asyncpg_driver
 blocking_tables   tables for libraries without `await`; threads runs them and blocking handlers
 sqlalchemy_table  the table for SQLAlchemy, with or without `await`; sqlalchemy_sessions has its sessions
 hooks             runs what the application has left for the end of a transaction

@@ -1,4 +1,4 @@
-"""Tables for libraries without `await`: their base class, psycopg, and an application's own class.
+"""Tables for libraries without `await`: their drivers' base, psycopg, and an application's own class.
 
 Their statements run in threads, so that they do not delay the member's heartbeats. The SQL is that of
 `tables.SqlTable`. No library is imported before a table of its kind is made.
@@ -12,19 +12,13 @@ from abc import abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 from allsource.client.consuming.options import Context
 from allsource.client.consuming.outages import take_replacement
+from allsource.client.read_models.driver import Driver, Outcome, Statement, commits_each, with_placeholders
 from allsource.client.read_models.open_transaction import OpenTransaction
-from allsource.client.read_models.tables import (
-    Outcome,
-    SqliteTable,
-    SqlTable,
-    Statement,
-    commits_each,
-    with_placeholders,
-)
+from allsource.client.read_models.tables import SqlTable, rows_of
 from allsource.client.read_models.threads import Threads
 from allsource.storage.model.arguments import describe_value, is_async
 from allsource.storage.model.errors import InvalidRequest
@@ -43,56 +37,53 @@ _METHODS = [
     "generation",
     "rebuild",
     "probe_database",
-    "_sql_replace_connections",
 ]
 
 
-class BlockingTable(SqlTable):
-    """A table on a blocking library. A subclass says how to open a transaction and run a statement."""
+class BlockingDriver(Driver):
+    """A subclass says how its library opens a transaction and runs a statement."""
 
-    def __init__(
-        self, release: Callable[[], object] = lambda: None, after_call: Callable[[], object] = lambda: None
-    ) -> None:
-        """The arguments are those of `Threads`."""
-        super().__init__()
-        self._release, self._after_call = release, after_call
-        self._sql_threads = Threads(release, THREADS_MAX, after_call)
-        self._exists = False
+    threads: Threads
+
+    def __init__(self, dialect: str, threads: Threads | None = None, *, is_awaited: bool = False) -> None:
+        super().__init__(dialect, is_awaited=is_awaited)
+        self.threads = threads or Threads(threads_max=THREADS_MAX)
         self._writer = threading.RLock()
-        """Held by a handler on SQLite, which fails one of two transactions that read and then write."""
 
     @abstractmethod
     def _transaction(self) -> AbstractContextManager[Any]:
         """A connection in a new transaction."""
 
     @abstractmethod
-    def _sql_send(self, connection: Any, statement: Statement) -> Outcome:
+    def send(self, connection: Any, statement: Statement) -> Outcome:
         """Run one statement."""
 
-    async def _sql_transact(
+    async def transact(
         self, statements: Sequence[Statement], then: Callable[[Any], Any] | None = None
     ) -> Outcome:
         def transact() -> Outcome:
             with self._transaction() as connection:
-                outcomes = [self._sql_send(connection, statement) for statement in statements]
+                outcomes = [self.send(connection, statement) for statement in statements]
                 if then is not None:
                     then(connection)
             return outcomes[-1]
 
-        return await self._sql_threads.call(transact)
+        return await self.threads.call(transact)
 
     @asynccontextmanager
-    async def _sql_open(self) -> AsyncIterator[OpenTransaction]:
+    async def open(self) -> AsyncIterator[OpenTransaction]:
         async def send(statement: Statement) -> Outcome:
-            return self._sql_send(connection, statement)
+            return self.send(connection, statement)
 
         with self._transaction() as connection:
             yield OpenTransaction(connection, connection, send)
 
-    async def _sql_prepare(self) -> None:
-        if not self._exists:
-            await self._sql_create()
-            self._exists = True
+    def read_model_obstacle(self, *, in_threads: bool) -> str:
+        return "" if in_threads or self.is_awaited else "blocks, so its read model needs a BlockingClient"
+
+    def share_between_threads(self) -> AbstractContextManager[object]:
+        """SQLite fails one of two transactions that read and then write."""
+        return self._writer if self.is_sqlite else nullcontext()
 
 
 def send_to_cursor(cursor: Any, statement: Statement) -> Outcome:
@@ -115,12 +106,9 @@ def drain_pool(pool: Any) -> None:
         pool.putconn(connection)
 
 
-class PsycopgTable(BlockingTable):
-    """A table in PostgreSQL, for psycopg 3. It is created at its first use."""
-
+class _PsycopgDriver(BlockingDriver):
     def __init__(self, connections: Any) -> None:
-        """`connections` is a `psycopg_pool.ConnectionPool`, or a function that returns a new connection."""
-        super().__init__()
+        super().__init__("postgresql")
         self._connections = connections
         self._connect = connections if callable(connections) else getattr(connections, "connection", None)
         is_async_pool = is_async(getattr(connections, "getconn", None))
@@ -130,19 +118,10 @@ class PsycopgTable(BlockingTable):
                 f"{describe_value(connections)}"
             )
 
-    def advance(self, connection: Any, context: Context) -> None:
-        """As `SqliteTable.advance`, within the transaction that `connection` is in."""
-        if getattr(getattr(connection, "info", None), "pipeline_status", 0):
-            with connection.pipeline():  # waits for the queued statements, which hide the transaction
-                pass
-        self._sql_advance(
-            context, partial(self._sql_send, connection), in_transaction=not commits_each(connection)
-        )
-
-    async def _sql_replace_connections(self) -> None:
+    async def replace_connections(self) -> None:
         pool = getattr(self._connect, "__self__", None)
         if hasattr(pool, "getconn"):
-            await self._sql_threads.call(partial(drain_pool, pool))
+            await self.threads.call(partial(drain_pool, pool))
 
     @contextmanager
     def _transaction(self) -> Iterator[Any]:
@@ -152,9 +131,29 @@ class PsycopgTable(BlockingTable):
         with connect() as connection, connection.transaction():
             yield connection
 
-    def _sql_send(self, connection: Any, statement: Statement) -> Outcome:
+    def send(self, connection: Any, statement: Statement) -> Outcome:
         with connection.cursor(row_factory=lambda _: tuple) as cursor:
             return send_to_cursor(cursor, statement)
+
+
+class PsycopgTable(SqlTable):
+    """A table in PostgreSQL, for psycopg 3. It is created at its first use."""
+
+    _sql_driver: BlockingDriver
+
+    def __init__(self, connections: Any) -> None:
+        """`connections` is a `psycopg_pool.ConnectionPool`, or a function that returns a new connection."""
+        super().__init__(_PsycopgDriver(connections), creates_at_first_use=True)
+        self._connections = connections
+
+    def advance(self, connection: Any, context: Context) -> None:
+        """As `SqliteTable.advance`, within the transaction that `connection` is in."""
+        if getattr(getattr(connection, "info", None), "pipeline_status", 0):
+            with connection.pipeline():  # waits for the queued statements, which hide the transaction
+                pass
+        self._sql_rows.advance(
+            context, partial(self._sql_driver.send, connection), in_transaction=not commits_each(connection)
+        )
 
 
 class OwnTable:
@@ -167,53 +166,84 @@ class OwnTable:
                 is_async(method) or not callable(method)
             ):
                 raise InvalidRequest(f"the `{name}` of a blocking consumer's table must be a plain method")
-        self._release = getattr(table, "release_thread", lambda: None)
-        self._sql_threads = Threads(self._release, THREADS_MAX)
+        self.threads = Threads(getattr(table, "release_thread", lambda: None), THREADS_MAX)
         for name in _METHODS:
             if (method := getattr(table, name, None)) is not None:
                 setattr(self, name, partial(self._call, method))
 
     async def _call(self, method: Callable[..., Any], *arguments: Any) -> Any:
-        return await self._sql_threads.call(partial(method, *arguments))
+        return await self.threads.call(partial(method, *arguments))
+
+
+class HandlerConnections(Protocol):
+    """The connections that a framework opens in the handlers' threads."""
+
+    def after_call(self) -> None:
+        """See `Threads`."""
+
+    def release_thread(self) -> None:
+        """Close the calling thread's connections."""
+
+    def probe_database(self) -> None:
+        """Raise unless each database that has failed is available again."""
+
+    def replace_connections(self) -> None:
+        """See `Driver`."""
+
+
+class _ProbedInThreads:
+    """`HandlerConnections` as `outages.ProbedConnections`."""
+
+    is_sqlite = False
+
+    def __init__(self, connections: HandlerConnections) -> None:
+        self._connections = connections
+        self.threads = Threads(connections.release_thread, THREADS_MAX)
+
+    async def probe_database(self) -> None:
+        await self.threads.call(self._connections.probe_database)
+
+    async def replace_connections(self) -> None:
+        await self.threads.call(self._connections.replace_connections)
 
 
 class TableThreads:
     """The threads of a blocking consumer and of its table, which may be None."""
 
-    def __init__(self, table: Any, connections: Any = None) -> None:
-        """`connections` has `release_thread`, `after_call` and `probe_database` for what a framework opens
-        in the handlers' threads. Raises `InvalidRequest` if the table cannot be used from threads."""
+    def __init__(self, table: object, connections: HandlerConnections | None = None) -> None:
+        """Raises `InvalidRequest` if the table cannot be used from threads."""
         self._guard: AbstractContextManager[object] = nullcontext()
-        if isinstance(table, SqlTable) and table._sql_is_awaited:
-            raise _not_blocking(
-                f"a {type(table).__name__} on an asynchronous driver, which needs a `Client`"
-            )
-        if isinstance(table, SqliteTable):
-            self._guard = table._share_between_threads()
-        elif isinstance(table, BlockingTable):
-            self._guard = table._writer if table._sql_is_sqlite else self._guard
+        self._of_table: Threads | None = None
+        if isinstance(table, SqlTable) and (rows := rows_of(table)):
+            if rows.driver.is_awaited:
+                raise _not_blocking(
+                    f"a {type(table).__name__} on an asynchronous driver, which needs a `Client`"
+                )
+            self._guard = rows.driver.share_between_threads()
+            self._of_table = rows.driver.threads
         elif table is not None:
             claim = getattr(table, "claim", None)
             if not callable(claim) or is_async(claim):
                 raise _not_blocking(describe_value(table))
             table = OwnTable(table)
-        self.table = table
+            self._of_table = table.threads
+        self.table: object = table
         """The table, as a `Consumer` takes it."""
-        self.probed = OwnTable(connections) if table is None and connections is not None else None
+        self.probed = _ProbedInThreads(connections) if table is None and connections is not None else None
         """What a consumer without a table probes."""
         self._connections = connections
         self._handlers = Threads(self._release, after_call=self._after_call)
 
     def _after_call(self) -> None:
-        if isinstance(self.table, BlockingTable):
-            self.table._after_call()
+        if self._of_table is not None:
+            self._of_table.after_call()
         if self._connections is not None:
             self._connections.after_call()
 
     def _release(self) -> None:
         try:
-            if isinstance(self.table, BlockingTable | OwnTable):
-                self.table._release()
+            if self._of_table is not None:
+                self._of_table.release()
         finally:
             if self._connections is not None:
                 self._connections.release_thread()
@@ -230,7 +260,7 @@ class TableThreads:
     def close(self) -> None:
         """End the threads, which closes the connections that they hold."""
         self._handlers.close()
-        if (threads := getattr(self.probed or self.table, "_sql_threads", None)) is not None:
+        if (threads := self.probed.threads if self.probed else self._of_table) is not None:
             threads.close()
 
 

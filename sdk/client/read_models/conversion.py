@@ -11,7 +11,8 @@ import json
 
 from allsource.client.consuming.options import replay_row
 from allsource.client.errors import HandlerFailed
-from allsource.client.read_models.tables import OWED, TABLE, SqlTable, Statement
+from allsource.client.read_models.driver import Driver, Statement
+from allsource.client.read_models.tables import OWED, TABLE, SqlTable
 from allsource.storage.groups.origin import OldPartition, Origin
 from allsource.storage.model.errors import HistoryChanged
 from allsource.storage.model.history import common_end, lineage_of
@@ -28,14 +29,14 @@ _Rows = dict[str, tuple[int, str | None]]
 """The position and the lineage of a partition's rows, by name."""
 
 
-async def convert(table: SqlTable, group: str, origin: Origin) -> None:
+async def convert(table: SqlTable, driver: Driver, group: str, origin: Origin) -> None:
     """Convert the group's rows, if they are from before the move. Raises `HandlerFailed` unless they have
     all that the group had committed."""
     if not 0 < await table.generation(group) < origin.generation:
         return
     names = group, len(group) + 1, f"{group}/"
     found: dict[int, _Rows] = {}
-    for name, partition, position, lineage, generation in (await table._sql_execute(_ROWS, *names)).rows:
+    for name, partition, position, lineage, generation in (await driver.execute(_ROWS, *names)).rows:
         if generation >= origin.generation:  # another member has just converted them
             return
         found.setdefault(partition, {})[name] = position, lineage
@@ -47,12 +48,12 @@ async def convert(table: SqlTable, group: str, origin: Origin) -> None:
                 " call the consumer's `rebuild`",
                 reason=HistoryChanged.code,
             )
-    add = f"INSERT OR IGNORE {_ADD}" if table._sql_is_sqlite else f"INSERT {_ADD} ON CONFLICT DO NOTHING"
+    add = f"INSERT OR IGNORE {_ADD}" if driver.is_sqlite else f"INSERT {_ADD} ON CONFLICT DO NOTHING"
     statements: list[Statement] = []
     for partition, new in enumerate(origin.new):
         converted = origin.generation, new.end, json.dumps(new.lineage)
         statements += [(add, group, partition), (_CONVERT, group, partition, *converted)]
-    await table._sql_transact([*statements, (_VOID_OTHERS, *names, origin.generation)])
+    await driver.transact([*statements, (_VOID_OTHERS, *names, origin.generation)])
 
 
 def _fault_of(group: str, rows: _Rows, old: OldPartition) -> str:

@@ -13,14 +13,14 @@ from contextlib import contextmanager
 from allsource.client.consuming.claim import Claim
 from allsource.client.consuming.database_errors import is_missing_table
 from allsource.client.read_models.last_commit import LastCommit
-from allsource.client.read_models.tables import SqlTable
+from allsource.client.read_models.tables import TableRows
 
 
 class HeldPositions:
     """The claims of one run of a member. Only a table with the built-in rows is checked."""
 
-    def __init__(self, table: object, group: str) -> None:
-        self._table = table if isinstance(table, SqlTable) and table._sql_has_own_rows else None
+    def __init__(self, rows: TableRows | None, group: str) -> None:
+        self._rows = rows
         self._group = group
         self._claims: dict[int, tuple[Claim, LastCommit]] = {}
 
@@ -36,13 +36,13 @@ class HeldPositions:
     async def are_lost(self) -> bool:
         """Whether the table lacks a claim or a commit of this member. Another error of the database is
         left to the next probe."""
-        if self._table is None or not self._claims:
+        if self._rows is None or not self._claims:
             return False
         # Before the query, so that a claim or a commit in the meantime is not expected.
         claims = [claim for claim, _ in self._claims.values()]
         commits = dict(last.place for _, last in self._claims.values() if last.place is not None)
         try:
-            rows = await self._table._sql_positions(self._group)
+            rows = await self._rows.positions(self._group)
         except Exception as error:  # whatever the database's library raises
             return is_missing_table(error)
         # A row with a higher generation belongs to a successor or to a rebuild.

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import aclosing, suppress
-from typing import Any
+from typing import Any, TypeGuard
 
 from allsource.client.consuming.group import ConsumerGroup
 from allsource.client.consuming.options import Options, ParkingTable
@@ -19,7 +19,7 @@ from allsource.client.consuming.positions import cannot_rebuild
 from allsource.client.consuming.store import Access
 from allsource.client.errors import PartitionLost
 from allsource.client.read_models.blocking_tables import OwnTable
-from allsource.client.read_models.tables import SqlTable
+from allsource.client.read_models.tables import RebuildableTable, SqlTable, rows_of
 from allsource.storage.groups.group_control import ABOVE_CLAIMS
 from allsource.storage.groups.group_records import read_definition
 from allsource.storage.model.arguments import describe_value, is_async
@@ -78,17 +78,23 @@ async def store_progress(access: Access, options: Options) -> None:
                 await table.begin(name, partition, mark.generation, mark.position)
 
 
-def checked_table(options: Options, clear: object) -> Any:
+def checked_table(options: Options, clear: object) -> RebuildableTable:
     """The consumer's table. Raises `InvalidRequest` unless it can be rebuilt with `clear`."""
     table = options.table
-    if not (hasattr(table, "rebuild") and hasattr(table, "generation")):
+    if not _can_rebuild(table):
         raise cannot_rebuild(options.group)
-    is_awaited = isinstance(table, SqlTable) and table._sql_is_awaited
-    is_known = isinstance(table, SqlTable | OwnTable)  # another class decides how it calls `clear`
+    rows = rows_of(table) if isinstance(table, SqlTable) else None
+    is_awaited = rows is not None and rows.driver.is_awaited
+    is_known = rows is not None or isinstance(table, OwnTable)  # another class decides how it calls `clear`
     if not callable(clear) or (is_known and is_async(clear) != is_awaited):
         kind = "an `async def`" if is_awaited else "a plain function"
         raise InvalidRequest(f"clear must be {kind} that takes the connection, not {describe_value(clear)}")
     return table
+
+
+def _can_rebuild(table: object) -> TypeGuard[RebuildableTable]:
+    """From Python 3.12 on, `isinstance` with a protocol misses the methods that an object forwards."""
+    return hasattr(table, "rebuild") and hasattr(table, "generation")
 
 
 async def check_nothing_deleted(access: Access, options: Options) -> None:

@@ -20,7 +20,15 @@ from allsource.client.errors import HandlerFailed, PartitionLost
 from allsource.client.read_models.conversion import convert
 from allsource.client.read_models.last_commit import LastCommit
 from allsource.client.read_models.shared_claims import SharedClaims
-from allsource.client.read_models.tables import TABLE, LineageTable, RowsTable, SqlTable
+from allsource.client.read_models.tables import (
+    TABLE,
+    LineageTable,
+    RowsTable,
+    SqlTable,
+    inherits,
+    rows_of,
+    standard_rows,
+)
 from allsource.storage.groups.origin import Origin
 from allsource.storage.model.errors import AllsourceError, HistoryChanged, InvalidRequest
 from allsource.storage.model.history import Lineage, common_end, founding_of, lineage_of, pairs_of
@@ -49,7 +57,7 @@ class RetryingTable:
         claims: SharedClaims,
     ) -> None:
         """`lineage`: of the partition that will be claimed."""
-        self._table, self._claims = table, claims
+        self._table, self._rows, self._claims = table, rows_of(table), claims
         self._lineage = lineage
         self._reports = reports
         self._retry = retry
@@ -60,7 +68,7 @@ class RetryingTable:
 
     async def claim(self, group: str, partition: int, generation: int) -> int | None:
         """See `Table`. Raises `HandlerFailed` if the position is among events that were lost."""
-        in_progress: set[object] = getattr(self._table, "_sql_claims", set())
+        in_progress = self._rows.claims if self._rows else set()
         in_progress.add(self)
         try:
             return await self._claim(group, partition, generation)
@@ -76,8 +84,8 @@ class RetryingTable:
         if self._epoch is None:
             self._epoch = self._database.epoch
         position = await self.fence(group, partition, generation)
-        if isinstance(table, SqlTable) and table._sql_is_initialized:
-            table._last_commits[group, partition, generation] = self._last
+        if isinstance(table, SqlTable) and self._rows:
+            self._rows.last_commits[group, partition, generation] = self._last
         if isinstance(table, LineageTable):
             await self._with_retries(
                 lambda: self._check_history(group, partition, generation, position), group, partition
@@ -94,14 +102,15 @@ class RetryingTable:
     async def convert(self, group: str, partition: int, origin: Origin) -> None:
         """See `conversion`."""
         assert isinstance(self._table, SqlTable)
-        await self._with_retries(partial(convert, self._table, group, origin), group, partition)
+        assert self._rows is not None
+        await self._with_retries(
+            partial(convert, self._table, self._rows.driver, group, origin), group, partition
+        )
 
     async def check_not_hidden(self, group: str, partition: int) -> None:
         """Raise `HandlerFailed` if the group's position is in a table that the search path hides."""
-        if isinstance(table := self._table, SqlTable):
-            await self._with_retries(
-                lambda: table._sql_check_not_hidden(group, partition), group, partition
-            )
+        if rows := standard_rows(self._table):
+            await self._with_retries(lambda: rows.check_not_hidden(group, partition), group, partition)
 
     async def position(self, name: str, partition: int) -> int:
         """See `ParkingTable`."""
@@ -155,8 +164,8 @@ class RetryingTable:
             if self.release_if_doubtful():
                 raise RetryAbandoned
             if isinstance(table, SqlTable):
-                if getattr(table.begin, "__func__", None) is SqlTable.begin:
-                    await table._move_past(group, partition, generation, position)
+                if self._rows and inherits(table, "begin"):
+                    await self._rows.move_past(group, partition, generation, position)
                     return
                 await self._check_last_commit(group)  # an overridden `begin` may use other rows
             await table.begin(group, partition, generation, position)

@@ -11,10 +11,11 @@ import asyncio
 import json
 from collections import defaultdict
 from contextlib import suppress
-from typing import Any
+from typing import Any, cast
 
+from allsource.client.consuming.options import Table
 from allsource.client.read_models.row_locks import OF_PARTITION, WAITS_BRIEFLY
-from allsource.client.read_models.tables import TABLE, SqlTable
+from allsource.client.read_models.tables import TABLE, LineageTable, RowsTable, TableRows, standard_rows
 
 PARTITIONS_MAX = 64
 """Each takes an advisory lock, of which the server has few."""
@@ -49,9 +50,10 @@ _Served = asyncio.Future[list[Any]]
 
 
 class SharedClaims:
-    """The methods of a table that a claim calls, for one run of a member."""
+    """The methods of a table that a claim calls, for one run of a member. The caller has checked that the
+    table has an optional method."""
 
-    def __init__(self, table: Any) -> None:
+    def __init__(self, table: Table) -> None:
         self._table = table
         self._waiting: dict[tuple[str, str], dict[int, tuple[dict[str, object], _Served]]] = {}
         """By the SQL and the name of the rows, and then by partition."""
@@ -61,8 +63,7 @@ class SharedClaims:
         """See `Table`."""
         if rows := await self._share("claim", _CLAIM, group, partition, claim=generation):
             return None if rows[0][1] < 0 else int(rows[0][1])
-        position: int | None = await self._table.claim(group, partition, generation)
-        return position
+        return await self._table.claim(group, partition, generation)
 
     async def begin(self, group: str, partition: int, generation: int, position: int) -> None:
         """See `Table`."""
@@ -72,20 +73,19 @@ class SharedClaims:
     async def lineage(self, group: str, partition: int) -> str | None:
         """See `LineageTable`."""
         rows = await self._share("lineage", _LINEAGE, group, partition)
-        lineage: str | None = rows[0][1] if rows else await self._table.lineage(group, partition)
-        return lineage
+        return rows[0][1] if rows else await cast(LineageTable, self._table).lineage(group, partition)
 
     async def set_lineage(self, group: str, partition: int, generation: int, lineage: str) -> None:
         """See `LineageTable`."""
         values = {"claim": generation, "history": lineage}
         if not await self._share("set_lineage", _SET_LINEAGE, group, partition, **values):
-            await self._table.set_lineage(group, partition, generation, lineage)
+            await cast(LineageTable, self._table).set_lineage(group, partition, generation, lineage)
 
     async def rows(self, prefix: str, partition: int) -> dict[str, int]:
         """See `RowsTable`."""
         if rows := await self._share("rows", _ROWS, prefix, partition):
             return {name: position for _, name, position in rows if name is not None}
-        return dict(await self._table.rows(prefix, partition))
+        return dict(await cast(RowsTable, self._table).rows(prefix, partition))
 
     def close(self) -> None:
         """Cancel the statements, for which nobody waits any more."""
@@ -94,22 +94,18 @@ class SharedClaims:
 
     async def _share(self, method: str, sql: str, name: str, partition: int, **values: object) -> list[Any]:
         """The partition's rows in the result of a shared statement; none if it needs its own."""
-        table = self._table
-        is_shareable = isinstance(table, SqlTable) and table._sql_has_own_rows and not table._sql_is_sqlite
-        if not is_shareable or getattr(getattr(table, method), "__func__", None) is not getattr(
-            SqlTable, method
-        ):
+        if (rows := standard_rows(self._table, method)) is None or rows.driver.is_sqlite:
             return []
         if (sql, name) not in self._waiting:
             self._waiting[sql, name] = {}
-            self._tasks.add(task := asyncio.create_task(self._serve(sql, name)))
+            self._tasks.add(task := asyncio.create_task(self._serve(rows, sql, name)))
             task.add_done_callback(self._tasks.discard)
         if partition in (waiting := self._waiting[sql, name]):
             return []
         waiting[partition] = {"number": partition, **values}, asyncio.get_running_loop().create_future()
         return await waiting[partition][1]
 
-    async def _serve(self, sql: str, name: str) -> None:
+    async def _serve(self, rows: TableRows, sql: str, name: str) -> None:
         waiting = self._waiting[sql, name]
         while waiting:
             await asyncio.sleep(GATHER_S)
@@ -117,8 +113,8 @@ class SharedClaims:
             asked = [values for values, served in calls.values() if not served.done()]
             found = defaultdict(list)
             with suppress(Exception):  # whatever the database's library raises
-                await self._table._sql_prepare()
-                for row in (await self._table._sql_execute(sql, name, json.dumps(asked))).rows:
+                await rows.prepare()
+                for row in (await rows.driver.execute(sql, name, json.dumps(asked))).rows:
                     found[row[0]].append(row)
             for number, (_, served) in calls.items():
                 if not served.done():

@@ -33,7 +33,7 @@ from allsource.client.consuming.positions import EventCalls
 from allsource.client.consuming.retry import RetryAbandoned
 from allsource.client.read_models.last_commit import LastCommit
 from allsource.client.read_models.open_transaction import CannotShare, OpenTransaction
-from allsource.client.read_models.tables import SqliteTable, SqlTable
+from allsource.client.read_models.tables import TableRows, standard_rows
 from allsource.client.read_models.transaction import Share, Transaction
 from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.backoff import backoff_s
@@ -55,17 +55,13 @@ _IN_FAILED_TRANSACTION = "25P02"
 
 def check_table(table: object, *, in_threads: bool) -> None:
     """Raise `InvalidRequest` unless a read model can open transactions on this table."""
-    if not (isinstance(table, SqlTable) and table._sql_has_own_rows):
+    if (rows := standard_rows(table)) is None:
         raise InvalidRequest(
             "read_model needs a SqliteTable, PostgresTable, PsycopgTable, SqlAlchemyTable or DjangoTable"
             f" with its own `claim` and `begin`, not {describe_value(table)}. Pass any other to `consumer`"
         )
-    if not (in_threads or table._sql_is_awaited or isinstance(table, SqliteTable)):
-        raise InvalidRequest(
-            f"this {type(table).__name__} blocks, so its read model needs a BlockingClient"
-        )
-    if hasattr(getattr(table, "_pool", None), "is_in_transaction"):
-        raise InvalidRequest("the PostgresTable of a read model needs a pool, not a single connection")
+    if obstacle := rows.driver.read_model_obstacle(in_threads=in_threads):
+        raise InvalidRequest(f"this {type(table).__name__} {obstacle}")
 
 
 @dataclass(eq=False)
@@ -91,7 +87,7 @@ class _Call:
 class SharedTransactions:
     """The transactions of one run of a member. It has one at a time."""
 
-    def __init__(self, table: SqlTable, calls: EventCalls) -> None:
+    def __init__(self, table: TableRows, calls: EventCalls) -> None:
         self._table, self._calls = table, calls
         self._waiting: deque[_Call] = deque()
         self._working: asyncio.Task[None] | None = None
@@ -164,12 +160,12 @@ class SharedTransactions:
     def _last_commit(self, call: _Call) -> LastCommit:
         context = call.context
         claim = context.group, context.partition, context.generation
-        return self._table._last_commits.get(claim) or LastCommit()
+        return self._table.last_commits.get(claim) or LastCommit()
 
     def _start(self, transaction: Transaction) -> asyncio.Future[None]:
         if (in_thread := self._calls.in_thread) is not None:
             return in_thread(lambda: _run_blocking(transaction.run()))
-        return asyncio.create_task(self._table._sql_in_turns(transaction.run()))
+        return asyncio.create_task(self._table.driver.in_turn(transaction.run(), writes=True))
 
     async def _call_handler(self, opened: OpenTransaction, event: Event, context: Context) -> None:
         await self._calls.call(partial(opened.call, self._calls.handler), event, context)

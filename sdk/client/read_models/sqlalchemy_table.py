@@ -13,17 +13,17 @@ from typing import Any
 
 from allsource.client.consuming.options import Context
 from allsource.client.consuming.outages import take_replacement
-from allsource.client.read_models import tables
-from allsource.client.read_models.blocking_tables import BlockingTable
+from allsource.client.read_models.blocking_tables import BlockingDriver
+from allsource.client.read_models.driver import STATEMENT_TIMEOUT_S, Outcome, Statement, commits_each
 from allsource.client.read_models.open_transaction import Handler, OpenTransaction
 from allsource.client.read_models.sqlalchemy_sessions import SessionFactory, Sessions
-from allsource.client.read_models.tables import Outcome, Statement, commits_each
+from allsource.client.read_models.tables import SqlTable
 from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event
 
 
-class SqlAlchemyTable(BlockingTable):
+class SqlAlchemyTable(SqlTable):
     """A table in PostgreSQL or SQLite, on a SQLAlchemy `Engine` or `AsyncEngine`. An `AsyncEngine` needs a
     `Client`. The table is created at its first use.
 
@@ -31,93 +31,97 @@ class SqlAlchemyTable(BlockingTable):
     session in that transaction for each event: pass `True`, or your `sessionmaker`.
     """
 
+    _sql_driver: BlockingDriver
+
     def __init__(self, engine: Any, *, session: bool | Callable[..., Any] = False) -> None:
+        super().__init__(_SqlAlchemyDriver(engine, session), creates_at_first_use=True)
+        self._engine = engine
+
+    def advance(self, connection: Any, context: Context) -> Any:
+        """As `SqliteTable.advance`, within the transaction of a `Connection` or a `Session`. With an
+        `AsyncEngine`, pass an `AsyncConnection` or an `AsyncSession`, and `await` the result."""
+        if self._sql_driver.is_awaited and callable(connection):  # a scoped session
+            connection = connection()
+        if not hasattr(connection, "run_sync"):
+            return self.__advance_on(connection, context)
+        if not self._sql_driver.is_awaited:
+            raise InvalidRequest(
+                "`advance` needs a Connection or a Session. For their asyncio forms, give the table the"
+                " AsyncEngine"
+            )
+        return connection.run_sync(self.__advance_on, context)
+
+    def __advance_on(self, connection: Any, context: Context) -> None:
+        if callable(connection.connection):  # a session
+            connection = connection.connection()
+        send = partial(self._sql_driver.send, connection)
+        self._sql_rows.advance(context, send, in_transaction=not _commits_each(connection))
+
+
+class _SqlAlchemyDriver(BlockingDriver):
+    def __init__(self, engine: Any, session: object) -> None:
         import sqlalchemy
 
-        super().__init__()
         blocking = getattr(engine, "sync_engine", engine)
         if not isinstance(blocking, sqlalchemy.Engine) or hasattr(engine, "run_sync"):
             raise InvalidRequest(
                 f"a SqlAlchemyTable needs an Engine or an AsyncEngine, not {describe_value(engine)}"
             )
-        self._sql_is_awaited = blocking is not engine
-        if blocking.dialect.is_async and not self._sql_is_awaited:
+        is_awaited = blocking is not engine
+        if blocking.dialect.is_async and not is_awaited:
             raise InvalidRequest(
                 f"the driver {blocking.driver} is asynchronous: pass the AsyncEngine itself, not its"
                 " `sync_engine`"
             )
-        self._set_dialect(blocking.dialect.name)
+        super().__init__(blocking.dialect.name, is_awaited=is_awaited)
         if isinstance(blocking.pool, sqlalchemy.StaticPool | sqlalchemy.SingletonThreadPool):
             raise InvalidRequest(
                 "the handlers of a consumer need connections of their own to one database: use a SQLite"
                 " file instead of a database in memory, and the default pool"
             )
         self._engine, self._text = engine, sqlalchemy.text
-        self._sql_session = (
-            None if session is False else SessionFactory(session, engine, is_awaited=self._sql_is_awaited)
-        )
+        self._session = None if session is False else SessionFactory(session, engine, is_awaited=is_awaited)
 
-    def advance(self, connection: Any, context: Context) -> Any:
-        """As `SqliteTable.advance`, within the transaction of a `Connection` or a `Session`. With an
-        `AsyncEngine`, pass an `AsyncConnection` or an `AsyncSession`, and `await` the result."""
-        if self._sql_is_awaited and callable(connection):  # a scoped session
-            connection = connection()
-        if not hasattr(connection, "run_sync"):
-            return self._sql_advance_on(connection, context)
-        if not self._sql_is_awaited:
-            raise InvalidRequest(
-                "`advance` needs a Connection or a Session. For their asyncio forms, give the table the"
-                " AsyncEngine"
-            )
-        return connection.run_sync(self._sql_advance_on, context)
-
-    def _sql_advance_on(self, connection: Any, context: Context) -> None:
-        if callable(connection.connection):  # a session
-            connection = connection.connection()
-        send = partial(self._sql_send, connection)
-        self._sql_advance(context, send, in_transaction=not _commits_each(connection))
-
-    async def _sql_transact(
+    async def transact(
         self, statements: Sequence[Statement], then: Callable[[Any], Any] | None = None
     ) -> Outcome:
-        if not self._sql_is_awaited:
-            return await super()._sql_transact(statements, then)
-        timeout_s = tables.STATEMENT_TIMEOUT_S if then is None else None
+        if not self.is_awaited:
+            return await super().transact(statements, then)
+        timeout_s = STATEMENT_TIMEOUT_S if then is None else None
         async with asyncio.timeout(timeout_s), self._engine.begin() as connection:
             await connection.run_sync(_check_transaction)
-            outcomes: list[Outcome] = [
-                await connection.run_sync(self._sql_send, each) for each in statements
-            ]
+            outcomes: list[Outcome] = [await connection.run_sync(self.send, each) for each in statements]
             if then is not None:
                 await then(connection)
         return outcomes[-1]
 
     @asynccontextmanager
-    async def _sql_open(self) -> AsyncIterator[OpenTransaction]:
+    async def open(self) -> AsyncIterator[OpenTransaction]:
         async with AsyncExitStack() as stack:
-            if self._sql_is_awaited:
+            if self.is_awaited:
                 connection = await stack.enter_async_context(self._engine.connect())
                 blocking, run = connection.sync_connection, connection.run_sync
             else:
                 connection = blocking = stack.enter_context(self._engine.connect())
                 run = partial(_run_directly, connection)
-            sessions, is_committed = self._sql_session and Sessions(self._sql_session, blocking), False
+            sessions = Sessions(self._session, blocking) if self._session else None
+            is_committed = False
             if sessions:
                 stack.push_async_callback(run, lambda _: sessions.end(is_committed=is_committed))
-            async with connection.begin() if self._sql_is_awaited else _begin(connection):
+            async with connection.begin() if self.is_awaited else _begin(connection):
                 await run(_check_transaction)
                 transaction = blocking.get_transaction()
                 yield OpenTransaction(
                     connection,
                     blocking.connection.driver_connection,
-                    partial(run, self._sql_send),
+                    partial(run, self.send),
                     is_usable=lambda: transaction.is_active,
                     invoke=partial(_call, blocking, sessions),
                     can_share=lambda: sessions is None or sessions.can_share,
                 )
             is_committed = True
 
-    async def _sql_replace_connections(self) -> None:
+    async def replace_connections(self) -> None:
         """As SQLAlchemy does after a disconnect. `dispose` would never close those that are in use."""
         if take_replacement(self._engine.pool):
             self._engine.pool._invalidate(None)
@@ -128,7 +132,7 @@ class SqlAlchemyTable(BlockingTable):
             _check_transaction(connection)
             yield connection
 
-    def _sql_send(self, connection: Any, statement: Statement) -> Outcome:
+    def send(self, connection: Any, statement: Statement) -> Outcome:
         sql, *arguments = statement
         named = {f"p{number}": value for number, value in enumerate(arguments, 1)}
         result = connection.execute(self._text(sql.replace("$", ":p")), named)

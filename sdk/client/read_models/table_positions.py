@@ -10,7 +10,7 @@ from weakref import WeakKeyDictionary
 
 from allsource.client.consuming.claim import Claim
 from allsource.client.consuming.options import Context, Handle, Options, ParkingTable, Table
-from allsource.client.consuming.outages import Database
+from allsource.client.consuming.outages import Database, ProbedConnections
 from allsource.client.consuming.parking import Parking
 from allsource.client.consuming.positions import ClaimPosition, EventCalls, Positions, mark_positions
 from allsource.client.consuming.release import Release
@@ -24,7 +24,7 @@ from allsource.client.read_models.retrying_table import RetryingTable, report_em
 from allsource.client.read_models.shared_claims import SharedClaims
 from allsource.client.read_models.shared_transactions import SharedTransactions
 from allsource.client.read_models.table_parking import TableParking
-from allsource.client.read_models.tables import SqliteTable, SqlTable, ahead_of_store
+from allsource.client.read_models.tables import SqlTable, ahead_of_store, rows_of, standard_rows
 from allsource.storage.groups.origin import read_origin
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import MarkRefused
@@ -34,11 +34,11 @@ from allsource.storage.model.stream_names.groups import committed_mark, own_tabl
 from allsource.storage.subscriptions.subscription import OnDeleted
 
 
-def positions_of(options: Options, probed: object = None) -> Positions:
+def positions_of(options: Options, probed: ProbedConnections | None = None) -> Positions:
     """The positions of a group with or without a table. For `probed`, see `mark_positions`."""
     if options.table is None:
         return mark_positions(options, probed)
-    return TablePositions(options, options.table, probed)
+    return TablePositions(options, options.table)
 
 
 class TablePositions(Positions):
@@ -46,15 +46,17 @@ class TablePositions(Positions):
 
     are_transactional = True
 
-    def __init__(self, options: Options, table: Table, probed: object) -> None:
-        self.held = HeldPositions(table, options.group)
-        super().__init__(Database(table, options.group, probed, are_lost=self.held.are_lost))
+    def __init__(self, options: Options, table: Table) -> None:
+        self._standard_rows = standard_rows(table)
+        self._driver = rows.driver if (rows := rows_of(table)) else None
+        self.held = HeldPositions(self._standard_rows, options.group)
+        super().__init__(Database(table, options.group, self._driver, are_lost=self.held.are_lost))
         self.options, self._table = options, table
         self.advances = AdvanceCheck(options)
         self._claims = SharedClaims(table)
         # An application's own class of table advances only one partition for each call.
         self.can_span_partitions = isinstance(table, SqlTable)
-        self.can_convert = isinstance(table, SqlTable) and table._sql_has_own_rows
+        self.can_convert = self._standard_rows is not None
         self.converting = asyncio.Lock()
         """The first claim converts the rows of all partitions."""
         self._last_commits: WeakKeyDictionary[Release, LastCommit] = WeakKeyDictionary()
@@ -77,12 +79,11 @@ class TablePositions(Positions):
         return kind(self, table, last, current_history(lineage))
 
     def handle_with(self, handle: Handle, calls: EventCalls) -> Handle:
-        table = self._table
         if self.options.is_read_model:
-            assert isinstance(table, SqlTable)
-            return SharedTransactions(table, calls).handle
-        if isinstance(table, SqliteTable) and table._sql_is_initialized and table._sql_threads is None:
-            return lambda events, context: table._sql_turns.run(handle(events, context), writes=False)
+            assert self._standard_rows is not None
+            return SharedTransactions(self._standard_rows, calls).handle
+        if isinstance(self._table, SqlTable) and (driver := self._driver):
+            return lambda events, context: driver.in_turn(handle(events, context), writes=False)
         return handle
 
     async def may_have_committed(self, context: Context) -> bool:

@@ -21,20 +21,8 @@ has lost is refused instead of skipping their successors.
 
 from __future__ import annotations
 
-import asyncio
-import re
-import threading
-from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Sequence
-from contextlib import (
-    AbstractAsyncContextManager,
-    AbstractContextManager,
-    asynccontextmanager,
-    contextmanager,
-    nullcontext,
-)
-from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, runtime_checkable
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 from weakref import WeakValueDictionary
 
 from allsource.client.consuming.database_errors import (
@@ -46,10 +34,10 @@ from allsource.client.consuming.database_errors import (
     sqlstate_of,
 )
 from allsource.client.consuming.options import BatchContext, Context, parts_of, replay_row
-from allsource.client.consuming.outages import take_replacement
 from allsource.client.errors import HandlerFailed, PartitionLost
+from allsource.client.read_models.asyncpg_driver import AsyncpgDriver
+from allsource.client.read_models.driver import Driver, Outcome, Statement, commits_each
 from allsource.client.read_models.last_commit import LastCommit
-from allsource.client.read_models.open_transaction import OpenTransaction
 from allsource.client.read_models.row_locks import (
     BOUNDS_WAITS,
     OF_ALL_PARTITIONS,
@@ -59,18 +47,14 @@ from allsource.client.read_models.row_locks import (
     claim_despite_locks,
 )
 from allsource.client.read_models.search_path import hidden_copies, is_present
-from allsource.client.read_models.sqlite_turns import Turns
-from allsource.client.read_models.threads import Threads
+from allsource.client.read_models.sqlite_driver import SqliteDriver
 from allsource.storage.appending.causes import check_batch_may_commit
-from allsource.storage.concurrency.threads import start_thread
 from allsource.storage.model.errors import InvalidRequest, StorageFault
 
 if TYPE_CHECKING:
     import sqlite3
 
 TABLE = "allsource_marks"
-STATEMENT_TIMEOUT_S = 30.0
-"""How long a table on an asynchronous driver waits for one of its own statements."""
 
 _LINEAGE_COLUMN = "lineage text"
 """JSON, or NULL if an earlier release wrote the row. An older table gets the column at its first claim."""
@@ -86,8 +70,6 @@ DISCARDED, OWED, REPLAYED, VOID = 2, 1, 0, -1
 
 Run = Callable[..., Awaitable[Any]]
 """Runs a query with its arguments, and returns its first value."""
-Statement = tuple[Any, ...]
-"""SQL with the placeholders `$1`, `$2` and so on, followed by its arguments."""
 
 _EXISTS_NOW = ("23505", "42P07", "42710")
 """The SQLSTATEs of a lost race: a duplicate key in the catalog, a duplicate table, a duplicate type."""
@@ -124,6 +106,20 @@ class RowsTable(Protocol):
         ...
 
 
+class RebuildableTable(Protocol):
+    """What a `Table` may offer in addition, for `Consumer.rebuild`."""
+
+    async def generation(self, group: str) -> int:
+        """The highest generation of the group's rows; 0 if it has none."""
+        ...
+
+    async def rebuild(
+        self, group: str, partitions: int, generation: int, clear: Callable[[Any], Any]
+    ) -> None:
+        """In one transaction, rewind and fence the group's rows, and call `clear` with the connection."""
+        ...
+
+
 class ProbedTable(Protocol):
     """What a `Table` may offer in addition, so that a consumer waits out an outage (`outages`)."""
 
@@ -133,250 +129,103 @@ class ProbedTable(Protocol):
         ...
 
 
-class Outcome(NamedTuple):
-    """The result of a statement."""
+class TableRows:
+    """What a member and a built-in table share, beyond the table's public methods."""
 
-    changed: int
-    rows: Sequence[Sequence[Any]]
-
-
-def with_placeholders(statement: Statement, placeholder: str) -> tuple[str, list[Any]]:
-    """A statement's SQL and arguments, for a driver whose placeholders have no numbers."""
-    sql = statement[0]
-    return _NUMBERED.sub(placeholder, sql), [statement[int(number)] for number in _NUMBERED.findall(sql)]
-
-
-def commits_each(connection: Any) -> bool:
-    """Whether a connection of sqlite3 or psycopg would commit its next statement at once."""
-    is_automatic = getattr(connection, "autocommit", None) is True
-    if hasattr(connection, "in_transaction"):
-        return (is_automatic or connection.isolation_level is None) and not connection.in_transaction
-    return is_automatic and getattr(getattr(connection, "info", None), "transaction_status", 0) == 0
-
-
-class SqlTable(ABC):
-    """The statements and decisions of all tables. A subclass runs the statements with its library.
-
-    Applications subclass the tables, so common private names have the prefix `_sql_`.
-    """
-
-    _sql_is_initialized = False
-    """It stays false in a subclass that skips `__init__`, and forwards the public methods."""
-    _sql_is_awaited = False
-    """Whether the handler awaits `advance`, and a rebuild its `clear`."""
-
-    def __init__(self) -> None:
+    def __init__(self, driver: Driver, *, creates_at_first_use: bool) -> None:
+        self.driver, self._must_create = driver, creates_at_first_use
+        self.last_commits: WeakValueDictionary[tuple[str, int, int], LastCommit] = WeakValueDictionary()
+        """By the group, partition and generation of a running claim."""
+        self.claims: set[object] = set()
+        """The claims in progress, including their probes (`row_locks`)."""
         self._last_parts: dict[tuple[str, int], Context] = {}
         """Each partition's last context, to detect a handler that calls `advance` twice. The database would
         treat the second call as a redelivery, and the event would be retried forever."""
-        self._last_commits: WeakValueDictionary[tuple[str, int, int], LastCommit] = WeakValueDictionary()
-        """By the group, partition and generation of a running claim."""
-        self._sql_claims: set[object] = set()
-        """The claims in progress, including their probes (`row_locks`)."""
-        self._sql_oid: int | None = None
+        self._oid: int | None = None
         """The table's identity in PostgreSQL at the last probe."""
-        self._sql_is_sqlite, self._sql_is_initialized = False, True
 
-    @abstractmethod
-    async def _sql_transact(
-        self, statements: Sequence[Statement], then: Callable[[Any], Any] | None = None
-    ) -> Outcome:
-        """Run the statements, and `then` with the connection, in one transaction. Returns the outcome of
-        the last statement."""
-
-    def _sql_open(self) -> AbstractAsyncContextManager[OpenTransaction]:
-        """A transaction for a read model. It commits unless the block raises."""
-        raise InvalidRequest(f"a {type(self).__name__} cannot open the transactions of a read model")
-
-    async def _sql_in_turns(self, call: Coroutine[Any, Any, None]) -> None:
-        """Await a call that has a transaction in the event loop."""
-        await call
-
-    def _set_dialect(self, name: str) -> None:
-        if name not in ("postgresql", "sqlite"):
-            raise InvalidRequest(f"a table needs PostgreSQL or SQLite, and this database is {name}")
-        self._sql_is_sqlite = name == "sqlite"
-
-    async def _sql_prepare(self) -> None:  # noqa: B027
+    async def prepare(self) -> None:
         """Create the table, if that is left to its first use."""
+        if self._must_create:
+            await self.create()
+            self._must_create = False
 
-    async def _sql_replace_connections(self) -> None:  # noqa: B027
-        """Have the pool close its connections, each once it is idle, because some may be read-only."""
-
-    async def _sql_create(self) -> None:
-        if self._sql_is_sqlite:
-            await self._sql_execute(_CREATE)
+    async def create(self) -> None:
+        """Create the table unless it exists."""
+        if self.driver.is_sqlite:
+            await self.driver.execute(_CREATE)
         else:
-            await create_in_postgres(self._sql_value, TABLE, _CREATE)
+            await create_in_postgres(self.driver.value, TABLE, _CREATE)
 
-    async def _sql_execute(self, *statement: Any) -> Outcome:
-        return await self._sql_transact([statement])
-
-    async def _sql_value(self, *statement: Any) -> Any:
-        rows = (await self._sql_execute(*statement)).rows
-        return rows[0][0] if rows else None
-
-    async def _sql_write(self, sql: str, *arguments: Any) -> bool:
+    async def write(self, sql: str, *arguments: Any) -> bool:
         """Run a statement that changes one row at most, and return whether it has."""
-        returning = "" if self._sql_is_sqlite else f" RETURNING {OF_PARTITION}"
-        outcome = await self._sql_execute(sql + returning, *arguments)
+        returning = "" if self.driver.is_sqlite else f" RETURNING {OF_PARTITION}"
+        outcome = await self.driver.execute(sql + returning, *arguments)
         return outcome.changed == 1 or len(outcome.rows) == 1
 
-    @property
-    def _sql_has_own_rows(self) -> bool:
-        """Whether a group's rows have its name. A subclass that overrides these methods may use others."""
-        return self._sql_is_initialized and all(
-            getattr(getattr(self, name), "__func__", None) is getattr(SqlTable, name)
-            for name in ("claim", "begin")
-        )
-
-    async def _sql_positions(self, group: str) -> dict[int, tuple[int, int]]:
+    async def positions(self, group: str) -> dict[int, tuple[int, int]]:
         """The generation and the position of each of the group's partitions."""
-        return {row[0]: (row[1], row[2]) for row in (await self._sql_execute(_POSITIONS, group)).rows}
+        return {row[0]: (row[1], row[2]) for row in (await self.driver.execute(_POSITIONS, group)).rows}
 
-    async def _sql_check_not_hidden(self, group: str, partition: int) -> None:
+    async def check_not_hidden(self, group: str, partition: int) -> None:
         """A started group has no position here. Raises `HandlerFailed` if a later table on the search path
         has one. Only the user knows whether that row belongs to this group or to another tenant's."""
-        if self._sql_is_sqlite or not self._sql_has_own_rows:
+        if self.driver.is_sqlite:
             return
-        for hidden, first in (await self._sql_execute(hidden_copies(TABLE))).rows:
+        for hidden, first in (await self.driver.execute(hidden_copies(TABLE))).rows:
             query = f"SELECT position FROM {hidden} WHERE {_IS_ROW}"
-            if (await self._sql_value(query, group, partition) or 0) > 0:
+            if (await self.driver.value(query, group, partition) or 0) > 0:
                 raise _hidden_position(group, partition, hidden, first)
 
-    async def probe_database(self) -> object:
-        """See `ProbedTable`."""
-        if not self._sql_is_initialized:
-            return None
-        try:
-            if self._sql_is_sqlite:
-                return await self._sql_value("SELECT 1")
-            start, is_standby, is_read_only, *table = (await self._sql_execute(_PROBE)).rows[0]
-        except Exception as error:
-            if cause_of(error) is Cause.CODE:
-                raise InvalidRequest(f"the table cannot use its database: {kind_of(error)}") from error
-            if sqlstate_of(error) not in _NO_FUNCTION:
-                raise
-            return None
-        if is_standby:
-            raise ReadOnlyDatabase("the server is a standby, which accepts no writes")
-        if is_read_only:
-            raise ReadOnlyDatabase("the database is read-only: `default_transaction_read_only` is on")
-        self._sql_check_complete(*table)
-        return start
-
-    def _sql_check_complete(self, oid: int | None, has_key: bool | None, is_restoring: bool) -> None:
+    def check_complete(self, oid: int | None, has_key: bool | None, is_restoring: bool) -> None:
         """pg_restore builds this table's key before most others, so the key alone does not show its end. A
         table that was there before pg_restore connected is not part of the restore."""
-        if is_restoring and (oid is None or oid != self._sql_oid):
+        if is_restoring and (oid is None or oid != self._oid):
             raise RestoreInProgress("pg_restore is connected to the database")
         if has_key is False:
             raise RestoreInProgress(
                 f"{TABLE} has no primary key. If no restore is running, run: ALTER TABLE {TABLE} ADD"
                 " PRIMARY KEY (name, partition)"
             )
-        self._sql_oid = oid
+        self._oid = oid
 
-    async def claim(self, group: str, partition: int, generation: int) -> int | None:
-        """See `Table`."""
-        await self._sql_prepare()
-        row = group, partition
-        if self._sql_is_sqlite:  # no upsert or RETURNING, which older versions lack
-            steps = [(_SQLITE_ADD, *row, _UNKNOWN, generation - 1), (_SQLITE_FENCE, *row, generation)]
-            is_fenced = (await self._sql_transact(steps)).changed == 1
-            position = await self._sql_value(_GET.format("position"), *row) if is_fenced else None
-        else:
-            position = await claim_despite_locks(self._sql_value, TABLE, (_CLAIM, *row, generation))
-        if position is None:
-            raise _claimed_since(*row, await self._sql_value(_GET.format("generation"), *row) or 0)
-        return _position_of(position)
-
-    async def position(self, group: str, partition: int) -> int:
-        """See `ParkingTable`."""
-        return int(await self._sql_value(_GET.format("position"), group, partition) or 0)
-
-    async def begin(self, group: str, partition: int, generation: int, position: int) -> None:
-        """See `Table`."""
-        if not await self._sql_write(_BEGIN, group, partition, generation, position):
-            raise _claimed_since(group, partition)
-
-    async def lineage(self, group: str, partition: int) -> str | None:
-        """See `LineageTable`."""
-        if not await self._has_lineage():
-            return None
-        stored: str | None = await self._sql_value(_GET.format("lineage"), group, partition)
-        return stored
-
-    async def set_lineage(self, group: str, partition: int, generation: int, lineage: str) -> None:
-        """See `LineageTable`."""
-        if not await self._has_lineage():
-            add = add_column_in_sqlite if self._sql_is_sqlite else add_column_in_postgres
-            await add(self._sql_value, TABLE, _LINEAGE_COLUMN)
-        await self._sql_write(_SET_LINEAGE, group, partition, generation, lineage)
-
-    async def _has_lineage(self) -> bool:
-        if self._sql_is_sqlite:
-            columns = (await self._sql_execute(f"PRAGMA table_info({TABLE})")).rows
+    async def has_lineage(self) -> bool:
+        """Whether the table has that column."""
+        if self.driver.is_sqlite:
+            columns = (await self.driver.execute(f"PRAGMA table_info({TABLE})")).rows
             return any(column[1] == "lineage" for column in columns)
-        return bool(await self._sql_value(_HAS_LINEAGE))
+        return bool(await self.driver.value(_HAS_LINEAGE))
 
-    async def rows(self, prefix: str, partition: int) -> dict[str, int]:
-        """See `RowsTable`."""
-        return {
-            row[0]: row[1] for row in (await self._sql_execute(_ROWS, partition, len(prefix), prefix)).rows
-        }
-
-    async def put_row(self, group: str, partition: int, generation: int, name: str, position: int) -> None:
-        """See `RowsTable`."""
-        put = _SQLITE_PUT if self._sql_is_sqlite else _PUT
-        if not await self._sql_write(put, group, partition, generation, name, position):
-            raise _claimed_since(group, partition)
-
-    async def generation(self, group: str) -> int:
-        """The highest generation of the group's rows; 0 if it has none."""
-        await self._sql_prepare()
-        return int(await self._sql_value(_GENERATION, group))
-
-    async def rebuild(
-        self, group: str, partitions: int, generation: int, clear: Callable[[Any], Any]
-    ) -> None:
-        """The transaction of `Consumer.rebuild`. A handler that has advanced commits before `clear`
-        runs."""
-        lock: list[Statement] = [(_READ_COMMITTED,), (_LOCK_ALL, group, generation, partitions)]
-        if self._sql_is_sqlite:
-            lock = [(_SQLITE_ADD, group, partition, 0, generation) for partition in range(partitions)]
-        rewind = _REWIND, group, generation, replay_row(group), len(group) + 1, f"{group}/"
-        await self._sql_transact([*lock, rewind], clear)
-
-    def _advancing(self, context: Context, *, in_transaction: bool) -> list[tuple[Context, Statement]]:
+    def advancing(self, context: Context, *, in_transaction: bool) -> list[tuple[Context, Statement]]:
         """The statements of `advance`, each with the context whose row it must change."""
         check_batch_may_commit()
         if not in_transaction:
             raise _outside(context)
         lock = OF_ALL_PARTITIONS if isinstance(context, BatchContext) else OF_PARTITION
-        bound = YIELDS_TO_CLAIMS if self._sql_claims else BOUNDS_WAITS
-        sql = _SQLITE_ADVANCE if self._sql_is_sqlite else f"{_ADVANCE}, {lock}, {bound}"
+        bound = YIELDS_TO_CLAIMS if self.claims else BOUNDS_WAITS
+        sql = _SQLITE_ADVANCE if self.driver.is_sqlite else f"{_ADVANCE}, {lock}, {bound}"
         return [(part, (sql, *self._move_of(part))) for part in parts_of(context)]
 
     def _move_of(self, part: Context) -> tuple[Any, ...]:
         """The arguments of `_MOVE` and of an advance."""
-        last = self._last_commits.get((part.group, part.partition, part.generation))
+        last = self.last_commits.get((part.group, part.partition, part.generation))
         place = (last and last.place) or (part.partition, _UNKNOWN)
         return part.row, part.partition, part.generation, part.position, part.group, *place
 
-    async def _move_past(self, group: str, partition: int, generation: int, position: int) -> None:
+    async def move_past(self, group: str, partition: int, generation: int, position: int) -> None:
         """As `begin`, if the claim's last commit is there."""
         move = self._move_of(Context(group, partition, position, generation, 1))
-        if not await self._sql_write(_MOVE, *move):
+        if not await self.write(_MOVE, *move):
             raise _claimed_since(group, partition)
 
-    def _sql_advance(
+    def advance(
         self, context: Context, send: Callable[[Statement], Outcome], *, in_transaction: bool
     ) -> None:
-        for part, statement in self._advancing(context, in_transaction=in_transaction):
-            self._check_advance(context, part, send(statement))
+        """The `advance` of a blocking library."""
+        for part, statement in self.advancing(context, in_transaction=in_transaction):
+            self.check_advance(context, part, send(statement))
 
-    def _check_advance(self, context: Context, part: Context, outcome: Outcome) -> None:
+    def check_advance(self, context: Context, part: Context, outcome: Outcome) -> None:
         """Raises `PartitionLost` if the row is unchanged, or `InvalidRequest` for a second `advance`."""
         place = part.group, part.partition
         is_done = outcome.rows[0][0] if outcome.rows else outcome.changed == 1
@@ -385,7 +234,7 @@ class SqlTable(ABC):
                 f"group {part.group!r}: the handler has called `advance` before: call it once, in one "
                 "transaction with all effects"
             )
-        if (last := self._last_commits.get((*place, part.generation))) is not None:
+        if (last := self.last_commits.get((*place, part.generation))) is not None:
             last.note_advance(context, is_done=is_done)
         if not is_done:
             raise PartitionLost(
@@ -396,6 +245,123 @@ class SqlTable(ABC):
         self._last_parts[place] = part
 
 
+class SqlTable:
+    """The public methods of all built-in tables. Applications subclass the tables, so the two attributes
+    have a prefix. Other modules use `rows_of` and `standard_rows`."""
+
+    def __init__(self, driver: Driver, *, creates_at_first_use: bool = False) -> None:
+        self._sql_driver = driver
+        self._sql_rows = TableRows(driver, creates_at_first_use=creates_at_first_use)
+
+    async def probe_database(self) -> object:
+        """See `ProbedTable`."""
+        if rows_of(self) is None:
+            return None
+        try:
+            if self._sql_driver.is_sqlite:
+                return await self._sql_driver.value("SELECT 1")
+            start, is_standby, is_read_only, *table = (await self._sql_driver.execute(_PROBE)).rows[0]
+        except Exception as error:
+            if cause_of(error) is Cause.CODE:
+                raise InvalidRequest(f"the table cannot use its database: {kind_of(error)}") from error
+            if sqlstate_of(error) not in _NO_FUNCTION:
+                raise
+            return None
+        if is_standby:
+            raise ReadOnlyDatabase("the server is a standby, which accepts no writes")
+        if is_read_only:
+            raise ReadOnlyDatabase("the database is read-only: `default_transaction_read_only` is on")
+        self._sql_rows.check_complete(*table)
+        return start
+
+    async def claim(self, group: str, partition: int, generation: int) -> int | None:
+        """See `Table`."""
+        await self._sql_rows.prepare()
+        row = group, partition
+        if self._sql_driver.is_sqlite:  # no upsert or RETURNING, which older versions lack
+            steps = [(_SQLITE_ADD, *row, _UNKNOWN, generation - 1), (_SQLITE_FENCE, *row, generation)]
+            is_fenced = (await self._sql_driver.transact(steps)).changed == 1
+            position = await self._sql_driver.value(_GET.format("position"), *row) if is_fenced else None
+        else:
+            position = await claim_despite_locks(self._sql_driver.value, TABLE, (_CLAIM, *row, generation))
+        if position is None:
+            raise _claimed_since(*row, await self._sql_driver.value(_GET.format("generation"), *row) or 0)
+        return _position_of(position)
+
+    async def position(self, group: str, partition: int) -> int:
+        """See `ParkingTable`."""
+        return int(await self._sql_driver.value(_GET.format("position"), group, partition) or 0)
+
+    async def begin(self, group: str, partition: int, generation: int, position: int) -> None:
+        """See `Table`."""
+        if not await self._sql_rows.write(_BEGIN, group, partition, generation, position):
+            raise _claimed_since(group, partition)
+
+    async def lineage(self, group: str, partition: int) -> str | None:
+        """See `LineageTable`."""
+        if not await self._sql_rows.has_lineage():
+            return None
+        stored: str | None = await self._sql_driver.value(_GET.format("lineage"), group, partition)
+        return stored
+
+    async def set_lineage(self, group: str, partition: int, generation: int, lineage: str) -> None:
+        """See `LineageTable`."""
+        if not await self._sql_rows.has_lineage():
+            add = add_column_in_sqlite if self._sql_driver.is_sqlite else add_column_in_postgres
+            await add(self._sql_driver.value, TABLE, _LINEAGE_COLUMN)
+        await self._sql_rows.write(_SET_LINEAGE, group, partition, generation, lineage)
+
+    async def rows(self, prefix: str, partition: int) -> dict[str, int]:
+        """See `RowsTable`."""
+        return {
+            row[0]: row[1]
+            for row in (await self._sql_driver.execute(_ROWS, partition, len(prefix), prefix)).rows
+        }
+
+    async def put_row(self, group: str, partition: int, generation: int, name: str, position: int) -> None:
+        """See `RowsTable`."""
+        put = _SQLITE_PUT if self._sql_driver.is_sqlite else _PUT
+        if not await self._sql_rows.write(put, group, partition, generation, name, position):
+            raise _claimed_since(group, partition)
+
+    async def generation(self, group: str) -> int:
+        """The highest generation of the group's rows; 0 if it has none."""
+        await self._sql_rows.prepare()
+        return int(await self._sql_driver.value(_GENERATION, group))
+
+    async def rebuild(
+        self, group: str, partitions: int, generation: int, clear: Callable[[Any], Any]
+    ) -> None:
+        """The transaction of `Consumer.rebuild`. A handler that has advanced commits before `clear`
+        runs."""
+        lock: list[Statement] = [(_READ_COMMITTED,), (_LOCK_ALL, group, generation, partitions)]
+        if self._sql_driver.is_sqlite:
+            lock = [(_SQLITE_ADD, group, partition, 0, generation) for partition in range(partitions)]
+        rewind = _REWIND, group, generation, replay_row(group), len(group) + 1, f"{group}/"
+        await self._sql_driver.transact([*lock, rewind], clear)
+
+
+def rows_of(table: object) -> TableRows | None:
+    """The rows of a built-in table, also through an application's object that forwards its attributes. A
+    subclass that skips `__init__` has none."""
+    rows = getattr(table, "_sql_rows", None)
+    return rows if isinstance(rows, TableRows) else None
+
+
+def standard_rows(table: object, *methods: str) -> TableRows | None:
+    """The rows, if a member may use them without `claim`, `begin` and these methods. A subclass that
+    overrides one may give a group's rows other names."""
+    is_standard = all(inherits(table, name) for name in ("claim", "begin", *methods))
+    return rows_of(table) if is_standard else None
+
+
+def inherits(table: object, method: str) -> bool:
+    """Whether this is a built-in table, or a subclass that leaves the method as it is."""
+    return isinstance(table, SqlTable) and (
+        getattr(getattr(table, method), "__func__", None) is getattr(SqlTable, method)
+    )
+
+
 class SqliteTable(SqlTable):
     """A table in SQLite, on the handlers' connection. While a handler awaits inside its transaction, the
     others wait.
@@ -404,122 +370,45 @@ class SqliteTable(SqlTable):
     then run one at a time.
     """
 
+    _sql_driver: SqliteDriver
+
     def __init__(self, connection: sqlite3.Connection) -> None:
-        super().__init__()
-        self._sql_is_sqlite = True
         self._connection = connection
-        self._sql_lock = _SQLITE_LOCKS.setdefault(id(connection), threading.RLock())
-        self._sql_threads: Threads | None = None
-        with self._sql_lock, _sqlite_transaction(connection):
-            connection.execute(_CREATE)
-            self._sql_turns = Turns(connection)
+        super().__init__(SqliteDriver(connection, _CREATE))
 
     def advance(self, context: Context) -> None:
         """Record the event as handled. Call it once, in the transaction of the event's effects. Raises
         `PartitionLost` if the event was already handled, or if another member has claimed the partition."""
-        self._sql_advance(context, self._sql_send, in_transaction=not commits_each(self._connection))
+        self._sql_rows.advance(
+            context, self._sql_driver.send, in_transaction=not commits_each(self._connection)
+        )
 
     async def probe_database(self) -> object:
         """See `ProbedTable`. An open connection to SQLite has no outages."""
         return None
 
-    def _share_between_threads(self) -> AbstractContextManager[object]:
-        """Run the statements in a thread from now on. Returns the lock that each handler must hold."""
-        errors: list[Exception] = []
-
-        def use() -> None:
-            try:
-                self._connection.cursor().close()
-            except Exception as error:
-                errors.append(error)
-
-        start_thread(use, "allsource-sqlite").join()
-        if errors:
-            raise InvalidRequest(
-                "the handlers of a blocking consumer run in threads: open the table's connection with"
-                f" check_same_thread=False ({errors[0]})"
-            )
-        self._sql_threads = self._sql_threads or Threads(threads_max=1)
-        return self._sql_lock
-
-    async def _sql_transact(
-        self, statements: Sequence[Statement], then: Callable[[Any], Any] | None = None
-    ) -> Outcome:
-        connection = self._connection
-        # A read must not commit what a handler has left. But with autocommit=False, only a commit ends its
-        # lock.
-        is_read = statements[0][0].startswith(("SELECT", "PRAGMA"))
-        ends = not is_read or getattr(connection, "autocommit", None) is False
-
-        def transact() -> Outcome:
-            with self._sql_lock, _sqlite_transaction(connection) if ends else nullcontext():
-                if then is not None and not connection.in_transaction:
-                    connection.execute("BEGIN IMMEDIATE")
-                outcomes = [self._sql_send(statement) for statement in statements]
-                if then is not None:
-                    then(connection)
-            return outcomes[-1]
-
-        if self._sql_threads is not None:
-            return await self._sql_threads.call(transact)
-        await self._sql_turns.wait(writes=not is_read)
-        return transact()
-
-    async def _sql_in_turns(self, call: Coroutine[Any, Any, None]) -> None:
-        await self._sql_turns.run(call, writes=True)
-
-    @asynccontextmanager
-    async def _sql_open(self) -> AsyncIterator[OpenTransaction]:
-        async def send(statement: Statement) -> Outcome:
-            return self._sql_send(statement)
-
-        connection = self._connection
-        with self._sql_lock, _sqlite_transaction(connection):
-            if not connection.in_transaction:
-                connection.execute("BEGIN IMMEDIATE")
-            yield OpenTransaction(connection, connection, send)
-
-    def _sql_send(self, statement: Statement) -> Outcome:
-        cursor = self._connection.execute(*with_placeholders(statement, "?"))
-        cursor.row_factory = None
-        return Outcome(cursor.rowcount, cursor.fetchall())
-
-
-@contextmanager
-def _sqlite_transaction(connection: sqlite3.Connection) -> Iterator[None]:
-    """`with connection`, which does nothing with autocommit=True."""
-    if getattr(connection, "autocommit", None) is not True:
-        with connection:
-            yield
-        return
-    try:
-        yield
-        if connection.in_transaction:
-            connection.execute("COMMIT")
-    finally:
-        if connection.in_transaction:
-            connection.execute("ROLLBACK")
-
 
 class PostgresTable(SqlTable):
     """A table in PostgreSQL, on an `asyncpg` pool. `await table.open()` creates it if necessary."""
 
-    _sql_is_awaited = True
+    _sql_driver: AsyncpgDriver
 
     def __init__(self, pool: Any) -> None:
-        super().__init__()
+        super().__init__(AsyncpgDriver(lambda: self._pool))
         self._pool = pool
 
     async def open(self) -> PostgresTable:
         """Create the table if it does not exist. Raises `StorageFault`, with the SQL to run, if the role
         may not create it."""
-        await self._sql_create()
+        await self._sql_rows.create()
         return self
 
     async def advance(self, connection: Any, context: Context) -> None:
         """As `SqliteTable.advance`, within the transaction that `connection` is in."""
-        for part, statement in self._advancing(context, in_transaction=connection.is_in_transaction()):
-            self._check_advance(context, part, await self._sql_send(connection, statement))
+        for part, statement in self._sql_rows.advancing(
+            context, in_transaction=connection.is_in_transaction()
+        ):
+            self._sql_rows.check_advance(context, part, await self._sql_driver.send(connection, statement))
 
     async def probe_database(self) -> object:
         """See `ProbedTable`. A single connection in place of a pool cannot reconnect, so nothing waits for
@@ -530,47 +419,6 @@ class PostgresTable(SqlTable):
             raise InvalidRequest("the table's pool is closed")
         return await super().probe_database()
 
-    async def _sql_replace_connections(self) -> None:
-        if take_replacement(self._pool):
-            await self._pool.expire_connections()
-
-    async def _sql_transact(
-        self, statements: Sequence[Statement], then: Callable[[Any], Any] | None = None
-    ) -> Outcome:
-        async with self._connect() as connection, connection.transaction():
-            outcomes = [await self._sql_send(connection, statement) for statement in statements]
-            if then is not None:
-                await then(connection)
-        return outcomes[-1]
-
-    @asynccontextmanager
-    async def _sql_open(self) -> AsyncIterator[OpenTransaction]:
-        async with self._connect() as connection, connection.transaction():
-            yield OpenTransaction(connection, connection, partial(self._sql_send, connection))
-
-    async def _sql_execute(self, *statement: Any) -> Outcome:
-        """Raises `TimeoutError` if the server is silent."""
-        async with asyncio.timeout(STATEMENT_TIMEOUT_S), self._connect() as connection:
-            try:
-                return await self._sql_send(connection, statement)
-            except asyncio.CancelledError:
-                if connection is not self._pool:
-                    connection.terminate()  # or else the pool would wait for the server's response
-                raise
-
-    async def _sql_send(self, connection: Any, statement: Statement) -> Outcome:
-        if statement[0].lstrip().startswith("SELECT") or "RETURNING" in statement[0]:
-            return Outcome(0, await connection.fetch(*statement))
-        count = (await connection.execute(*statement)).rpartition(" ")[2]
-        return Outcome(int(count) if count.isdigit() else 0, [])
-
-    def _connect(self) -> Any:
-        return self._pool.acquire() if hasattr(self._pool, "acquire") else nullcontext(self._pool)
-
-
-_SQLITE_LOCKS: WeakValueDictionary[int, threading.RLock] = WeakValueDictionary()
-"""By the id of a connection, which several tables may share."""
-_NUMBERED = re.compile(r"\$(\d)")
 
 CHOSE_READ_ONLY = """EXISTS (SELECT 1 FROM pg_settings
 WHERE name = 'default_transaction_read_only' AND setting = 'on' AND source IN ('client', 'session'))"""

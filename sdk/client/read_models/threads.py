@@ -42,7 +42,7 @@ class Threads:
         threads_max: int = 0,
         after_call: Callable[[], object] = lambda: None,
     ) -> None:
-        self._release, self._threads_max, self._after_call = release, threads_max, after_call
+        self.release, self._threads_max, self.after_call = release, threads_max, after_call
         self._reset()
 
     def _reset(self) -> None:
@@ -80,13 +80,13 @@ class Threads:
         finally:
             if keeps:
                 with suppress(Exception):  # the call has succeeded all the same
-                    self._after_call()
+                    self.after_call()
             else:
                 self._release_quietly()
 
     def _release_quietly(self) -> None:
         with suppress(Exception):  # closing a broken connection can fail, and leaves it closed too
-            self._release()
+            self.release()
 
     def _submit(self, call: Callable[[], object]) -> None:
         if self._pid != os.getpid():  # a forked child has none of the threads

@@ -28,7 +28,7 @@ from allsource.client.read_models.row_locks import (
     OF_PARTITION,
     YIELDS_TO_CLAIMS,
 )
-from allsource.client.read_models.tables import TABLE, SqlTable
+from allsource.client.read_models.tables import TABLE, TableRows
 from allsource.storage.model.events import Event
 
 CALLS_S = 0.25
@@ -100,7 +100,7 @@ class Transaction:
     """Its shares all move rows of one name. After `run`, its attributes tell how far it has got."""
 
     def __init__(
-        self, table: SqlTable, shares: Sequence[Share], call: CallHandler, *, waits_briefly: bool
+        self, table: TableRows, shares: Sequence[Share], call: CallHandler, *, waits_briefly: bool
     ) -> None:
         self._table, self._shares, self._call = table, shares, call
         self._row, self._waits_briefly = shares[0].context.row, waits_briefly
@@ -122,9 +122,9 @@ class Transaction:
     async def run(self) -> None:
         """Raises after a rollback, or if the outcome of the commit is unknown."""
         has_moved = False
-        async with self._table._sql_open() as opened:
+        async with self._table.driver.open() as opened:
             await self._lock(opened)
-            async with opened.guarded(is_sqlite=self._table._sql_is_sqlite):
+            async with opened.guarded(is_sqlite=self._table.driver.is_sqlite):
                 await self._call_handler(opened)
             await self._move(opened)
             has_moved = True
@@ -134,11 +134,11 @@ class Transaction:
     async def _lock(self, opened: OpenTransaction) -> None:
         table, context = self._table, self._shares[0].context
         partitions = sorted({part.partition for each in self._shares for part in parts_of(each.context)})
-        if table._sql_is_sqlite:
+        if table.driver.is_sqlite:
             await opened.send((_SQLITE_LOCK, self._row, partitions[0]))
             rows = await _rows_of(opened, _READ, self._row)
         else:
-            bound = YIELDS_TO_CLAIMS if table._sql_claims else BOUNDS_WAITS
+            bound = YIELDS_TO_CLAIMS if table.claims else BOUNDS_WAITS
             lock = _LOCK.format(
                 bound_waits=BRIEF_WAITS if self._waits_briefly else bound,
                 advisory_lock=OF_ALL_PARTITIONS if isinstance(context, BatchContext) else OF_PARTITION,
@@ -157,7 +157,7 @@ class Transaction:
         self.has_begun, began, calls_s = True, time.monotonic(), CALLS_S
         calls = ((at, event) for at, share in enumerate(self._shares) for event in share.events)
         for number, (at, event) in enumerate(calls):
-            if number == 1 and not self._table._sql_is_sqlite:
+            if number == 1 and not self._table.driver.is_sqlite:
                 deadlock_ms = (await opened.send((_GIVE_WAY,))).rows[0][0]
                 self.gives_way, calls_s = True, CALLS_S * min(1, deadlock_ms / 1000)
             if number and (time.monotonic() >= began + calls_s or not opened.can_share()):
@@ -175,7 +175,7 @@ class Transaction:
             for share, count in zip(self._shares, self.counts, strict=True)
             for event in share.events[:count]
         }
-        if not self._table._sql_is_sqlite:
+        if not self._table.driver.is_sqlite:
             await opened.send((_RESET, *self._settings))
             await opened.send((_MOVE, self._row, json.dumps(ends)))
             return

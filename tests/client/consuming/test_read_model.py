@@ -25,7 +25,7 @@ from allsource.client import (
 )
 from allsource.client.consuming import consumer, outages
 from allsource.client.read_models import shared_transactions, transaction
-from allsource.client.read_models.tables import _sqlite_transaction
+from allsource.client.read_models.sqlite_driver import _sqlite_transaction
 from allsource.cluster.consumer_groups import coordinator
 from allsource.storage.model.partition import partition_of
 from allsource.testing.node import MemoryNode
@@ -307,7 +307,7 @@ async def test_by_default_a_failing_event_holds_back_its_partition_until_a_skip(
 
 @on_asyncpg
 async def test_a_commit_without_a_response_is_not_repeated(view, clients, monkeypatch):
-    open_transaction, lost = view.table._sql_open, []
+    open_transaction, lost = view.table._sql_driver.open, []
 
     @asynccontextmanager
     async def lose_the_first_response():
@@ -317,7 +317,7 @@ async def test_a_commit_without_a_response_is_not_repeated(view, clients, monkey
             lost.append(True)
             raise ConnectionResetError
 
-    monkeypatch.setattr(view.table, "_sql_open", lose_the_first_response)
+    monkeypatch.setattr(view.table._sql_driver, "open", lose_the_first_response)
     monkeypatch.setattr(shared_transactions, "EVENTS_MAX", 3)
     await append(clients, range(9), "s")
     async with running(view.read_model(*clients)):
@@ -406,8 +406,10 @@ async def test_a_group_changes_between_a_consumer_and_a_read_model_while_both_ru
 @on_asyncpg
 @pytest.mark.parametrize("clients", [32], indirect=True)
 async def test_the_partitions_of_a_member_share_the_statements_of_their_claims(view, clients, monkeypatch):
-    execute, statements = view.table._sql_execute, []
-    monkeypatch.setattr(view.table, "_sql_execute", lambda *sent: statements.append(sent) or execute(*sent))
+    execute, statements = view.table._sql_driver.execute, []
+    monkeypatch.setattr(
+        view.table._sql_driver, "execute", lambda *sent: statements.append(sent) or execute(*sent)
+    )
     await append(clients, range(64))
     async with running(view.read_model(*clients)):
         await caught_up(clients)

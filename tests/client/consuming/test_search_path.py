@@ -63,7 +63,7 @@ async def table_of(request, server, sql):
             engine = sqlalchemy.create_engine("postgresql+psycopg://", creator=connect)
             stack.callback(engine.dispose)
             table = SqlAlchemyTable(engine)
-        stack.callback(table._sql_threads.close)
+        stack.callback(table._sql_driver.close)
         return table
 
     async with AsyncExitStack() as stack:
@@ -164,7 +164,7 @@ async def test_a_frozen_worker_with_an_assumed_role_is_ended(table_of, sql, froz
     sql(change)
     table = await table_of(user, role="owner")
     assert await table.claim("g", 0, 2) == 7
-    assert await table._sql_value("SELECT current_user") == "owner"
+    assert await table._sql_driver.value("SELECT current_user") == "owner"
     with pytest.raises(psycopg.OperationalError):
         frozen.commit()
 

@@ -10,7 +10,7 @@ import pytest
 from allsource.client import Backoff, NewEvent, SqliteTable
 from allsource.client.consuming import consumer, outages
 from allsource.client.read_models import sqlite_turns
-from allsource.client.read_models.tables import _sqlite_transaction
+from allsource.client.read_models.sqlite_driver import _sqlite_transaction
 from allsource.cluster.consumer_groups import coordinator
 from allsource.testing.node import MemoryNode
 from tests.support.databases import SQLITE3, SQLITE_MODES

@@ -122,7 +122,7 @@ async def test_rows_are_fenced_by_the_newest_claim(view):
     await table.set_lineage("g%", 0, 7, "of a former member")
     assert await table.lineage("g%", 0) == "[]"
     if not isinstance(table, PostgresTable | SqliteTable):
-        table._sql_threads.close()
+        table._sql_driver.close()
 
 
 @on_every_kind
@@ -237,17 +237,16 @@ async def test_read_only_sessions_that_no_probe_meets_are_replaced(view, clients
 
 @on_postgres
 async def test_a_read_only_mode_that_the_connection_has_chosen_is_not_an_outage(view, monkeypatch):
-    transact = view.table._sql_transact
+    transact = view.table._sql_driver.transact
 
     def in_read_only_session(*statement):
         modes = "SET LOCAL default_transaction_read_only = on", "SET TRANSACTION READ ONLY"
         return transact([*((mode,) for mode in modes), statement])
 
     started = await view.table.probe_database()
-    monkeypatch.setattr(view.table, "_sql_execute", in_read_only_session)
+    monkeypatch.setattr(view.table._sql_driver, "execute", in_read_only_session)
     assert await view.table.probe_database() == started
-    if hasattr(view.table, "_sql_threads"):
-        view.table._sql_threads.close()
+    view.table._sql_driver.close()
 
 
 @pytest.mark.postgres
@@ -276,7 +275,7 @@ async def test_the_tables_of_a_pool_share_a_backoff_for_its_replacement(monkeypa
     monkeypatch.setattr(outages, "time", SimpleNamespace(monotonic=lambda: now))
     for now in (*range(40), *range(200, 203)):  # noqa: B007
         for _ in range(3):
-            await PostgresTable(pool)._sql_replace_connections()
+            await PostgresTable(pool)._sql_driver.replace_connections()
     assert replaced == [0, 2, 6, 14, 24, 34, 200, 202]
 
 
@@ -674,7 +673,7 @@ def meeting(view, then=None):
         await asyncio.to_thread(meet, numbers)
         then is None or await execute(then)
 
-    return step_async if view.table._sql_is_awaited else step
+    return step_async if view.table._sql_driver.is_awaited else step
 
 
 IN_BOTH_PARTITIONS = [next(f"s-{n}" for n in range(9) if partition_of(f"s-{n}", 2) == p) for p in (0, 1)]
@@ -747,8 +746,7 @@ async def test_a_claim_ends_the_transaction_of_a_frozen_member_and_no_other(
             frozen[0].commit()
         for connection in (operator, *frozen[1:]):
             connection.commit()
-    if hasattr(table, "_sql_threads"):
-        table._sql_threads.close()
+    table._sql_driver.close()
 
 
 @on_every_kind

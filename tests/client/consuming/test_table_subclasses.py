@@ -43,7 +43,22 @@ class WithPlainProbe(SqliteTable):
         return True
 
 
-@pytest.mark.parametrize("kind", [Prefixed, WithOwnNames, WithPlainProbe])
+class Forwarding:
+    def __init__(self, connection):
+        self.inner = SqliteTable(connection)
+        self.position = self.inner.position
+
+    def __getattr__(self, name):
+        return getattr(self.inner, name)
+
+
+class WithoutInit(SqliteTable):
+    def __init__(self, connection):
+        inner = SqliteTable(connection)
+        vars(self).update({name: getattr(inner, name) for name in dir(inner) if name[0] != "_"})
+
+
+@pytest.mark.parametrize("kind", [Prefixed, WithOwnNames, WithPlainProbe, Forwarding, WithoutInit])
 async def test_a_subclass_handles_the_events_after_a_parked_one(kind):
     with MemoryNode(partitions=1) as node, closing(sqlite3.connect(":memory:")) as db:
         async with node.client(timeout_s=60) as client:
@@ -64,6 +79,8 @@ async def test_a_subclass_handles_the_events_after_a_parked_one(kind):
                 member.stop()
                 await task
             assert seen == [6, 3]
+            await member.rebuild(lambda connection: seen.clear())
+            assert not seen
 
 
 @pytest.mark.parametrize("name", ["probe_database", "release_thread"])

@@ -406,7 +406,7 @@ async def test_a_consumers_table_gives_up_on_a_silent_server(
             relay.go_silent()
             relay.server = postgres_server
             with monkeypatch.context() as patch:
-                patch.setattr("allsource.client.read_models.tables.STATEMENT_TIMEOUT_S", 0.1)
+                patch.setattr("allsource.client.read_models.asyncpg_driver.STATEMENT_TIMEOUT_S", 0.1)
                 with pytest.raises(TimeoutError):
                     await table.claim("silent", 0, 1)
             assert await table.claim("silent", 0, 1) is None
