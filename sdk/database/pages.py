@@ -180,9 +180,9 @@ async def _scan(store: Store, read: PageRead) -> _Scan:
     is_full = forward and len(events) == read.limit
     if last["is_last"] and last["ordinal"] < SCANNED_MAX and not is_full:
         number = high if forward else low  # the remaining numbers are deleted
-    following, covered = (number + 1, (low, number)) if forward else (number - 1, (number, high))
+    following, lowest, highest = (number + 1, low, number) if forward else (number - 1, number, high)
     next_from = following if low <= following <= high else 0
-    deleted = await deleted_in(*covered, last["ordinal"])
+    deleted = await deleted_in(lowest, highest, last["ordinal"])
     return _Scan(metadata, end, newest, events, next_from, deleted, reached_us)
 
 
