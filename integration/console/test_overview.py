@@ -314,3 +314,10 @@ def test_the_overview_repeats_which_nodes_must_not_be_stopped(modules):
     ]
     status["nodes"][2] |= {"full": False, "outage": True}
     assert modules.evaluate(judge, status)[1] == ["Database outage on n3"]
+    status["nodes"][2] |= {"yields": False, "outage": False, "disk_hangs": True}
+    status["warnings"] = [{"message": "n3 has a hung disk", "advice": "Check it."}]
+    for state in ("down", "up"):  # as its peers see it, and as it sees itself
+        status["nodes"][2]["state"] = state
+        margin, titles = modules.evaluate(judge, status)
+        assert margin != "A quorum depends on n2 for now."
+        assert [title for title in titles if "n3" in title] == ["n3 has a hung disk"]
