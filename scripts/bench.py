@@ -13,6 +13,7 @@ from scripts.benchmarks.shared import command_line
 NAMES = (
     "manual",
     "headline",
+    "profiles",
     "subscriptions",
     "ordering",
     "typescript",

@@ -105,6 +105,13 @@ SECTIONS = {
         long="--rounds 5 --seconds 2",
         environments=("", _PURE),
     ),
+    "profiles": Section(
+        "scripts/bench.py profiles",
+        views.unchanged,
+        usual="--rounds 3 --seconds 1",
+        quick="--rounds 1 --seconds 0.1",
+        long="--rounds 20 --seconds 2",
+    ),
     "growth": Section(
         _BENCH,
         views.growth,
