@@ -22,6 +22,7 @@ from allsource.cli.targets import name_store_of
 from allsource.client import AllsourceError, Client, Consumer, EventsDeleted, GroupState, HandlerFailed
 from allsource.client.blocking import BlockingConsumer
 from allsource.client.client import without_maintenance
+from allsource.client.consuming.consumer import access_of, attended, options_of
 from allsource.client.read_models.rebuild import check_nothing_deleted, checked_table, store_progress
 from allsource.storage.concurrency.threads import in_own_thread
 from allsource.storage.model.arguments import is_async
@@ -81,15 +82,16 @@ async def _rebuild(
     async with AsyncExitStack() as stack:
         job = _chosen(await start(loaded, stack, partial(_leave_timers, only_reads=dry_run)), group)
         assert job.consumer is not None
-        if isinstance(client := job.consumer._access.store, Client):
+        access, options = access_of(job.consumer), options_of(job.consumer)
+        if isinstance(client := access.store, Client):
             name_store_of(client)
-        checked_table(job.consumer._options, clear)
-        is_strict = job.consumer._options.on_deleted == "raise"
+        checked_table(options, clear)
+        is_strict = options.on_deleted == "raise"
         if not skip_deleted or is_strict:
             await _check_deleted(job.value, job.consumer, skip_deleted=skip_deleted)
         if dry_run:
             say(f"group {job.name} would be emptied and rebuilt")
-            if skips := await _in_loop_of(job.value, read_skips(job.consumer._access, job.name)):
+            if skips := await _in_loop_of(job.value, read_skips(access, job.name)):
                 say("it would get its skipped events again; if the handler failed at them, fix it first")
                 for line in skip_lines(skips):
                     say(line)
@@ -98,28 +100,26 @@ async def _rebuild(
         await _call(job.value.rebuild, clear, on_deleted="skip" if skip_deleted else "raise")
         advice = f"its workers continue; wait for them with `{to_type('groups', 'wait', job.name)}`"
         if skip_deleted and is_strict:
-            job.consumer._options = job.consumer._options._replace(on_deleted="skip")
             advice = "run it again, because the group's workers stop at deleted events"
-        if job.consumer._options.poison == "wait":  # somebody waits for this command's result
-            job.consumer._options = job.consumer._options._replace(poison="stop")
         note(f"group {job.name} starts from the beginning. If this command ends early, {advice}")
-        await _run_until_caught_up(job.value, job.name, job.consumer._options.filter)
+        with attended(job.consumer, skips_deleted=skip_deleted):
+            await _run_until_caught_up(job.value, job.name, options_of(job.consumer).filter)
         if skip_deleted and is_strict:
-            await _in_loop_of(job.value, store_progress(job.consumer._access, job.consumer._options))
+            await _in_loop_of(job.value, store_progress(access, options))
         say(f"group {job.name} is rebuilt")
 
 
 def _leave_timers(job: Job, *, only_reads: bool) -> None:
     """Keep a client that this command opens from firing a database's timers."""
-    if job.consumer is not None and isinstance(client := job.consumer._access.store, Client):
+    if job.consumer is not None and isinstance(client := access_of(job.consumer).store, Client):
         without_maintenance(client, only_reads=only_reads)
 
 
 async def _check_deleted(given: Any, consumer: Consumer[Any], *, skip_deleted: bool) -> None:
     """Refuse a rebuild that lacks deleted events without the flag, or that would stop running workers."""
-    name, client = consumer._options.group, _client_of(given)
+    name, client = options_of(consumer).group, _client_of(given)
     try:
-        await _in_loop_of(given, check_nothing_deleted(consumer._access, consumer._options))
+        await _in_loop_of(given, check_nothing_deleted(access_of(consumer), options_of(consumer)))
     except EventsDeleted as error:
         found = f"group {name}: events of stream {error.details['stream']!r} were deleted"
         if not skip_deleted:
@@ -144,7 +144,7 @@ async def _in_loop_of(consumer: Any, work: Coroutine[Any, Any, _T]) -> _T:
 
 
 def _client_of(consumer: Any) -> Any:
-    return consumer._client if isinstance(consumer, BlockingConsumer) else consumer._access.store
+    return consumer._client if isinstance(consumer, BlockingConsumer) else access_of(consumer).store
 
 
 def _chosen(jobs: list[Job], group: str | None) -> Job:

@@ -8,6 +8,7 @@ import threading
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -97,15 +98,15 @@ def test_sqlite_workers_create_the_table_and_add_a_column_together(tmp_path: Pat
                 together.wait()
             return super().execute(sql, *arguments)
 
-    class RacingTable(SqliteTable):
-        async def _sql_value(self, *statement: Any) -> Any:
-            if statement[0].lstrip().startswith("ALTER"):  # before the table takes the file's lock
-                together.wait()
-            return await super()._sql_value(*statement)
+    async def racing(value: Any, *statement: Any) -> Any:
+        if statement[0].lstrip().startswith("ALTER"):  # before the table takes the file's lock
+            together.wait()
+        return await value(*statement)
 
     async def work(path: Path, partition: int) -> str | None:
         with closing(sqlite3.connect(path, timeout=60, factory=Racing)) as db:
-            table = RacingTable(db)
+            table = SqliteTable(db)
+            vars(table._sql_driver)["value"] = partial(racing, table._sql_driver.value)
             await table.claim("totals", partition, 1)
             await table.set_lineage("totals", partition, 1, "[]")
             return await table.lineage("totals", partition)
