@@ -96,7 +96,7 @@ def _read(database: Database, wanted: list[bytes]) -> list[bytes]:
     try:
         records = [cached_record(database, key) for key in wanted]
         if None in records:
-            records = database.events.get(wanted) or records
+            records = database.events.get([*wanted]) or records
     except Exception:
         return [b""] * len(wanted)
     return [record or b"" for record in records]

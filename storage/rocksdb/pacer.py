@@ -27,6 +27,8 @@ from allsource.storage.rocksdb.fetching import Fetch, FetchThreads, cached_recor
 WAIT_S = 0.001
 WAIT_S_MAX = 0.005
 """Within these limits, an attempt may wait for as long as it has computed, since that work is repeated."""
+_STRAY_WAITS_S = 0.025
+"""The limit of a first attempt that waits only now and then, as it does for the GIL on a busy machine."""
 _FETCH_BYTES_MIN = 256 << 10
 _FETCH_BYTES_MAX = 4 << 20
 _ROWS_AHEAD_MAX = 512
@@ -41,14 +43,17 @@ class WaitClock:
     """Measures how long this thread has been blocked. Waiting for a processor alone does not count."""
 
     def __init__(self) -> None:
+        self.waits_in_a_row = 1
+        """How many of the last readings have each found a wait. The time before the first counts as one."""
         self._waited_s = 0.0
         self._idle_s, self._blocks = self._sample()
 
     def waited_s(self) -> float:
         """The total since the clock was created."""
         idle_s, blocks = self._sample()
-        if blocks > self._blocks:
-            self._waited_s += idle_s - self._idle_s
+        wait_s = idle_s - self._idle_s if blocks > self._blocks else 0.0
+        self._waited_s += wait_s
+        self.waits_in_a_row = self.waits_in_a_row + 1 if wait_s >= WAIT_S / 2 else 0
         self._idle_s, self._blocks = idle_s, blocks
         return self._waited_s
 
@@ -143,10 +148,16 @@ class RocksPacer(Pacer):
             self._began, self._clock = now, None
         elif self._clock is None:
             self._clock = WaitClock()
-        elif self._clock.waited_s() >= min(max(WAIT_S, (now - self._began) / 2), WAIT_S_MAX):
+        elif self._has_waited_enough(self._clock, now):
             return True
         self._measure_at = max(now + WAIT_S, self._began + self._grace_s)
         return False
+
+    def _has_waited_enough(self, clock: WaitClock, now: float) -> bool:
+        waited_s = clock.waited_s()
+        if self.progress is None and clock.waits_in_a_row < 2:
+            return waited_s >= _STRAY_WAITS_S
+        return waited_s >= min(max(WAIT_S, (now - self._began) / 2), WAIT_S_MAX)
 
     def admit(self, lookup: Hashable) -> None:
         """Call this before a lookup on the loop, with a value that identifies it. Raises `Interrupted`."""
@@ -157,10 +168,11 @@ class RocksPacer(Pacer):
                 self._unfinished.add(progress)
                 raise Interrupted(progress)
         elif lookup not in progress.lookups:
-            if self._has_advanced and self.is_overdue():
+            if not self._has_advanced:  # the repeated part must not use up the attempt's time
+                self._clock, self._has_advanced = WaitClock(), True
+            elif self.is_overdue():
                 raise Interrupted(progress)
             progress.lookups.add(lookup)
-            self._has_advanced = True
 
     def note_rows(self, rows: _Rows, look_up: Callable[[int], _Rows]) -> None:
         """Note index rows whose entries a repeated attempt may read next. `look_up` repeats the lookup for

@@ -265,7 +265,10 @@ class Reads:
 
     def _ready(self, context: RequestContext, bound: int) -> None:
         """Queue a read to be served with what is committed up to `bound`."""
-        queue = self._queue_of(context)
+        caller = context.user if context.source is None else context.source
+        queue = self._queues.get(caller)
+        if queue is None:
+            queue = self._queues[caller] = _ReadQueue(self, context.source, context.user)
         queue.contexts.append((context, bound))
         context.stage = Stage.READ
         self._ready_count += 1
@@ -273,13 +276,6 @@ class Reads:
             self._scheduler.add(queue, queue.user)
         else:
             self._confirmed[queue] = None
-
-    def _queue_of(self, context: RequestContext) -> _ReadQueue:
-        caller = context.user if context.source is None else context.source
-        queue = self._queues.get(caller)
-        if queue is None:
-            queue = self._queues[caller] = _ReadQueue(self, context.source, context.user)
-        return queue
 
     def on_drain(self, source: RequestSource) -> None:
         """Handle a connection that can accept responses again, or has closed."""
@@ -315,7 +311,8 @@ class Reads:
         source = context.source
         if source is None or context.reply is None or source.accepts_responses():
             return self._take_turn(context, bound)
-        self._queue_of(context).pause(context, bound, was_paused=False)
+        queue = self._queues.setdefault(source, _ReadQueue(self, source, context.user))
+        queue.pause(context, bound, was_paused=False)
         self._ready_count += 1
         return False
 

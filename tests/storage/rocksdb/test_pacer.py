@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -15,7 +16,7 @@ from allsource.storage.model.errors import Corrupt, StorageFault
 from allsource.storage.model.events import BINARY, NewEvent
 from allsource.storage.model.log import PartitionWrite
 from allsource.storage.pacing import Interrupted
-from allsource.storage.rocksdb import fetching, keys
+from allsource.storage.rocksdb import fetching, keys, pacer
 from allsource.storage.rocksdb.storage import claim_and_open
 from tests.storage.contract import PARTITIONS
 from tests.storage.scavenge_contract import ALWAYS, NEVER, A, B, P, Writer
@@ -144,8 +145,25 @@ async def test_threads_fetch_many_records_for_each_attempt(writer, read):
     assert disk.loop_reads < disk.reads / 4
 
 
-def test_a_fast_disk_interrupts_no_reader_however_long_it_computes(writer):
-    assert attempt(writer.storage, lambda store: [scattered(store) for _ in range(20)], None)
+@pytest.mark.parametrize(
+    ("between", "is_interrupted"),
+    [("c" * 50, False), ("p" * 50, False), ("cccwccc", False), ("ww", True), ("ccw" * 5, True)],
+)
+def test_only_repeated_waits_interrupt_a_first_attempt(writer, monkeypatch, between, is_interrupted):
+    """Between two lookups, the reader computes, is preempted or waits, for 10 ms each."""
+    past = []
+    monkeypatch.setattr(pacer, "monotonic", lambda: 1 + len(past) / 100)
+    monkeypatch.setattr(pacer, "thread_time", lambda: past.count("c") / 100)
+    usage = SimpleNamespace(getrusage=lambda who: SimpleNamespace(ru_nvcsw=past.count("w")))
+    monkeypatch.setattr(pacer, "resource", usage)
+
+    def read(store):
+        for activity in between + "c":
+            store.entries_at(P, [1])
+            past.append(activity)
+
+    with pytest.raises(Interrupted) if is_interrupted else nullcontext():
+        attempt(writer.storage, read, None)
 
 
 def test_a_check_returns_early(writer):
