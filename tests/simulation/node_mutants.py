@@ -45,8 +45,8 @@ def _read_at_once(self: Reads, context: RequestContext) -> None:
     self.barriers_ended([ReadResult(context, context.partition, commit, True)])
 
 
-def _serve_everything(self: Reads, context: RequestContext, bound: int) -> None:
-    _serve(self, context, 1 << 60)
+def _serve_everything(self: Reads, context: RequestContext, bound: int) -> bool:
+    return _serve(self, context, 1 << 60)
 
 
 def _keep_answers(self: Batcher, change: RoleChange) -> None:
