@@ -418,9 +418,8 @@ class Retention:
             moved = max((unstamped(mark.index)[0] for mark in marks), default=0)
             last, deadline = page.last_position, self._steady_us() + CATCH_UP_US
             while self._hosted.get(partition) is hosted[partition] and self._steady_us() < deadline:
-                index = last and await self._background.run(
-                    self._storage.index_of_position, partition, last
-                )
+                find = self._storage.index_of_position
+                index = await self._background.run(find, partition, last) if last else 0
                 if index is not None and max(index, moved) <= self._replica.commit_index(partition):
                     return True
                 await asyncio.sleep(SLICE_PAUSE_S)

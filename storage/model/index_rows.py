@@ -15,6 +15,7 @@ from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from hashlib import blake2b
+from itertools import filterfalse
 from operator import attrgetter, itemgetter
 from typing import Any, NamedTuple, TypeAlias
 
@@ -109,13 +110,14 @@ def _rows_except_labels(entry: Entry) -> tuple[list[Row], ...]:
 
 def removed_rows(old: Iterable[Entry], new: Entry) -> list[list[Row]]:
     """The rows that each of `INDEXES` loses when scavenging replaces the entries `old` with `new`."""
-    kept = [set(rows) for rows in _rows_except_labels(new)]
+    kept = _rows_except_labels(new)
     kept_labels = {place: set(part.labels) for place, part in _labelled_parts(new)}
     removed: list[list[Row]] = [[] for _ in kept]
     labels: list[Row] = []
     for entry in old:
         for lost, rows, stay in zip(removed, _rows_except_labels(entry), kept, strict=True):
-            lost += [row for row in rows if row not in stay]
+            if rows != stay:  # clearing changes no row, and a gap has none
+                lost += filterfalse(set(stay).__contains__, rows) if stay else rows
         for place, part in _labelled_parts(entry):  # only the labels that go are hashed
             if gone := [label for label in part.labels if label not in kept_labels.get(place, ())]:
                 labels += label_rows_of_part(with_content(part, part.chunks, tuple(gone)), *place)

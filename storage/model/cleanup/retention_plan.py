@@ -393,6 +393,8 @@ class _LiveVersions:
     def _first_to_keep(self, limits: _Limits) -> int:
         """The first version within the strictest limit; `self.first` unless a limit is due (rule 108)."""
         head, first = self._head, self.first
+        if not (limits.max_age_us or limits.size_cut) and head.version - first < limits.max_count:
+            return first
         oldest = _slice(self._store, self._partition, self._name, first)
         if oldest is None:
             return first

@@ -475,23 +475,30 @@ class Scavenge:
         # A step ends when the lookup work of both views together exceeds `end`.
         size, end = 0, clearable.end_of_step() + expired.work
         for index in sorted(indexes):
-            entry = yield from self._read(self._entry, index)
-            for part, view in product(entry.parts, (clearable, expired)):
-                if view.bound and not view.is_cached(part.stream):
-                    yield from self._read(self._state_of, part, view)  # this can read another entry
-                if clearable.work + expired.work > end:
-                    yield from self._write(changed)
-                    changed, size, end = [], 0, clearable.end_of_step() + expired.work
-                    yield
+            entry, new = yield from self._read(self._scavenged_if_small, index)
+            if new is None:
+                for part, view in product(entry.parts, (clearable, expired)):
+                    if view.bound and not (is_filler(part) or view.is_cached(part.stream)):
+                        yield from self._read(view.state_of, part.stream)  # this can read another entry
+                        if clearable.work + expired.work > end:
+                            end = clearable.end_of_step() + expired.work
+                            yield
+                new = yield from self._read(self._scavenged, entry)
             size += entry.memory_bytes
-            new = (yield from self._read(self._scavenged, entry)) if entry.kind == EVENTS else entry
             if new is not entry:
                 changed.append((entry, new))
-            if size >= STEP_BYTES:
+            if size >= STEP_BYTES or clearable.work + expired.work > end:
                 yield from self._write(changed)
-                changed, size = [], 0
+                changed, size, end = [], 0, clearable.end_of_step() + expired.work
                 yield
         yield from self._write(changed)
+
+    def _scavenged_if_small(self, index: int) -> tuple[Entry, Entry | None]:
+        """An entry, and its `_scavenged` form unless that needs the states of several streams."""
+        entry = self._entry(index)
+        if entry.kind != EVENTS:
+            return entry, entry
+        return entry, self._scavenged(entry) if len(entry.parts) <= 1 else None
 
     def _write(self, changed: Sequence[tuple[Entry, Entry]]) -> Iterator[None]:
         """Replace the first entry of each pair with the second."""
@@ -652,8 +659,12 @@ def _moved_in(entry: Entry, *, timers: bool) -> list[str]:
     """The marks of an entry's timer records, or else its marks that the third pass prunes."""
     if timers:
         return [record.mark for append in entry.appends for record in append.timers]
-    names = [mark.name for append in entry.appends for mark in append.marks]
-    return [name for name in names if not name.startswith(_UNPRUNED) and not stream_mark_of(name)]
+    return [
+        name
+        for append in entry.appends
+        for name, _, _ in append.marks
+        if not name.startswith(_UNPRUNED) and not stream_mark_of(name)
+    ]
 
 
 def _leaves_no_timers(mark: Mark) -> bool:

@@ -166,8 +166,13 @@ def policy_for(policies: Policies, stream: str) -> RetentionPolicy | None:
     """The policy that applies to a stream: the one with the longest matching prefix."""
     if stream.startswith(SYSTEM_PREFIX):
         return None
-    matching = (policy for policy in policies if stream.startswith(policy.prefix))
-    return max(matching, key=lambda policy: len(policy.prefix), default=None)
+    longest: RetentionPolicy | None = None
+    for policy in policies:  # it runs for every stream in every round, and `max` is slower
+        if stream.startswith(policy.prefix) and (
+            longest is None or len(policy.prefix) > len(longest.prefix)
+        ):
+            longest = policy
+    return longest
 
 
 def changed_prefixes(old: Policies, new: Policies) -> list[str]:
