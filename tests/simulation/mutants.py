@@ -17,7 +17,7 @@ import msgspec
 
 from allsource.cluster.consensus.balance import Balance
 from allsource.cluster.consensus.candidacy import Candidacy
-from allsource.cluster.consensus.group import Group
+from allsource.cluster.consensus.group import NEVER, Group
 from allsource.cluster.consensus.leadership import Leadership
 from allsource.cluster.consensus.link_health import LinkHealth
 from allsource.cluster.consensus.log import RaftLog
@@ -250,9 +250,10 @@ def _rounds_that_keep_their_numbers() -> Iterator[None]:
 
 
 def _ask_late_rounds_again(self: ReadRounds, now: int) -> bool:
-    late = [r for r in self._rounds.values() if now - r.sent_us >= self._retry_us]
+    self._opens_us = NEVER
+    late = [r for r in self._rounds.values() if now - r.sent_us >= r.timeout_us]
     for round_ in late:
-        round_.sent_us = now
+        round_.sent_us, round_.timeout_us = now, self._retry_us
         for partition, share in round_.shares.items():
             for read in (joins := self._waiting.pop(partition, [])):
                 read.index = max(read.index, self._groups[partition].commit)

@@ -17,7 +17,7 @@ import pytest
 from allsource.cluster.consensus.multiraft import ConsensusConfig
 from tests.simulation.draw import draw_plan
 from tests.simulation.plan import DiskPlan, Fault, NetworkPlan
-from tests.simulation.run import describe_failure, run_many, run_plan, run_seed
+from tests.simulation.run import describe_failure, first_failure, run_many, run_plan, run_seed
 from tests.simulation.simulation import Simulation
 
 SEEDS_PER_TEST = 10
@@ -134,10 +134,10 @@ def _told_by_a_process(hash_seed: str, *options: str) -> str:
 
 @pytest.mark.pure
 def test_a_failure_is_reported_with_its_replay_command() -> None:
-    outcome = run_seed(0, "rule-4-truncate")
-    assert outcome.failed
+    outcome = first_failure(range(20), "rule-4-truncate")
+    assert outcome is not None
     told = describe_failure(outcome, "rule-4-truncate")
-    assert "scripts/simulate --seed 0 --mutant rule-4-truncate --trace" in told
+    assert f"scripts/simulate --seed {outcome.seed} --mutant rule-4-truncate --trace" in told
     assert "truncates" in told
 
 
