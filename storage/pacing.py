@@ -8,8 +8,8 @@ run until the `Progress` is ready, and then repeats the attempt with it.
 * Every attempt gets further than the previous one, whatever the caches hold.
 * An attempt must have no effect before its last lookup. Attempts do not nest.
 
-`Storage.check` and `Storage.records` return less instead of raising. Of the writes, only `Storage.rewrite`
-can be interrupted, before it has changed anything.
+`Storage.check` and `Storage.records` return less instead of raising, and so does `Storage.entries` in an
+attempt with a `grace_s`. Of the writes, only `Storage.rewrite` can be interrupted, before any change.
 """
 
 from __future__ import annotations

@@ -136,6 +136,11 @@ class RocksPacer(Pacer):
             self.progress = None
             self._noted.clear()
 
+    @property
+    def has_grace(self) -> bool:
+        """Whether an attempt with a `grace_s` is running."""
+        return self.is_on and self._grace_s > 0
+
     def waited_s(self) -> float:
         return self._waits.waited_s()
 

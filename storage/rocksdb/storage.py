@@ -416,7 +416,7 @@ class RocksStorage:
     @named_faults
     def entries(self, partition: int, first: int, last: int, bytes_max: int) -> list[Entry]:
         entries: list[Entry] = []
-        for record in self._raw(partition, first, last, bytes_max):
+        for record in self._raw(partition, first, last, bytes_max, may_stop=self.pacer.has_grace):
             entries.append(self._decoded(partition, first, record, whole=False))
             first = entries[-1].index + 1
         if entries:
