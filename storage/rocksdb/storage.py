@@ -654,7 +654,8 @@ class RocksStorage:
         key = keys.stream_key(partition, stream)
         head = self._heads[key]
         if head is None:
-            self.pacer.admit(key)
+            if self.pacer.is_on:
+                self.pacer.admit(key)
             created = self._database.streams.get(key)
             if created is None:
                 return None
@@ -665,7 +666,8 @@ class RocksStorage:
     def _head_of(self, cursor: RdictIter, key: bytes, created: bytes) -> StreamHead:
         """Build the head of the stream with this key from its creation time and last slice."""
         prefix = key + b"\0"
-        self.pacer.admit(prefix)
+        if self.pacer.is_on:
+            self.pacer.admit(prefix)
         cursor.seek_for_prev(prefix + keys.LAST)
         if not cursor.valid() or not cursor.key().startswith(prefix):
             cursor.status()
