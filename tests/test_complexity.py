@@ -50,7 +50,6 @@ EXCEPTIONS = {
     "sdk/client/client.py consumer PLR0913": 16,
     "sdk/client/consuming/attempts.py __init__ PLR0917": 9,
     "sdk/client/consuming/claim.py claim C901": 13,
-    "storage/model/entry.py decode_entry C901": 13,
     "storage/model/queries.py find_read PLR0917": 9,
     "storage/model/queries.py partition_read PLR0917": 11,
     "storage/model/queries.py stream_read PLR0917": 9,

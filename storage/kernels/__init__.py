@@ -3,6 +3,8 @@
     twins.py    each function in Python; it is the reference
     json.c      the validation of JSON text
     chunks.c    packing, checking and decoding the events of a chunk or a page
+    records.c   verifying and decoding a log record
+    spans.h     reading msgpack within bounds
     module.c    the extension module `_native`, for the stable ABI
 
 The C code handles only valid, ordinary input. For anything else it calls the twin, so both raise the same
@@ -42,6 +44,7 @@ IS_NATIVE = _module is not twins
 if TYPE_CHECKING:
     from allsource.storage.kernels.twins import all_distinct as all_distinct
     from allsource.storage.kernels.twins import all_json as all_json
+    from allsource.storage.kernels.twins import decode_record as decode_record
     from allsource.storage.kernels.twins import derive_ids as derive_ids
     from allsource.storage.kernels.twins import distinct_strings as distinct_strings
     from allsource.storage.kernels.twins import events_of as events_of
@@ -53,4 +56,4 @@ else:
     all_distinct, all_json, events_of = _module.all_distinct, _module.all_json, _module.events_of
     is_json, pack_columns, summarize = _module.is_json, _module.pack_columns, _module.summarize
     derive_ids, distinct_strings = _module.derive_ids, _module.distinct_strings
-    page_events = _module.page_events
+    decode_record, page_events = _module.decode_record, _module.page_events

@@ -1,49 +1,18 @@
 /* Packs and reads chunks: msgpack arrays of [id: bin 16, type: str, data: bin, metadata: bin, 0 | 1].
  *
- * Chunks and pages are untrusted. Only `take_bytes` advances through one, and it checks the end. */
+ * Chunks and pages are untrusted. */
 
 #include "chunks.h"
 
-#include <stdbool.h>
-#include <string.h>
+#include "spans.h"
 
-#define ID_BYTES 16
-#define EVENTS_MAX 256 /* in a chunk */
-#define FIELDS 5       /* of a packed event */
+#define FIELDS 5 /* of a packed event */
 #define GOLDEN_RATIO UINT64_C(0x9E3779B97F4A7C15) /* the multiplier of Fibonacci hashing */
-
-enum { FIXARRAY = 0x90, FIXSTR = 0xA0, BIN8 = 0xC4, BIN16, BIN32, UINT8 = 0xCC, UINT64 = 0xCF, STR8 = 0xD9, ARRAY16 = 0xDC };
-
-typedef struct {
-    const uint8_t *at;
-    size_t size;
-} Span;
 
 typedef struct {
     Span id, type, data, metadata;
     long encoding;
 } Packed;
-
-/* -- arguments */
-
-static bool span_of(PyObject *value, Span *span) {
-    char *at;
-    Py_ssize_t size;
-    if (!PyBytes_CheckExact(value) || PyBytes_AsStringAndSize(value, &at, &size) < 0) return false;
-    *span = (Span){(const uint8_t *)at, (size_t)size};
-    return true;
-}
-
-/* The value of an int from 0 to `most`, or -1. */
-static long long natural_of(PyObject *value, long long most) {
-    int overflow;
-    long long number = PyLong_CheckExact(value) ? PyLong_AsLongLongAndOverflow(value, &overflow) : -1;
-    return number >= 0 && number <= most ? number : -1;
-}
-
-static PyObject *bytes_of(Span span) {
-    return PyBytes_FromStringAndSize((const char *)span.at, (Py_ssize_t)span.size);
-}
 
 /* -- packing */
 
@@ -158,41 +127,6 @@ PyObject *chunks_distinct_strings(PyObject *const *arguments) {
 }
 
 /* -- reading */
-
-static inline bool take_bytes(Span *rest, size_t size, Span *taken) {
-    if (size > rest->size) return false;
-    *taken = (Span){rest->at, size};
-    *rest = (Span){rest->at + size, rest->size - size};
-    return true;
-}
-
-static inline bool take_number(Span *rest, size_t width, size_t *number) {
-    Span bytes;
-    if (!take_bytes(rest, width, &bytes)) return false;
-    *number = 0;
-    for (size_t at = 0; at < width; at++) *number = *number << 8 | bytes.at[at];
-    return true;
-}
-
-static inline bool take_bin(Span *rest, Span *value) {
-    size_t kind, size;
-    return take_number(rest, 1, &kind) && kind >= BIN8 && kind <= BIN32 &&
-           take_number(rest, (size_t)1 << (kind - BIN8), &size) && take_bytes(rest, size, value);
-}
-
-static inline bool take_text(Span *rest, Span *value) {
-    size_t kind, size;
-    if (!take_number(rest, 1, &kind)) return false;
-    if (kind >= FIXSTR && kind < FIXSTR + 32) return take_bytes(rest, kind - FIXSTR, value);
-    return kind == STR8 && take_number(rest, 1, &size) && take_bytes(rest, size, value);
-}
-
-static inline bool take_array(Span *rest, size_t *count) {
-    size_t kind;
-    if (!take_number(rest, 1, &kind)) return false;
-    *count = kind - FIXARRAY;
-    return (kind >= FIXARRAY && kind < FIXARRAY + 16) || (kind == ARRAY16 && take_number(rest, 2, count));
-}
 
 static inline bool take_event(Span *rest, Packed *event) {
     size_t kind, encoding;
@@ -370,20 +304,6 @@ typedef struct {
     Numbers first;
     long long timestamp, skip, take, count, codec;
 } Slice;
-
-static inline bool take_natural(Span *rest, long long *number) {
-    Span bytes;
-    size_t kind;
-    if (!take_number(rest, 1, &kind)) return false;
-    *number = (long long)kind;
-    if (kind < 0x80) return true;
-    if (kind < UINT8 || kind > UINT64 || !take_bytes(rest, (size_t)1 << (kind - UINT8), &bytes)) return false;
-    uint64_t value = 0;
-    for (size_t at = 0; at < bytes.size; at++) value = value << 8 | bytes.at[at];
-    if (value > INT64_MAX - EVENTS_MAX) return false;
-    *number = (long long)value;
-    return true;
-}
 
 static inline bool take_slice(Span *rest, Slice *slice) {
     size_t fields, chunk_fields;

@@ -2,10 +2,11 @@
 
 #include "chunks.h"
 #include "json.h"
+#include "records.h"
 
 #include <string.h>
 
-#define INTERFACE 3 /* as in twins.py */
+#define INTERFACE 4 /* as in twins.py */
 
 typedef struct {
     PyObject *twins;
@@ -69,12 +70,14 @@ KERNEL(summarize, 2, chunks_summarize(arguments))
 KERNEL(all_distinct, 1, chunks_all_distinct(arguments, &((State *)PyModule_GetState(module))->key))
 KERNEL(events_of, 6, chunks_events_of(arguments))
 KERNEL(page_events, 4, chunks_page_events(arguments))
+KERNEL(decode_record, 5, records_decode(arguments))
 
 #define METHOD(name) {#name, (PyCFunction)(void (*)(void))name, METH_FASTCALL, "See its twin in twins.py."}
 
 static PyMethodDef methods[] = {
     METHOD(is_json),   METHOD(all_json),     METHOD(pack_columns), METHOD(distinct_strings), METHOD(derive_ids),
-    METHOD(summarize), METHOD(all_distinct), METHOD(events_of),    METHOD(page_events),      {NULL, NULL, 0, NULL},
+    METHOD(summarize), METHOD(all_distinct), METHOD(events_of),    METHOD(page_events),      METHOD(decode_record),
+    {NULL, NULL, 0, NULL},
 };
 
 static int draw_key(HashKey *key) {

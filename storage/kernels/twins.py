@@ -7,7 +7,7 @@ A function that reads a chunk takes its uncompressed bytes (`storage.model.chunk
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import lru_cache
 from itertools import filterfalse
 from operator import add
@@ -16,7 +16,7 @@ from typing import Annotated, Any, TypeVar
 
 import msgspec
 
-INTERFACE = 3
+INTERFACE = 4
 """It rises when a function is added or changed, here and in module.c, so that an older build is ignored."""
 
 ID_BYTES = 16
@@ -42,6 +42,7 @@ _decode_slices = msgspec.msgpack.Decoder(list[_Slice]).decode
 _encode = msgspec.msgpack.Encoder().encode
 _skip = msgspec.json.Decoder(msgspec.Raw).decode
 _new_tuple = tuple.__new__
+_Entry = TypeVar("_Entry")
 _Event = TypeVar("_Event", bound=tuple[Any, ...])
 
 
@@ -169,6 +170,19 @@ def page_events(kind: type[_Event], packed: bytes, partition: int, forward: bool
         some = events_of(kind, raw, count, skip, take, first)
         events += some if forward else reversed(some)
     return events
+
+
+def decode_record(
+    record: bytes,
+    whole: bool,
+    classes: tuple[type, ...],
+    crc32: Callable[[bytes], int],
+    in_python: Callable[[bytes, bool], _Entry],
+    /,
+) -> _Entry:
+    """`storage.model.entry.decode_entry`. Its Python code stays beside the format, and is passed as
+    `in_python`. The C code needs the classes of the result, and the checksum function."""
+    return in_python(record, whole)
 
 
 def _decoded(raw: bytes, count: int) -> list[PackedEvent]:

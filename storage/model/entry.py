@@ -63,6 +63,7 @@ from typing import Annotated, Any, NamedTuple
 
 import msgspec
 
+from allsource.storage import kernels
 from allsource.storage.model import checksum
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.chunks import (
@@ -490,6 +491,15 @@ def _needs_deletions(record: bytes) -> bool:
     return record[_FORMAT_AT] == FORMAT_WITH_DELETIONS or record[_FLAGS_AT] == _WITH_DELETIONS
 
 
+def with_deletions(entries: Sequence[Entry]) -> list[Entry]:
+    """Those that have `needs_deletions`, without two calls for each entry."""
+    return [
+        entry
+        for entry in entries
+        if entry.record[_FORMAT_AT] == FORMAT_WITH_DELETIONS or entry.record[_FLAGS_AT] == _WITH_DELETIONS
+    ]
+
+
 def _is_deletion(mark: Any) -> bool:
     return bool(mark.name[: len(DELETION_MARKS)] == DELETION_MARKS)
 
@@ -528,7 +538,11 @@ def make_gap(last: Entry, first_index: int, first_position: int) -> Entry:
     return Entry(partition, index, term, GAP, first_position, count, timestamp_us, (), record)
 
 
-def decode_entry(record: bytes, *, whole: bool = True) -> Entry:  # noqa: C901
+RECORD_CLASSES: tuple[type, ...] = (Entry, Append, Part, LabelledPart, ChunkHead, Mark)
+"""What `kernels.decode_record` builds. It relies on this order, and on that of their fields."""
+
+
+def decode_entry(record: bytes, *, whole: bool = True) -> Entry:
     """Decode and verify a record from a disk or a peer. Raises `Corrupt`.
 
     With `whole=False`, only the checksum of the header and heads is verified. Use that for local records,
@@ -536,6 +550,11 @@ def decode_entry(record: bytes, *, whole: bool = True) -> Entry:  # noqa: C901
     """
     if len(record) < HEADER_BYTES:
         raise Corrupt(f"log record of {len(record)} bytes is shorter than its header")
+    return kernels.decode_record(record, whole, RECORD_CLASSES, checksum.crc32, decode_in_python)
+
+
+def decode_in_python(record: bytes, whole: bool) -> Entry:
+    """`decode_entry` for a record with a complete header. It defines what the kernel accepts."""
     header: tuple[int, ...] = _HEADER.unpack_from(record)
     crc, form, kind, flags, partition, term, index, first_position, count, timestamp_us, heads_bytes = (
         header

@@ -12,11 +12,13 @@ import importlib.util
 import json
 import os
 import secrets
+import struct
 import subprocess
 import sys
 import sysconfig
 import tempfile
 import time
+import zlib
 from pathlib import Path
 from random import Random
 from types import ModuleType
@@ -25,7 +27,9 @@ from unittest import mock
 import msgpack
 
 from allsource.storage.kernels import twins
+from allsource.storage.model.entry import RECORD_CLASSES, Entry, decode_in_python
 from allsource.storage.model.events import Event
+from allsource.storage.model.partition import tag_of
 
 SOURCE = Path(twins.__file__).parent
 ROOT = Path(__file__).parents[3]
@@ -103,7 +107,7 @@ def outcome(module: ModuleType, name: str, arguments: tuple) -> object:
         result = getattr(module, name)(*arguments)
     except Exception as error:
         return type(error), str(error)
-    return result, type(result)
+    return result, repr(result) if type(result) is Entry else type(result)  # entries compare only records
 
 
 def agree(native: ModuleType, name: str, *arguments: object, is_ordinary: bool = False) -> object:
@@ -238,6 +242,72 @@ def ids_are_compared_alike(native: ModuleType, random: Random) -> None:
     agree(native, "all_distinct", b"".join(ids)[: random.randrange(18)])
 
 
+NAMES = ("s", "a b", "~" * 128, "{t}", "a{t}b}", "a{}{t}", "}{", "{{}", "${t}", "$")
+ODD_FIELDS = (
+    *(-1, 0, 1, 2, 257, 65537, 1 << 29, 1 << 32, 1 << 62, 1 << 63, True, None, b"", bytes(17), (), *NAMES),
+    *("", " s", "s ", "é", "é" * 65, "s" * 129, "\x1f", "\x7f", "\x85"),
+)
+
+
+def record_fields(random: Random) -> tuple[list[int], list, bytes]:
+    """The header, the heads and the chunks of an ordinary record."""
+    data = []
+
+    def number() -> int:
+        return random.choice((1, 127, 128, 1 << 16, 1 << 32, (1 << 62) - 1))
+
+    def names(*counts: int) -> list[str]:
+        return random.sample(NAMES, random.choice(counts))
+
+    def chunk() -> list:
+        size, codec = random.choice((1, 9, 300)), random.randrange(2)
+        data.append(random.randbytes(size))
+        return [random.choice((1, 2, 256)), 65536 if codec else size, size, codec, zlib.crc32(data[-1])]
+
+    def part(stream: str) -> list:
+        chunks, tag_number = [chunk() for _ in range(random.randint(1, 2))], tag_of(stream) and number()
+        fields = [stream, number(), sum(each[0] for each in chunks), random.randbytes(16), tag_number or 0]
+        return [*fields, names(1, 2), chunks, *random.choice(([], [["é", *names(0, 2)]]))]
+
+    heads = [
+        [list(map(part, names(0, 1, 1, 2))), [[name, number(), 0] for name in names(0, 0, 2)]]
+        for _ in range(random.choices((1, 2, 16), (20, 9, 1))[0])
+    ]
+    parts = [each for append in heads for each in append[0]]
+    form, count = 4 if any(len(each) == 8 for each in parts) else 2, sum(each[2] for each in parts)
+    return [form, 1, 0, 65535, number(), number(), number(), count, number()], heads, b"".join(data)
+
+
+def arrays_in(array: list) -> list[list]:
+    return [array, *(inner for item in array if type(item) is list and item for inner in arrays_in(item))]
+
+
+def records_are_decoded_alike(native: ModuleType, random: Random) -> None:
+    def sealed(header: list[int], packed: bytes) -> bytes:
+        body = struct.pack(">BBBHQQQIQI", *header, len(packed)) + packed
+        return zlib.crc32(body).to_bytes(4) + body + data
+
+    def decode(record: bytes, **options: bool) -> object:
+        arguments = record, random.random() < 0.8, RECORD_CLASSES, zlib.crc32, decode_in_python
+        return agree(native, "decode_record", *arguments, **options)
+
+    header, heads, data = record_fields(random)
+    valid = sealed(header, packed := msgpack.packb(heads))
+    assert decode(valid, is_ordinary=True).record is valid
+    for _ in range(6):  # the checksum would hide most damage, so it is computed afterwards
+        decode(damaged(random, valid, PAGE_PIECES))
+        decode(sealed(header, damaged(random, packed, PAGE_PIECES)))
+        at = random.randrange(len(header))
+        odd = 1 << 62 if at in (4, 5, 6, 8) else random.randrange(6)
+        decode(sealed([*header[:at], odd, *header[at + 1 :]], packed))
+    for array in random.choices(arrays_in(heads), k=30):
+        before, at = array[:], random.randrange(len(array))
+        choices = [random.choice(ODD_FIELDS)], [], [array[at]] * 2
+        array[at : at + 1] = random.choices(choices, (6, 1, 1))[0]
+        decode(sealed(header, msgpack.packb(heads)))
+        array[:] = before
+
+
 PROPERTIES = {
     each.__name__: each
     for each in (
@@ -248,6 +318,7 @@ PROPERTIES = {
         distinct_strings_are_found_alike,
         ids_are_derived_alike,
         ids_are_compared_alike,
+        records_are_decoded_alike,
     )
 }
 

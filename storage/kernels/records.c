@@ -1,0 +1,215 @@
+/* Verifies and decodes a log record, whose format storage/model/entry.py describes. Records are untrusted.
+ *
+ * An ordinary record has appends without deletions or timers, and its streams and marks have ASCII names. */
+
+#include "records.h"
+
+#include "spans.h"
+
+#define HEADER_BYTES 49
+#define NAME_BYTES_MAX 128       /* of a stream, a mark or a type */
+#define NAMES_MAX 32             /* parts or marks of an ordinary append, or labels of an ordinary part */
+#define CHUNK_RAW_MAX (64 << 10) /* of several events */
+#define EVENT_RAW_MAX (256 << 20)
+#define NUMBER_MAX ((INT64_C(1) << 62) - 1)
+
+enum { EVENTS = 1, FORMAT = 2, FORMAT_WITH_LABELS = 4 };
+enum { ENTRY, APPEND, PART, LABELLED_PART, CHUNK_HEAD, MARK, CLASSES };
+
+typedef struct {
+    Span heads, chunks; /* what is still unread */
+    PyObject *classes, *crc32;
+    bool is_whole, has_labels;
+    long long events;
+} Reader;
+
+/* The names in one array so far. */
+typedef struct {
+    Span names[NAMES_MAX];
+    int count;
+} Seen;
+
+typedef PyObject *ReadItem(Reader *reader, Seen *seen);
+
+static bool is_new(Seen *seen, Span name) {
+    if (seen->count == NAMES_MAX) return false;
+    for (int at = 0; at < seen->count; at++) {
+        if (seen->names[at].size == name.size && memcmp(seen->names[at].at, name.at, name.size) == 0) return false;
+    }
+    seen->names[seen->count++] = name;
+    return true;
+}
+
+static bool has_crc(const Reader *reader, Span span, long long expected) {
+    PyObject *data = bytes_of(span);
+    PyObject *crc = data == NULL ? NULL : PyObject_CallFunctionObjArgs(reader->crc32, data, NULL);
+    bool is_equal = crc != NULL && natural_of(crc, UINT32_MAX) == expected;
+    Py_XDECREF(data);
+    Py_XDECREF(crc);
+    return is_equal;
+}
+
+/* -- making objects */
+
+/* The arguments of a class. The unused ones are NULL. */
+typedef struct {
+    PyObject *values[9];
+    int count;
+} Fields;
+
+/* It takes over the reference to `value`, which is NULL after a failure. */
+static bool add(Fields *fields, PyObject *value) { return (fields->values[fields->count++] = value) != NULL; }
+
+static bool add_number(Fields *fields, long long number) { return add(fields, PyLong_FromLongLong(number)); }
+
+/* An instance of the class if `is_ok`. It releases the fields. */
+static PyObject *make(const Reader *reader, int kind, Fields *fields, bool is_ok) {
+    PyObject **v = fields->values, *made = NULL, *type = PyTuple_GetItem(reader->classes, kind);
+    if (is_ok) made = PyObject_CallFunctionObjArgs(type, v[0], v[1], v[2], v[3], v[4], v[5], v[6], v[7], v[8], NULL);
+    for (int at = 0; at < fields->count; at++) Py_XDECREF(v[at]);
+    return made;
+}
+
+static PyObject *text_of(Span text) { return PyUnicode_DecodeUTF8((const char *)text.at, (Py_ssize_t)text.size, NULL); }
+
+/* -- the heads */
+
+static bool take_between(Reader *reader, long long least, long long most, long long *number) {
+    return take_natural(&reader->heads, number) && *number >= least && *number <= most;
+}
+
+static bool take_struct(Reader *reader, size_t expected) {
+    size_t count = 0;
+    return take_array(&reader->heads, &count) && count == expected;
+}
+
+static bool take_name(Reader *reader, Seen *seen, Span *name) {
+    if (!take_text(&reader->heads, name) || name->size < 1 || name->size > NAME_BYTES_MAX) return false;
+    for (size_t at = 0; at < name->size; at++) {
+        if (name->at[at] < ' ' || name->at[at] > '~') return false;
+    }
+    return name->at[0] != ' ' && name->at[name->size - 1] != ' ' && is_new(seen, *name);
+}
+
+/* As `tag_of` in storage/model/partition.py. */
+static bool has_tag(Span stream) {
+    const uint8_t *start = stream.at[0] == '$' ? NULL : memchr(stream.at, '{', stream.size);
+    const uint8_t *end = start == NULL ? NULL : memchr(start, '}', (size_t)(stream.at + stream.size - start));
+    return end != NULL && end > start + 1;
+}
+
+static PyObject *read_tuple(Reader *reader, size_t least, ReadItem *read_item) {
+    size_t count = 0;
+    Seen seen;
+    seen.count = 0;
+    if (!take_array(&reader->heads, &count) || count < least || count > reader->heads.size) return NULL;
+    PyObject *items = PyTuple_New((Py_ssize_t)count);
+    for (Py_ssize_t at = 0; items != NULL && at < (Py_ssize_t)count; at++) {
+        PyObject *item = read_item(reader, &seen);
+        if (item == NULL || PyTuple_SetItem(items, at, item) < 0) Py_CLEAR(items);
+    }
+    if (items != NULL && count > 0) PyObject_GC_UnTrack(items); /* immutable values cannot form a cycle */
+    return items;
+}
+
+static PyObject *read_type(Reader *reader, Seen *Py_UNUSED(seen)) {
+    Span type;
+    return take_text(&reader->heads, &type) && type.size >= 1 && type.size <= NAME_BYTES_MAX ? text_of(type) : NULL;
+}
+
+static PyObject *read_label(Reader *reader, Seen *seen) {
+    Span label;
+    reader->has_labels = true;
+    return take_text(&reader->heads, &label) && label.size >= 1 && is_new(seen, label) ? text_of(label) : NULL;
+}
+
+static PyObject *read_chunk_head(Reader *reader, Seen *Py_UNUSED(seen)) {
+    long long count, raw_size, stored_size, codec, crc;
+    Span chunk;
+    if (!(take_struct(reader, 5) && take_between(reader, 1, EVENTS_MAX, &count) &&
+          take_between(reader, 1, count > 1 ? CHUNK_RAW_MAX : EVENT_RAW_MAX, &raw_size) &&
+          take_between(reader, 1, EVENT_RAW_MAX, &stored_size) && take_between(reader, 0, 1, &codec) &&
+          take_between(reader, 0, UINT32_MAX, &crc) && (codec != 0 || raw_size == stored_size) &&
+          take_bytes(&reader->chunks, (size_t)stored_size, &chunk) && (!reader->is_whole || has_crc(reader, chunk, crc)))) {
+        return NULL;
+    }
+    reader->events += count;
+    Fields fields = {0};
+    bool is_ok = add_number(&fields, count) && add_number(&fields, raw_size) && add_number(&fields, stored_size) &&
+                 add_number(&fields, codec) && add_number(&fields, crc);
+    return make(reader, CHUNK_HEAD, &fields, is_ok);
+}
+
+static PyObject *read_part(Reader *reader, Seen *seen) {
+    long long version, count, tag_number, events_before = reader->events;
+    size_t length = 0;
+    Span stream, id;
+    if (!(take_array(&reader->heads, &length) && (length == 7 || length == 8) && take_name(reader, seen, &stream) &&
+          take_between(reader, 1, NUMBER_MAX, &version) && take_between(reader, 1, NUMBER_MAX, &count) &&
+          take_bin(&reader->heads, &id) && id.size == ID_BYTES && take_between(reader, 0, NUMBER_MAX, &tag_number) &&
+          (tag_number > 0) == has_tag(stream))) {
+        return NULL;
+    }
+    Fields fields = {0};
+    bool is_ok = add(&fields, text_of(stream)) && add_number(&fields, version) && add_number(&fields, count) &&
+                 add(&fields, bytes_of(id)) && add_number(&fields, tag_number) &&
+                 add(&fields, read_tuple(reader, 1, read_type)) && add(&fields, read_tuple(reader, 1, read_chunk_head)) &&
+                 reader->events - events_before == count && (length == 7 || add(&fields, read_tuple(reader, 1, read_label)));
+    return make(reader, length == 7 ? PART : LABELLED_PART, &fields, is_ok);
+}
+
+static PyObject *read_mark(Reader *reader, Seen *seen) {
+    long long position, generation;
+    Span name;
+    Fields fields = {0};
+    bool is_ok = take_struct(reader, 3) && take_name(reader, seen, &name) && take_between(reader, 0, NUMBER_MAX, &position) &&
+                 take_between(reader, 0, NUMBER_MAX, &generation) && add(&fields, text_of(name)) &&
+                 add_number(&fields, position) && add_number(&fields, generation);
+    return make(reader, MARK, &fields, is_ok);
+}
+
+static PyObject *read_append(Reader *reader, Seen *Py_UNUSED(seen)) {
+    Fields fields = {0};
+    bool is_ok = take_struct(reader, 2) && add(&fields, read_tuple(reader, 0, read_part)) &&
+                 add(&fields, read_tuple(reader, 0, read_mark));
+    return make(reader, APPEND, &fields, is_ok);
+}
+
+/* -- the record */
+
+enum { CRC, FORM, KIND, FLAGS, PARTITION, TERM, INDEX, POSITION, COUNT, TIMESTAMP, HEADS_BYTES, HEADER_FIELDS };
+
+static bool take_header(Span *rest, long long *header) {
+    static const size_t widths[HEADER_FIELDS] = {4, 1, 1, 1, 2, 8, 8, 8, 4, 8, 4};
+    for (int field = 0; field < HEADER_FIELDS; field++) {
+        Span bytes;
+        uint64_t value = 0;
+        if (!take_bytes(rest, widths[field], &bytes)) return false;
+        for (size_t at = 0; at < bytes.size; at++) value = value << 8 | bytes.at[at];
+        if (value > NUMBER_MAX) return false;
+        header[field] = (long long)value;
+    }
+    return (header[FORM] == FORMAT || header[FORM] == FORMAT_WITH_LABELS) && header[KIND] == EVENTS && header[FLAGS] == 0;
+}
+
+PyObject *records_decode(PyObject *const *arguments) {
+    Reader reader = {.is_whole = arguments[1] != Py_False, .classes = arguments[2], .crc32 = arguments[3]};
+    long long header[HEADER_FIELDS] = {0};
+    Span record;
+    if (!PyTuple_CheckExact(reader.classes) || PyTuple_Size(reader.classes) != CLASSES) return NULL;
+    if (!span_of(arguments[0], &record)) return NULL;
+    reader.chunks = record;
+    if (!(take_header(&reader.chunks, header) && take_bytes(&reader.chunks, (size_t)header[HEADS_BYTES], &reader.heads) &&
+          has_crc(&reader, (Span){record.at + 4, HEADER_BYTES - 4 + reader.heads.size}, header[CRC]))) {
+        return NULL;
+    }
+    Fields fields = {0};
+    bool is_ok = add_number(&fields, header[PARTITION]) && add_number(&fields, header[INDEX]) &&
+                 add_number(&fields, header[TERM]) && add_number(&fields, EVENTS) && add_number(&fields, header[POSITION]) &&
+                 add_number(&fields, header[COUNT]) && add_number(&fields, header[TIMESTAMP]) &&
+                 add(&fields, read_tuple(&reader, 0, read_append)) && add(&fields, Py_NewRef(arguments[0])) &&
+                 reader.heads.size == 0 && reader.chunks.size == 0 && reader.events == header[COUNT] &&
+                 reader.has_labels == (header[FORM] == FORMAT_WITH_LABELS);
+    if (!is_ok && PyErr_Occurred() && PyErr_ExceptionMatches(PyExc_UnicodeDecodeError)) PyErr_Clear(); /* the twin reports it */
+    return make(&reader, ENTRY, &fields, is_ok);
+}
