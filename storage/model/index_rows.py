@@ -27,6 +27,7 @@ from allsource.storage.model.partition import tag_of
 BUCKETS = 1 << 12
 BUCKETS_LISTED = 64
 """The maximum number of differing buckets that are compared row by row. It bounds memory use."""
+_EMPTY_HASH = blake2b(digest_size=16)
 
 Row: TypeAlias = tuple[Any, ...]
 
@@ -62,7 +63,9 @@ def label_digest(label: str, tag: str) -> bytes:
     A database copies keys to places from which they cannot be erased, such as its own log and statistics.
     So no index holds a label's text.
     """
-    return blake2b(f"{tag}\0{label}".encode(), digest_size=16).digest()
+    hashed = _EMPTY_HASH.copy()  # quicker than a constructor with options
+    hashed.update(f"{tag}\0{label}".encode())
+    return hashed.digest()
 
 
 def label_rows(entry: Entry) -> list[Row]:

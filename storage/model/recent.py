@@ -44,6 +44,10 @@ class Recent(dict[K, V | None], Generic[K, V]):
                 self._size += self._size_of(value)
         return value
 
+    def is_empty(self) -> bool:
+        """Whether every lookup would miss."""
+        return len(self) == 0 and not self._old
+
     def put(self, key: K, value: V) -> None:
         """Remember a value; may begin a new generation."""
         if self._size_of is not None:

@@ -10,9 +10,17 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, TypeAlias
 
-from allsource.storage.model.entry import CONFIG, Entry, decode_entry, is_filler
+from allsource.storage.model.entry import (
+    CONFIG,
+    GAP,
+    Entry,
+    LabelledPart,
+    decode_entry,
+    is_filler,
+    with_deletions,
+)
 from allsource.storage.model.errors import Corrupt
-from allsource.storage.model.index_rows import Row, label_rows, removed_rows
+from allsource.storage.model.index_rows import Row, label_digest, label_rows, removed_rows
 from allsource.storage.model.log import PartitionWrite, StreamHead, progress_key
 from allsource.storage.model.partition import tag_of
 from allsource.storage.model.recent import Recent
@@ -66,7 +74,120 @@ def label_key(partition: int, row: Row) -> bytes:
     return keys.label_prefix(partition, row[0]) + keys.pack_u64(row[1])
 
 
-class BatchBuilder:
+class RowBuilder:
+    """Derives the rows of new entries. It reads no database."""
+
+    def __init__(self, batch: Any, handles: Mapping[str, Any], cache: HeadCache) -> None:
+        """`batch.put` receives each row's key and value, and the handle of its column family."""
+        self.batch = batch
+        self.heads: dict[bytes, StreamHead | None] = {}
+        """The new heads by key, where known without a read. None invalidates a cached head."""
+        self.needs_deletions = False
+        self.has_format_4 = self.has_format_5 = False
+        self.labels_left = -1
+        """How many more labels the batch may index, or -1 for all."""
+        self.unindexed: list[Entry] = []
+        """The entries that got a marker instead of their label rows (`label_backlog`)."""
+        self._cache = cache
+        self._has_heads = not cache.is_empty()
+        self._events, self._streams = handles[keys.EVENTS], handles[keys.STREAMS]
+        self._slices, self._ids = handles[keys.PARTITION_INDEX], handles[keys.IDS]
+        self._tags, self._marks = handles[keys.TAGS], handles[keys.MARKS]
+        self._meta = handles[keys.META]
+
+    def append(self, partition: int, entries: Sequence[Entry], tail: Tail) -> Tail:
+        """Add the entries that follow `tail`, and return the new tail."""
+        last_index, last_term, position = tail.last_index, tail.last_term, tail.next_position
+        put, prefix = self.batch.put, keys.partition_prefix(partition)
+        for entry in entries:
+            index, record = entry.index, entry.record
+            first = entry.first_index if entry.kind == GAP else index
+            assert first == last_index + 1, f"entry {partition}/{index} after {last_index}"
+            assert entry.partition == partition, f"entry of partition {entry.partition}"
+            assert entry.first_position == position, f"position {entry.first_position}, not {position}"
+            if entry.term != last_term or last_index == 0:
+                put(keys.term_key(partition, last_index + 1), keys.pack_u64(entry.term), self._meta)
+            if entry.kind == CONFIG:
+                put(keys.configuration_key(partition, index), b"", self._meta)
+            self._index(prefix, entry, put)
+            # Last, because a put after a large record makes the batch grow, which copies the record.
+            put(keys.entry_key(partition, index), record, self._events)
+            last_index, last_term, position = index, entry.term, position + entry.count
+        for entry in with_deletions(entries):
+            self.needs_deletions = True
+            self.has_format_4 |= entry.has_format_4
+            self.has_format_5 |= entry.has_format_5
+        return Tail(last_index, last_term, position, entries[-1].timestamp_us)
+
+    def index(self, entry: Entry) -> None:
+        """Add the index rows of an entry that is already in the log."""
+        self._index(keys.partition_prefix(entry.partition), entry, self.batch.put)
+
+    def _index(self, prefix: bytes, entry: Entry, put: Callable[[bytes, bytes, Any], None]) -> None:
+        # The hottest code in this package. Keys are built inline, because each call would add 1 us.
+        index, timestamp_us = entry.index, entry.timestamp_us
+        number = labels = 0
+        for ordinal, append in enumerate(entry.appends):
+            place = keys.pack_place(index, ordinal)
+            for part in append.parts:
+                if not part.chunks and is_filler(part):
+                    number += 1
+                    continue
+                stream, first_version, count = part.stream, part.first_version, part.count
+                key = prefix + stream.encode()
+                if first_version == 1:
+                    put(key, keys.pack_u64(timestamp_us), self._streams)
+                elif self._has_heads:
+                    heads = self.heads
+                    head = heads[key] if key in heads else self._cache[key]
+                    if head is not None:
+                        assert head.version < first_version, f"{stream!r}: {first_version} after {head}"
+                        heads[key] = StreamHead(
+                            first_version + count - 1, index, head.created_us, timestamp_us
+                        )
+                value = keys.pack_slice(index, number, count, timestamp_us)
+                put(key + keys.pack_after_name(first_version), value, self._slices)
+                put(prefix + part.first_id, place, self._ids)
+                if part.first_tag_number:
+                    tag = prefix + tag_of(stream).encode() + keys.pack_after_name(part.first_tag_number)
+                    put(tag, keys.pack_tag_slice(index, number, count), self._tags)
+                if type(part) is LabelledPart:
+                    labels += len(part.labels)
+                number += 1
+            for name, position, generation in append.marks:
+                put(
+                    prefix + name.encode() + b"\0" + place,
+                    keys.pack_move(position, generation),
+                    self._marks,
+                )
+        if labels:
+            self._index_labels(entry, labels, put)
+
+    def _index_labels(self, entry: Entry, count: int, put: Callable[[bytes, bytes, Any], None]) -> None:
+        """Add the rows of `label_rows`, or a marker if the entry's `count` labels are too many."""
+        self.has_format_4 = True
+        partition, left = entry.partition, self.labels_left
+        if left >= 0:
+            if count > _FEW_LABELS and count > left:
+                put(keys.unindexed_key(partition, entry.index), b"", self._meta)
+                self.unindexed.append(entry)
+                return
+            self.labels_left = left - count if left > count else 0
+        number, position = 0, entry.first_position
+        for append in entry.appends:
+            for part in append.parts:
+                for label in part.labels:
+                    value = keys.pack_tag_slice(entry.index, number, part.count)
+                    key = keys.pack_label(partition, keys.LABEL, label_digest(label, ""), position)
+                    put(key, value, self._tags)
+                    if part.first_tag_number:
+                        digest = label_digest(label, tag_of(part.stream))
+                        key = keys.pack_label(partition, keys.LABEL, digest, part.first_tag_number)
+                        put(key, value, self._tags)
+                number, position = number + 1, position + part.count
+
+
+class BatchBuilder(RowBuilder):
     """Builds the batch of one `write`."""
 
     def __init__(
@@ -77,28 +198,14 @@ class BatchBuilder:
         batch: Any = None,
     ) -> None:
         """`batch` replaces the default batch, which writes to the whole database."""
-        self.batch = batch or database.batch()
+        super().__init__(batch or database.batch(), database.handles, cache)
         self.tails: dict[int, Tail] = {}
         """The new tails."""
-        self.heads: dict[bytes, StreamHead | None] = {}
-        """The new heads by key, where known without a read. None invalidates a cached head."""
         self.has_entries = False
-        self.needs_deletions = False
-        self.has_format_4 = self.has_format_5 = False
         self.replaced_bytes = 0
         """The size of the records that `replace` has made obsolete."""
-        self.labels_left = -1
-        """How many more labels the batch may index, or -1 for all."""
-        self.unindexed: list[Entry] = []
-        """The entries that got a marker instead of their label rows (`label_backlog`)."""
         self._database = database
-        self._cache = cache
         self._tail_of = tail_of
-        handles = database.handles
-        self._events, self._streams = handles[keys.EVENTS], handles[keys.STREAMS]
-        self._slices, self._ids = handles[keys.PARTITION_INDEX], handles[keys.IDS]
-        self._tags, self._marks = handles[keys.TAGS], handles[keys.MARKS]
-        self._meta = handles[keys.META]
 
     def add_all(self, writes: Iterable[PartitionWrite]) -> bool:
         """Add the writes. Returns whether anything was truncated."""
@@ -119,7 +226,7 @@ class BatchBuilder:
             assert write.truncate_from is not None
             tail = self._truncate(partition, write.truncate_from, tail)
         if write.entries:
-            tail = self._append(partition, write.entries, tail)
+            tail = self.append(partition, write.entries, tail)
             self.has_entries = True
         self.tails[partition] = tail
         return truncates
@@ -128,83 +235,6 @@ class BatchBuilder:
         """Bytes that the batch adds."""
         size: int = self.batch.size_in_bytes()
         return size
-
-    def _append(self, partition: int, entries: Sequence[Entry], tail: Tail) -> Tail:
-        last_index, last_term, position = tail.last_index, tail.last_term, tail.next_position
-        put, prefix = self.batch.put, keys.partition_prefix(partition)
-        for entry in entries:
-            index = entry.index
-            assert entry.first_index == last_index + 1, f"entry {partition}/{index} after {last_index}"
-            assert entry.partition == partition, f"entry of partition {entry.partition}"
-            assert entry.first_position == position, f"position {entry.first_position}, not {position}"
-            if entry.term != last_term or last_index == 0:
-                put(keys.term_key(partition, last_index + 1), keys.pack_u64(entry.term), self._meta)
-            if entry.kind == CONFIG:
-                put(keys.configuration_key(partition, index), b"", self._meta)
-            if entry.needs_deletions:
-                self.needs_deletions = True
-            if entry.appends:
-                self._index(prefix, entry)
-            # Last, because a put after a large record makes the batch grow, which copies the record.
-            put(keys.entry_key(partition, index), entry.record, self._events)
-            last_index, last_term, position = index, entry.term, position + entry.count
-        return Tail(last_index, last_term, position, entries[-1].timestamp_us)
-
-    def index(self, entry: Entry) -> None:
-        """Add the index rows of an entry that is already in the log."""
-        self._index(keys.partition_prefix(entry.partition), entry)
-
-    def _index(self, prefix: bytes, entry: Entry) -> None:
-        # The hottest code in this package. Keys are built inline, because each call would add 1 us.
-        put, heads, index, timestamp_us = self.batch.put, self.heads, entry.index, entry.timestamp_us
-        number = 0
-        for ordinal, append in enumerate(entry.appends):
-            place = keys.pack_place(index, ordinal)
-            for part in append.parts:
-                if not part.chunks and is_filler(part):
-                    number += 1
-                    continue
-                stream, first_version, count = part.stream, part.first_version, part.count
-                first_tag_number = part.first_tag_number
-                key = prefix + stream.encode()
-                if first_version == 1:
-                    put(key, keys.pack_u64(timestamp_us), self._streams)
-                else:
-                    head = heads[key] if key in heads else self._cache[key]
-                    if head is not None:
-                        assert head.version < first_version, f"{stream!r}: {first_version} after {head}"
-                        heads[key] = StreamHead(
-                            first_version + count - 1, index, head.created_us, timestamp_us
-                        )
-                value = keys.pack_slice(index, number, count, timestamp_us)
-                put(key + b"\0" + keys.pack_u64(first_version), value, self._slices)
-                put(prefix + part.first_id, place, self._ids)
-                if first_tag_number:
-                    tag = prefix + tag_of(stream).encode() + b"\0" + keys.pack_u64(first_tag_number)
-                    put(tag, keys.pack_tag_slice(index, number, count), self._tags)
-                number += 1
-            for name, position, generation in append.marks:
-                put(
-                    prefix + name.encode() + b"\0" + place,
-                    keys.pack_move(position, generation),
-                    self._marks,
-                )
-        if entry.has_format_4:
-            self.has_format_4 = True
-            self.has_format_5 |= entry.has_format_5
-            self._index_labels(entry)
-
-    def _index_labels(self, entry: Entry) -> None:
-        put, partition = self.batch.put, entry.partition
-        if self.labels_left >= 0:
-            count = label_count(entry)
-            if count > max(self.labels_left, _FEW_LABELS):
-                put(keys.unindexed_key(partition, entry.index), b"", self._meta)
-                self.unindexed.append(entry)
-                return
-            self.labels_left = max(0, self.labels_left - count)
-        for row in label_rows(entry):
-            put(label_key(partition, row), keys.pack_tag_slice(entry.index, row[4], row[2]), self._tags)
 
     def replace(self, new: Entry, pacer: RocksPacer) -> None:
         """Replace the stored entries that `new` stands for, and remove the index rows that it lacks."""

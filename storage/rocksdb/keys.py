@@ -61,6 +61,10 @@ entry_key = _ENTRY.pack
 partition_prefix = _PARTITION.pack
 """`(partition)` -> what all keys of a partition begin with, in every family but `meta`."""
 pack_u64 = _U64.pack
+pack_after_name = struct.Struct(">xQ").pack
+"""`(first)` -> what follows the stream or tag in the key of a slice."""
+pack_label = struct.Struct(">Hc16sQ").pack
+"""`(partition, LABEL, digest, first)` -> key in `tags`."""
 pack_slice = _SLICE.pack
 """`(index, part, count, timestamp_us)`."""
 pack_tag_slice = _TAG_SLICE.pack
@@ -73,7 +77,7 @@ pack_move = _MOVE.pack
 LAST = b"\xff" * 8
 """A key suffix that sorts at or after every number."""
 INCARNATION = b"i"
-_LABEL = b"\xff"
+LABEL = b"\xff"
 
 
 def stream_key(partition: int, stream: str) -> bytes:
@@ -88,12 +92,12 @@ def prefix_of(partition: int, name: str) -> bytes:
 
 def label_prefix(partition: int, digest: bytes) -> bytes:
     """The key prefix in `tags` of the slices with this `index_rows.label_digest`."""
-    return _PARTITION.pack(partition) + _LABEL + digest
+    return _PARTITION.pack(partition) + LABEL + digest
 
 
 def is_label(key: bytes) -> bool:
     """Whether a key of `tags` belongs to a label."""
-    return key[2:3] == _LABEL
+    return key[2:3] == LABEL
 
 
 def stream_of(key: bytes) -> str:
