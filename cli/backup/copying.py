@@ -24,8 +24,7 @@ from allsource.cli.backup.manifest import (
     LogEnd,
     Manifest,
     Segment,
-    encode_segment,
-    may_be_rewritten,
+    SegmentEncoder,
 )
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.cut import find_cut
@@ -215,7 +214,7 @@ class LogCopier:
         received from a peer was scavenged before the cut.
         """
         rewritten_as_of = last  # the highest index of a record that may have caused such scavenging
-        end, buffer = self._manifest.end(partition), _SegmentBuffer()
+        end, buffer = self._manifest.end(partition), SegmentEncoder()
         while True:  # read a page even if there is nothing to copy, to detect a changed history
             page, received = await self._nodes.page(node, partition, end.index + 1, last)
             new = _continuation(end, page, received) if end.index <= last else None
@@ -224,28 +223,18 @@ class LogCopier:
                     f"partition {partition} has another history than in {self._archive.destination}, as"
                     f" after `unsafe-recover`; {TAKE_FULL}, or choose another destination"
                 )
-            if any(map(may_be_rewritten, new)):
-                rewritten_as_of = max(rewritten_as_of, page.rewritten_as_of, new[-1].index)
             if new:
                 self._indexes_read += new[-1].index - end.index
-                self._progress(sum(entry.count for entry in new), self._indexes_read / self._indexes_wanted)
+                positions = new[-1].next_position - end.next_position
+                self._progress(positions, self._indexes_read / self._indexes_wanted)
                 end = LogEnd.at(new[-1], _history_of(page, new[-1].index))
-                buffer.add(page, new)
+                if buffer.add(new, _cleared_before(page, new)):
+                    rewritten_as_of = max(rewritten_as_of, page.rewritten_as_of, end.index)
             is_at_cut = end.index >= last
-            if buffer.entries and (is_at_cut or buffer.size >= SEGMENT_BYTES):
+            if buffer.size and (is_at_cut or buffer.size >= SEGMENT_BYTES):
                 cut = Moment(self._manifest.taken_us, last)
-                await self._store(
-                    partition,
-                    *encode_segment(
-                        self._manifest.id,
-                        buffer.entries,
-                        end,
-                        rewritten_as_of,
-                        buffer.cleared_before(),
-                        cut,
-                    ),
-                )
-                buffer = _SegmentBuffer()
+                await self._store(partition, *buffer.finish(self._manifest.id, end, rewritten_as_of, cut))
+                buffer = SegmentEncoder()
             if is_at_cut:
                 return rewritten_as_of == last
 
@@ -270,25 +259,10 @@ class LogCopier:
             await asyncio.shield(self._saving)
 
 
-class _SegmentBuffer:
-    """The pages that will make up the next segment."""
-
-    def __init__(self) -> None:
-        self.entries: list[Entry] = []
-        self.size = 0
-        self._cleared: list[Moment] = []
-
-    def add(self, page: LogPage, entries: list[Entry]) -> None:
-        self.entries += entries
-        self.size += sum(len(entry.record) for entry in entries)
-        # A node that `keeps_errors`, as in release 0.4, leaves errors that quote deleted events (rule 107).
-        may_quote_deleted_data = page.keeps_errors and _has_stored_errors(entries)
-        self._cleared.append(LOG_START if may_quote_deleted_data else Moment(*page.cleared_before))
-
-    def cleared_before(self) -> Moment:
-        """No page holds data that was deleted before this."""
-        timestamps, indexes = zip(*self._cleared, strict=True)
-        return Moment(min(timestamps), min(indexes))
+def _cleared_before(page: LogPage, entries: list[Entry]) -> Moment:
+    """These entries of the page hold no data that was deleted before the result."""
+    # A node that `keeps_errors`, as in release 0.4, leaves errors that quote deleted events (rule 107).
+    return LOG_START if page.keeps_errors and _has_stored_errors(entries) else Moment(*page.cleared_before)
 
 
 def _has_stored_errors(entries: list[Entry]) -> bool:
@@ -318,8 +292,4 @@ def _continuation(end: LogEnd, page: LogPage, entries: list[Entry]) -> list[Entr
         if not gap.first_position <= end.next_position <= gap.next_position:
             return None
         entries = [make_gap(gap, end.index + 1, end.next_position), *rest]
-    for entry in entries:
-        if not end.is_followed_by(entry):
-            return None
-        end = LogEnd.at(entry)
-    return entries
+    return entries if end.is_followed_by(entries) else None

@@ -17,7 +17,7 @@ from hashlib import sha256
 import msgspec
 
 from allsource.cluster.membership.replica_names import generation_of
-from allsource.storage.model.entry import CONFIG, GAP, Configuration, Entry, decode_entry
+from allsource.storage.model.entry import CONFIG, GAP, Configuration, Entry, decode_entry, with_deletions
 from allsource.storage.model.errors import Corrupt, StorageFault
 from allsource.storage.model.partition import DELETION_MARKS
 from allsource.storage.model.recovery.restore_point import Moment, PeriodAhead, periods_ahead
@@ -41,13 +41,15 @@ class LogEnd(msgspec.Struct, frozen=True):
     next_position: int = 1
     timestamp_us: int = 0
 
-    def is_followed_by(self, entry: Entry) -> bool:
-        """Whether the entry can be the next one."""
-        return (
-            entry.first_index == self.index + 1
-            and entry.first_position == self.next_position
-            and entry.term >= self.term
-        )
+    def is_followed_by(self, entries: Iterable[Entry]) -> bool:
+        """Whether these can be the next entries."""
+        index, term, position = self.index, self.term, self.next_position
+        for entry in entries:
+            first = entry.first_index if entry.kind == GAP else entry.index
+            if first != index + 1 or entry.first_position != position or entry.term < term:
+                return False
+            index, term, position = entry.index, entry.term, position + entry.count
+        return True
 
     @classmethod
     def at(cls, entry: Entry, history: int = 0) -> LogEnd:
@@ -227,41 +229,58 @@ def _digest(form: int, body: bytes) -> str:
     return sha256(b"%d\n%b" % (form, body)).hexdigest()
 
 
-def encode_segment(
-    backup_id: str,
-    entries: Sequence[Entry],
-    end: LogEnd,
-    rewritten_as_of: int,
-    cleared_before: Moment,
-    cut: Moment | None = None,
-) -> tuple[Segment, bytes]:
-    """The description and the content of a segment file."""
-    content = b"".join(
-        part for entry in entries for part in (_LENGTH.pack(len(entry.record)), entry.record)
-    )
-    first = entries[0].first_index
-    configurations = [Configuration.decode(entry.payload()) for entry in entries if entry.kind == CONFIG]
-    rewritten = next((entry.first_index for entry in entries if may_be_rewritten(entry)), 0)
-    segment = Segment(
-        name=f"{SEGMENTS}/{backup_id}-{entries[0].partition}-{first}.log",
-        size=len(content),
-        sha256=sha256(content).hexdigest(),
-        first=first,
-        end=end,
-        highest_copy=max(
-            (generation_of(name) for config in configurations for name in config.members()), default=0
-        ),
-        deletion=max(
-            (Moment(entry.timestamp_us, entry.index) for entry in entries if _deletes(entry)),
-            default=LOG_START,
-        ),
-        rewritten=rewritten,
-        rewritten_as_of=rewritten_as_of if rewritten else 0,
-        cleared_before=cleared_before,
-        cut=cut,
-        ahead=tuple(periods_ahead(entries)),
-    )
-    return segment, content
+class SegmentEncoder:
+    """Builds a segment file from consecutive entries. It keeps only their bytes."""
+
+    def __init__(self) -> None:
+        self.size = 0
+        self._pieces: list[bytes] = []
+        self._partition = self._first = self._highest_copy = self._rewritten = 0
+        self._deletion = LOG_START
+        self._cleared: list[Moment] = []
+        self._ahead: list[PeriodAhead] = []
+
+    def add(self, entries: Sequence[Entry], cleared_before: Moment) -> bool:
+        """Add entries that hold no data which was deleted before that moment. Returns whether one of them
+        `may_be_rewritten`."""
+        if not self._pieces:
+            self._partition, self._first = entries[0].partition, entries[0].first_index
+        self._pieces.append(b"".join([_LENGTH.pack(len(each.record)) + each.record for each in entries]))
+        self.size += len(self._pieces[-1])
+        self._cleared.append(cleared_before)
+        self._ahead += periods_ahead(entries)
+        for entry in entries:
+            if entry.kind == CONFIG:
+                members = Configuration.decode(entry.payload()).members()
+                self._highest_copy = max([self._highest_copy, *map(generation_of, members)])
+        candidates = with_deletions(entries)
+        for entry in filter(_deletes, candidates):
+            self._deletion = max(self._deletion, Moment(entry.timestamp_us, entry.index))
+        rewritten = next((entry.first_index for entry in candidates if may_be_rewritten(entry)), 0)
+        self._rewritten = self._rewritten or rewritten
+        return rewritten > 0
+
+    def finish(
+        self, backup_id: str, end: LogEnd, rewritten_as_of: int, cut: Moment
+    ) -> tuple[Segment, bytes]:
+        """The description and the content of the file."""
+        content = b"".join(self._pieces)
+        timestamps, indexes = zip(*self._cleared, strict=True)
+        segment = Segment(
+            name=f"{SEGMENTS}/{backup_id}-{self._partition}-{self._first}.log",
+            size=len(content),
+            sha256=sha256(content).hexdigest(),
+            first=self._first,
+            end=end,
+            highest_copy=self._highest_copy,
+            deletion=self._deletion,
+            rewritten=self._rewritten,
+            rewritten_as_of=rewritten_as_of if self._rewritten else 0,
+            cleared_before=Moment(min(timestamps), min(indexes)),
+            cut=cut,
+            ahead=tuple(self._ahead),
+        )
+        return segment, content
 
 
 def decode_segment(segment: Segment, content: bytes) -> Iterator[Entry]:

@@ -8,6 +8,7 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
+from allsource.cli.numbers import duration
 from allsource.cli.output import note
 from allsource.client import Subscription
 from allsource.storage.model.printable import pluralize
@@ -29,12 +30,16 @@ class ProgressLine:
         self._begun = self._shown_at = time.monotonic()
         self._shown_length = 0
         """The length of the line on the terminal, which the next one must overwrite."""
+        self._first: tuple[float, float] | None = None
+        """The time and the value of the first `share`. A command that resumes does not begin at 0."""
         self._terminal = sys.stderr.isatty()
 
     def passed(self, events: int, share: float | None) -> None:
         """Add `events` to the count. `share` is the completed fraction from 0 to 1, if known."""
         self.events += events
         now = time.monotonic()
+        if share is not None and (self._first is None or share < self._first[1]):
+            self._first = now, share
         if now - self._shown_at < (_AT_TERMINAL_S if self._terminal else _ELSEWHERE_S):
             return
         self._shown_at = now
@@ -43,6 +48,9 @@ class ProgressLine:
         line = f"{self._doing} {count}, {rate:,.0f}/s"
         if share is not None:
             line += f", {min(share, 1.0):.0%}"
+            since, first = self._first or (now, share)
+            if first < share < 1:
+                line += f", {duration((now - since) * (1 - share) / (share - first))} left"
         if not self._terminal:
             note(line)
             return
