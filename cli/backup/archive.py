@@ -91,6 +91,10 @@ class Archive:
         self.destination = destination
         self.store = open_store(destination)
 
+    def __reduce__(self) -> tuple[type[Archive], tuple[str]]:
+        """A worker process opens its own connections."""
+        return Archive, (self.destination,)
+
     # -- manifests
 
     def ids(self, folder: str = BACKUPS) -> list[str]:

@@ -79,8 +79,10 @@ class RestoredLog:
     def entries_in(self, segment: Segment) -> Iterator[Entry]:
         """The restored entries of one segment."""
         last, partial = self.last_index, self.partial
-        for entry in takewhile(lambda entry: entry.index <= last, self.read(segment)):
-            yield partial if partial and entry.index == last else entry
+        if segment.end.index <= self.end.index:
+            return self.read(segment)
+        entries = takewhile(lambda entry: entry.index <= last, self.read(segment))
+        return (partial if partial and entry.index == last else entry for entry in entries)
 
     def read(self, segment: Segment) -> Iterator[Entry]:
         """All entries of a segment, which may be of another backup."""

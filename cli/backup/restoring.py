@@ -7,8 +7,8 @@ logs, which it gets from the last methods of this class.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
-from itertools import chain, islice
+from collections.abc import Iterator
+from itertools import chain, dropwhile, islice
 
 from allsource.cli.backup.archive import Archive, describe_archived
 from allsource.cli.backup.choosing import choose_backup, choose_before_deletion, choose_point
@@ -20,6 +20,7 @@ from allsource.storage.files.format import Format
 from allsource.storage.model.entry import Entry, NewAppend
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.recovery.restore_deletions import LogRepair
+from allsource.storage.rocksdb.log_copy import Copied
 from allsource.storage.rocksdb.restoring import Restore
 
 _ENTRIES_AT_ONCE = 1000
@@ -40,15 +41,12 @@ class BackupRestore(Restore):
         until_us: int | None,
         undelete: bool,
         revive_timers: bool,
-        progress: Callable[[int, float | None], None],
         rewind_groups: bool | None = None,
         before_deletion: str | None = None,
     ) -> None:
         """Changes nothing. Raises `InvalidRequest` for a point that cannot or must not be restored,
         `Corrupt`, and `Archived`."""
         self._archive = archive
-        self._progress = progress
-        self._events_read = 0
         self.warnings: list[str] = []
         warn = self.warnings.append
 
@@ -162,20 +160,17 @@ class BackupRestore(Restore):
     def _stored_events(self, partition: int) -> int:
         return self.manifest.end(partition).next_position - 1
 
-    def _committed(self, partition: int, after: Entry | None) -> Iterator[list[Entry]]:
+    def _expected_events(self, partition: int) -> int:
+        return self._logs[partition].end.next_position - 1
+
+    def _committed(self, after: Copied) -> Iterator[list[Entry]]:
         """The entries to write after `after`, with placeholders filled in, in batches."""
-        log, repair = self._logs[partition], self._repairs.get(partition)
-        total = max(1, self.manifest.events)
-        written = after.index if after else 0
-        self._events_read += after.next_position - 1 if after else 0
+        log, repair, written = self._logs[after.partition], self._repairs.get(after.partition), after.index
         for segment in log.segments():
             if min(segment.end.index, log.last_index) <= written:
                 continue
             restored = log.entries_in(segment)
             filled = chain.from_iterable(map(repair.filled, restored)) if repair else restored
-            entries = (entry for entry in filled if entry.index > written)
+            entries = dropwhile(lambda entry: entry.index <= written, filled)
             while batch := list(islice(entries, _ENTRIES_AT_ONCE)):
-                events = sum(entry.count for entry in batch)
-                self._events_read += events
-                self._progress(events, self._events_read / total)
                 yield batch

@@ -30,6 +30,9 @@ class Refused(OSError):
         super().__init__(message)
         self.code = code
 
+    def __reduce__(self) -> tuple[type[Refused], tuple[str, str]]:
+        return Refused, (str(self), self.code)
+
 
 class Archival(NamedTuple):
     """The state of a file in an archive storage class."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from datetime import UTC, datetime
@@ -12,8 +11,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import uuid4
 
 import click
-from rich.console import Console
-from rich.progress import track
 
 from allsource.cli.backup.archive import Archive
 from allsource.cli.backup.command import microseconds_of
@@ -151,7 +148,7 @@ def restore(
         if archive is None:
             source = _open_checkpoints(checkpoints, options, undo)
         else:
-            source = _open_backup(archive, options, undo)
+            source = _open_backup(archive, options)
         _check_compatible(
             settings, file, source.restoring.source, "checkpoints" if archive is None else "backups"
         )
@@ -210,18 +207,15 @@ def _open_checkpoints(paths: Sequence[Path | str], options: _PointOptions, undo:
     return OpenSource(restoring, highest_generation(restoring.logs()), restoring.ignored)
 
 
-def _open_backup(archive: Archive, options: _PointOptions, undo: ExitStack) -> OpenSource:
+def _open_backup(archive: Archive, options: _PointOptions) -> OpenSource:
     from allsource.cli.backup.restoring import BackupRestore
 
-    line = ProgressLine("restored", "positions")
-    undo.callback(line.end)
     restoring = BackupRestore(
         archive,
         backup_id=options.backup_id,
         until_us=options.until_us,
         undelete=options.undelete,
         revive_timers=options.revive_timers,
-        progress=line.passed,
         rewind_groups=options.rewind_groups,
         before_deletion=options.before_deletion,
     )
@@ -246,24 +240,25 @@ def _write(source: OpenSource, settings: Settings, nodes: Sequence[NodeSettings]
     # cluster's first map of members and replicas.
     founding, offset = founding_map(settings), offset_above(source.highest_generation)
     voters, meta = restored(founding, offset).replicas, {GENERATION_OFFSET: b"%d" % offset}
+    line = ProgressLine("restored", "positions")
     try:
-        return list(
-            track(
-                source.restoring.run(
-                    places, settings.cluster_id, founding.replicas, voters=voters, meta=meta
-                ),
-                "restoring",
-                settings.partitions,
-                console=Console(stderr=True),
-                # The restore of a backup has its own progress line.
-                disable=source.backup_id is not None or not sys.stderr.isatty(),
-                transient=True,
+        return sorted(
+            source.restoring.run(
+                places,
+                settings.cluster_id,
+                founding.replicas,
+                voters=voters,
+                meta=meta,
+                progress=line.passed,
             )
         )
     except (OSError, KeyboardInterrupt):
+        line.end()
         same = "" if source.backup_id is None else f" with --backup {source.backup_id}"
         note(f"allsource: the restore is unfinished; run the command again{same} to resume it")
         raise
+    finally:
+        line.end()
 
 
 def _archive_in(sources: Sequence[Path | str]) -> Archive | None:

@@ -6,15 +6,12 @@ directory unchanged.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import click
-from rich.console import Console
-from rich.progress import Progress
 
 from allsource.cli.config_file import config_without_node, optional_config_argument
 from allsource.cli.options import (
@@ -22,12 +19,14 @@ from allsource.cli.options import (
 )
 from allsource.cli.output import echo_json, note, say, to_type
 from allsource.cli.preflight import reject_misplaced_data, require_platform
+from allsource.cli.transfer.progress import ProgressLine
 from allsource.config.load import load_settings
 from allsource.config.machines import stored_nodes
 from allsource.config.schema import Settings
 from allsource.node.reconcile.local_replicas import recorded_damage
+from allsource.storage.concurrency.processes import in_processes
 from allsource.storage.files.directory import DataDirectory, claim_existing, claim_to_read
-from allsource.storage.files.format import read_format
+from allsource.storage.files.format import Layout, read_format
 from allsource.storage.interface import Storage
 from allsource.storage.model.deletion.views import state_at
 from allsource.storage.model.errors import STORE_ADVICE, Corrupt, StorageFault
@@ -37,6 +36,7 @@ from allsource.storage.platform import require_rocksdb
 
 FAULTS_SHOWN = 20
 """How many faults per partition are printed; the rest are only counted."""
+_HEAD_BYTES = 300
 
 _DIRECTORY = click.Path(exists=True, file_okay=False, path_type=Path)
 
@@ -76,7 +76,7 @@ def verify(file: Path | None, node_id: str | None, data_dir: Path | None, as_jso
     else:
         try:
             store_faults += _faults_of_meta(storage)
-            findings += _walk(storage, subject.partitions)
+            findings += sorted(_walk(storage, subject))
         finally:
             storage.close()
     faults = len(store_faults) + sum(len(finding.faults) for finding in findings)
@@ -98,6 +98,8 @@ class Subject(NamedTuple):
     open: Callable[[], Storage]
     if_broken: str
     """The advice to print if it is corrupt."""
+    path: Path | None
+    """Its directory, if it is in RocksDB."""
 
 
 class Finding(NamedTuple):
@@ -126,6 +128,7 @@ def _node(file: Path, node_id: str) -> Subject:
         partitions=settings.partitions,
         open=lambda: _open_node(settings, file, node_id),
         if_broken=_advice(settings, node_id),
+        path=settings.node(node_id).data_dir if settings.storage.traits.in_data_dir else None,
     )
 
 
@@ -171,6 +174,7 @@ def _directory(path: Path) -> Subject:
         partitions=directory_format.partitions,
         open=lambda: _open(directory),
         if_broken="take another checkpoint" if taken else STORE_ADVICE,
+        path=path,
     )
 
 
@@ -190,23 +194,52 @@ def _faults_of_meta(storage: Storage) -> list[str]:
     return []
 
 
-def _walk(storage: Storage, partitions: int) -> Iterator[Finding]:
+def _walk(storage: Storage, subject: Subject) -> Iterator[Finding]:
     # Include partitions that the node does not host: they are empty, or their leftovers are worth checking.
-    ends = {partition: _end(storage, partition) for partition in range(partitions + 1)}
-    progress = Progress(console=Console(stderr=True), disable=not sys.stderr.isatty(), transient=True)
-    with progress:
-        # Each partition counts as one extra step, so that the bar also advances in an empty store.
-        task = progress.add_task("entries", total=sum(entries + 1 for entries, _ in ends.values()))
-        for partition, (entries, positions) in ends.items():
-            progress.update(task, description=f"partition {partition}")
-            faults = list(storage.verify(partition))
-            with suppress(Corrupt):  # corrupt metadata was already reported
-                if faults and (damage := recorded_damage(storage, partition)):
-                    faults.append(f"partition {partition}: quarantined by its node: {damage}")
-            yield Finding(
-                partition, entries, _count_events(storage, partition, positions), faults, positions
-            )
-            progress.advance(task, entries + 1)
+    partitions = range(subject.partitions + 1)
+    total = max(1, sum(_end(storage, partition)[1] for partition in partitions))
+    line, check = ProgressLine("verified", "positions"), _Check(storage, subject.path)
+    line.passed(0, 0.0)
+    try:
+        with closing(in_processes(check, partitions, _processes(subject, total))) as findings:
+            for finding in findings:
+                line.passed(finding.positions, (line.events + finding.positions) / total)
+                yield finding
+    finally:
+        line.end()
+
+
+def _processes(subject: Subject, positions: int) -> int:
+    stored = read_format(subject.path) if subject.path else None
+    if stored is None or stored.layout is not Layout.CURRENT:  # each process would convert log format 1
+        return 1
+    from allsource.storage.rocksdb.bulk import processes_for
+
+    # A process holds the head of every stream of its partition.
+    return processes_for(positions, _HEAD_BYTES * positions // subject.partitions)
+
+
+class _Check:
+    """Verifies a partition. A worker process opens the directory again."""
+
+    def __init__(self, storage: Storage, path: Path | None) -> None:
+        self._storage = storage
+        self._path = path
+
+    def __getstate__(self) -> Path | None:
+        return self._path
+
+    def __setstate__(self, path: Path) -> None:
+        self._storage, self._path = _open(claim_existing(path, read_only=True)), path
+
+    def __call__(self, partition: int) -> Iterator[Finding]:
+        storage = self._storage
+        entries, positions = _end(storage, partition)
+        faults = list(storage.verify(partition))
+        with suppress(Corrupt):  # corrupt metadata was already reported
+            if faults and (damage := recorded_damage(storage, partition)):
+                faults.append(f"partition {partition}: quarantined by its node: {damage}")
+        yield Finding(partition, entries, _count_events(storage, partition, positions), faults, positions)
 
 
 def _end(storage: Storage, partition: int) -> tuple[int, int]:

@@ -20,6 +20,8 @@ Modules
     small_files merges the files that short runs of an embedded store leave
     checkpoint  copies an open database
     adoption    turns a checkpoint into an independent store
+    bulk        builds table files from entries, and ingests them
+    log_copy    copies one log of a restore, and saves its progress
     restoring   builds the data directories of a new cluster from checkpoints
     migration   converts a directory of log format 1 when it is opened
     metrics     RocksDB's properties, for /metrics

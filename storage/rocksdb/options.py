@@ -38,7 +38,7 @@ _NEVER = 1 << 20
 _NEVER_BYTES = 1 << 50
 _BLOOM_BITS = 10
 _LEVEL0_FILES = 4
-_BLOB_BYTES_MIN = 4 << 10
+BLOB_BYTES_MIN = 4 << 10
 _ARENA_BLOCK_BYTES = 256 << 10
 """The step by which a write buffer grows. RocksDB's default of 1 MiB would be mapped and faulted in each
 time (`node.daemon.LARGE_BYTES`); smaller blocks reuse the previous buffer's memory."""
@@ -116,7 +116,7 @@ def family_options(options: RocksOptions) -> dict[str, Options]:
     # Big entries are written once to a file of their own instead of with every compaction.
     events = families[EVENTS]
     events.set_enable_blob_files(True)
-    events.set_min_blob_size(_BLOB_BYTES_MIN)
+    events.set_min_blob_size(BLOB_BYTES_MIN)
     events.set_blob_file_size(BLOB_FILE_BYTES)
     events.set_max_compaction_bytes(COMPACTION_BYTES_MAX)
     events.set_blob_compression_type(DBCompressionType.lz4())

@@ -9,27 +9,29 @@ retention policies and record what is missing (`model.recovery.restore_deletions
 
 No node may start until every directory is complete. `storage.files.directory` enforces that.
 
-The same input always leads to the same logs, and each write is atomic. So an interrupted restore leaves a
-prefix of each log, and the next attempt continues at its end.
+The same input always leads to the same logs, and an interrupted restore leaves a prefix of each. The next
+attempt continues at its end (`log_copy`). Worker processes read large inputs, one partition at a time.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
+import shutil
 from abc import ABC, abstractmethod
-from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, suppress
 from datetime import datetime
 from functools import partial
 from itertools import count
 from pathlib import Path
-from typing import NamedTuple
+from tempfile import mkdtemp
+from typing import Any, NamedTuple
 
+from allsource.storage.concurrency.processes import in_processes
 from allsource.storage.files.checkpoint import read_cut
 from allsource.storage.files.directory import check_empty, claim_existing, claim_to_restore, restored
-from allsource.storage.files.format import Format, read_format
+from allsource.storage.files.format import Format, Layout, read_format
 from allsource.storage.model.appends.decision import size_in_record
 from allsource.storage.model.cleanup.backup_wait import LAST_BACKUP
 from allsource.storage.model.deletion.retention import (
@@ -50,6 +52,7 @@ from allsource.storage.model.entry import (
     make_gap,
 )
 from allsource.storage.model.errors import Corrupt, InvalidRequest
+from allsource.storage.model.events import Event
 from allsource.storage.model.history import CONTINUED, history_id
 from allsource.storage.model.identity import FOUNDING_ID
 from allsource.storage.model.log import PartitionState, PartitionWrite
@@ -58,7 +61,6 @@ from allsource.storage.model.recovery.forced import RESTORED, forced
 from allsource.storage.model.recovery.restore_point import (
     GroupRewind,
     LogSummary,
-    RestoredTimers,
     RestorePoint,
     RestoreSource,
     choose_restore_point,
@@ -66,11 +68,15 @@ from allsource.storage.model.recovery.restore_point import (
 )
 from allsource.storage.model.timers import TIMER_BYTES_MAX
 from allsource.storage.model.times import as_microseconds
+from allsource.storage.rocksdb.bulk import processes_for
+from allsource.storage.rocksdb.log_copy import Copied, Piece, Target, pieces, saved_key
 from allsource.storage.rocksdb.storage import RocksStorage
 
 _BATCH_BYTES = 4 << 20
 _APPENDS_AT_ONCE = 256
 _APPEND_BYTES_AT_ONCE = 256 << 10
+_TABLES = "restoring-tables"
+"""The folder in a data directory for the tables that are not ingested yet."""
 _REVISION = 2
 """Raise it when the same input leads to other logs, so that nodes restored by different releases notice."""
 
@@ -107,7 +113,8 @@ class _Copy(NamedTuple):
 
 
 class Restore(ABC):
-    """Writes the data directories of a new cluster. A subclass supplies the old cluster's logs."""
+    """Writes the data directories of a new cluster. A subclass supplies the old cluster's logs, and is
+    pickled for the workers."""
 
     source: Format
     """Describes the old cluster."""
@@ -132,8 +139,15 @@ class Restore(ABC):
         """The number of committed events in the input, including those after the restore point."""
 
     @abstractmethod
-    def _committed(self, partition: int, after: Entry | None) -> Iterator[list[Entry]]:
-        """The log up to the restore point, verified, in pieces. It begins `after` an entry, if given."""
+    def _committed(self, after: Copied) -> Iterator[list[Entry]]:
+        """The rest of a log up to the restore point, verified, in batches."""
+
+    def _expected_events(self, partition: int) -> int:
+        """About how many events are restored."""
+        return self._stored_events(partition)
+
+    def _processes(self, events: int) -> int:
+        return processes_for(events)
 
     def _timer_records(self, partition: int) -> Sequence[NewAppend]:
         """The appends that replace the timer records which the restored log lacks."""
@@ -151,48 +165,92 @@ class Restore(ABC):
         *,
         voters: Sequence[Sequence[str]] = (),
         meta: Mapping[str, bytes] | None = None,
+        progress: Callable[[int, float], None] = lambda events, share: None,
     ) -> Iterator[Restored]:
-        """Create the data directories, and yield the result of each partition.
+        """Create the data directories, and yield the result of each partition, in any order.
 
         `replicas` lists the nodes of each partition. Nodes that are not in `places` are restored elsewhere,
         from the same input. `voters` lists each partition's replica names, if they differ from the
-        node names. `meta` is stored in each directory.
+        node names. `meta` is stored in each directory. `progress` receives the number of further positions,
+        and the completed fraction.
 
         Raises `StorageFault` or a subclass. No node can start from a directory until the iteration
         completes.
         """
         check_empty([path for _, path in places], cluster_id)
         digest = self._digest(cluster_id, replicas)
-        plan = hashlib.sha256(digest + json.dumps(voters).encode()).hexdigest().encode()
+        # Release 0.9 has another plan, because it cannot continue a log of ingested tables.
+        plan = hashlib.sha256(digest + json.dumps([voters, _TABLES]).encode()).hexdigest().encode()
         with ExitStack() as undo:
-            targets: dict[str, RocksStorage] = {}
-            for place in places:
-                targets[place.node_id] = self._open(place, cluster_id, plan)
-                undo.callback(targets[place.node_id].close)
-            for partition in range(self.source.partitions):
-                row = replicas[partition]
-                names = (voters or replicas)[partition]
-                local = [targets[node] for node in row if node in targets]
-                yield self._restore(partition, row, names, local, digest)
+            nodes = {place.node_id: self._open(place, cluster_id, plan, undo) for place in places}
+            # The shortest log is last. It needs every piece, so it takes the files.
+            targets = [
+                sorted(
+                    (nodes[node][p] for node in replicas[p] if node in nodes), key=lambda each: -each.held
+                )
+                for p in range(self.source.partitions)
+            ]
+            for copied in undo.enter_context(closing(self._copy(targets, progress))):
+                p = copied.partition
+                yield self._finish(copied, replicas[p], (voters or replicas)[p], targets[p], digest)
             last_backup = {LAST_BACKUP: b"%d" % self.backup_us} if self.backup_us else {}
-            for target in targets.values():
-                target.put_meta({**(meta or {}), **last_backup, RESTORED: digest})
+            for storage in (node[0].storage for node in nodes.values()):
+                shutil.rmtree(storage.path / _TABLES, ignore_errors=True)
+                cleared = dict.fromkeys(filter(storage.get_meta, map(saved_key, range(len(targets)))), b"")
+                storage.put_meta({**(meta or {}), **last_backup, **cleared, RESTORED: digest})
             for _, path in places:
                 restored(path)
 
-    def _open(self, place: Place, cluster_id: str, plan: bytes) -> RocksStorage:
-        """Open a node's store. It keeps what an attempt with the same plan wrote, if all that is intact."""
-        claim = partial(
-            claim_to_restore, place.path, cluster_id, place.node_id, self.source.partitions, plan
-        )
-        with suppress(Corrupt), ExitStack() as undo:
-            target = RocksStorage(claim(resumes=True))
-            undo.callback(target.close)
-            for partition in range(self.source.partitions):
-                deque(_written(target, partition, target.load(partition).last_index), maxlen=0)
-            undo.pop_all()
-            return target
-        return RocksStorage(claim(resumes=False))
+    def _open(self, place: Place, cluster_id: str, plan: bytes, undo: ExitStack) -> list[Target]:
+        """Open a node's store. It keeps what an attempt with the same plan wrote, if that is intact."""
+
+        def opened(*, resumes: bool) -> list[Target]:
+            owner = cluster_id, place.node_id, self.source.partitions
+            with ExitStack() as attempt:
+                storage = RocksStorage(claim_to_restore(place.path, *owner, plan, resumes=resumes))
+                attempt.callback(storage.close)
+                targets = [Target(storage, self._empty(p), end) for p, end in enumerate(self.point.ends)]
+                undo.push(attempt.pop_all())
+            shutil.rmtree(place.path / _TABLES, ignore_errors=True)
+            (place.path / _TABLES).mkdir(exist_ok=True)
+            return targets
+
+        with suppress(Corrupt):
+            return opened(resumes=True)
+        return opened(resumes=False)
+
+    def _empty(self, partition: int) -> Copied:
+        has_policies = partition == partition_of(POLICY_STREAM, self.source.partitions)
+        return Copied(partition, has_policies, GroupRewind(self.point.horizon_us))
+
+    def _copy(
+        self, targets: Sequence[Sequence[Target]], progress: Callable[[int, float], None]
+    ) -> Generator[Copied, None, None]:
+        """Copy each partition's log to its targets, and yield it when it has reached the restore point."""
+        jobs: list[tuple[Copied, Path | None]] = []
+        for partition, local in enumerate(targets):
+            if local:  # a new folder, because the workers of a killed attempt may still write to theirs
+                jobs.append((local[-1].copied, Path(mkdtemp(dir=local[-1].storage.path / _TABLES))))
+            elif (empty := self._empty(partition)).has_policies:
+                jobs.append((empty, None))
+            else:
+                yield empty
+        done = {copied.partition: copied.events for copied, _ in jobs}
+        total = max(1, sum(map(self._expected_events, done)))
+        progress(0, sum(done.values()) / total)
+        with closing(in_processes(self._pieces, jobs, self._processes(total - sum(done.values())))) as read:
+            for piece in read:
+                partition, events = piece.copied.partition, piece.copied.events
+                for target in targets[partition]:
+                    target.add(piece, moves=target is targets[partition][-1])
+                before, done[partition] = done[partition], events
+                progress(events - before, sum(done.values()) / total)
+                if piece.is_last:
+                    yield piece.copied
+
+    def _pieces(self, job: tuple[Copied, Path | None]) -> Iterator[Piece]:
+        copied, folder = job
+        return pieces(copied, self._committed(copied), folder)
 
     def _digest(self, cluster_id: str, replicas: Sequence[Sequence[str]]) -> bytes:
         """A digest of everything that decides the restored logs, of all partitions on all nodes."""
@@ -201,39 +259,26 @@ class Restore(ABC):
         described = json.dumps([_REVISION, self._inputs(), point, terms, cluster_id, replicas])
         return hashlib.sha256(described.encode()).hexdigest()[:32].encode()
 
-    def _restore(
+    def _finish(
         self,
-        partition: int,
+        copied: Copied,
         nodes: Sequence[str],
         voters: Sequence[str],
-        targets: Sequence[RocksStorage],
+        targets: Sequence[Target],
         digest: bytes,
     ) -> Restored:
-        """Write a partition to those of its nodes that are restored here."""
-        has_policies = partition == partition_of(POLICY_STREAM, self.source.partitions)
-        rewind, end = GroupRewind(self.point.horizon_us), self.point.ends[partition]
-        held = {target: target.load(partition).last_index for target in targets}
-        events, resumed, timers = 0, 0, RestoredTimers()
-        for entries in self._log(partition, held) if targets or has_policies else ():
-            rewind.read(entries)
-            timers.read(entries)
-            for entry in entries if has_policies else ():
-                for event in entry.events(POLICY_STREAM):
-                    self.retention = StoredPolicies.of(event)
-            events = entries[-1].next_position - 1
-            if entries[-1].index <= max(held.values(), default=0):
-                resumed = events
-            for target, last in held.items():
-                if missing := [entry for entry in entries if entry.index > last]:
-                    target.write([PartitionWrite(partition, entries=missing)])
+        """Append the restore's own entries to a copied log."""
+        partition, events, timers, end = copied.partition, copied.events, copied.timers, copied.index
+        if copied.policy_event:
+            self.retention = StoredPolicies.of(Event._make(copied.policy_event))
         event_ids = (hashlib.sha256(b"%b %d %d" % (digest, partition, n)).digest()[:16] for n in count())
         appends = list(self._deletions(partition, event_ids))
-        if has_policies and self.retention.policies:
+        if copied.has_policies and self.retention.policies:
             appends.append(_suspension(self.retention, next(event_ids)))
             self.retention = self.retention._replace(suspended=True)
         if not targets:
             return Restored(partition, 0, nodes)
-        marks = rewind.marks()
+        marks = copied.rewind.marks()
         # Each of these steps writes one entry, so the length of a log shows which ones it still needs.
         steps: list[Callable[[PartitionState], PartitionWrite]] = [partial(self._founding, voters, digest)]
         steps += [partial(_appending, some) for some in _in_entries(appends)]
@@ -242,24 +287,15 @@ class Restore(ABC):
         steps += [partial(_appending, some) for some in _by_size(records)]
         if moved := (*marks.values(), *timers.marks()):
             steps.append(partial(moving_marks, marks=moved))
-        for target, last in held.items():
-            for step in steps[max(0, last - end) :]:
-                target.write([step(target.load(partition))])
-            assert target.load(partition).last_index == end + len(steps)
-            target.sync()
+        for target in targets:
+            storage = target.storage
+            for step in steps[max(0, target.held - end) :]:
+                storage.write([step(storage.load(partition))])
+            assert storage.load(partition).last_index == self.point.ends[partition] + len(steps)
+            storage.sync()
+        resumed = max(target.resumed for target in targets)
         omitted = max(0, self._stored_events(partition) - events)
         return Restored(partition, events, nodes, omitted, list(marks), resumed, timers.pending)
-
-    def _log(self, partition: int, held: Mapping[RocksStorage, int]) -> Iterator[list[Entry]]:
-        """The log up to the restore point. `held` has the last index of each target. What one of them
-        holds is read from there, and only the rest from the input."""
-        last = None
-        if held:
-            longest = max(held, key=held.__getitem__)
-            for entries in _written(longest, partition, min(held[longest], self.point.ends[partition])):
-                last = entries[-1]
-                yield entries
-        yield from self._committed(partition, last)
 
     def _founding(self, voters: Sequence[str], digest: bytes, state: PartitionState) -> PartitionWrite:
         """The write that commits the restored log, and gives it its new voters."""
@@ -267,15 +303,6 @@ class Restore(ABC):
         why, term = f"restored from {self.origin}", self._term(state.partition)
         # All machines write the same entries, so the cluster's own history starts at its founding.
         return forced(state, voters, why, term=term, history=history_id(digest), cause=CONTINUED)
-
-
-def _written(target: RocksStorage, partition: int, last: int) -> Iterator[list[Entry]]:
-    """The verified entries of a log up to the index `last`, in pieces. Raises `Corrupt`."""
-    first = 1
-    while first <= last:
-        entries = list(map(decode_entry, target.records(partition, first, last, _BATCH_BYTES)))
-        first = entries[-1].index + 1
-        yield entries
 
 
 def _suspension(stored: StoredPolicies, event_id: bytes) -> NewAppend:
@@ -335,6 +362,7 @@ class Restoring(Restore):
         formats = {path: _format_of(path) for path in checkpoints}
         # The order of the arguments must not change what is written: each machine may use another one.
         formats = dict(sorted(formats.items(), key=lambda item: (item[1].node_id, _id_of(item[1]))))
+        self._formats, self._all_events = formats, all_events
         self._checkpoint_ids = sorted({_id_of(format) for format in formats.values()})
         first, self.source = next(iter(formats.items()))
         self.origin = f"checkpoints of {self.source.source}"
@@ -390,6 +418,15 @@ class Restoring(Restore):
             self._sources[at] = source._replace(logs=logs)
             self.ignored.setdefault(paths[at], []).append(partition)
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A worker opens the checkpoints again."""
+        return partial(Restoring, all_events=self._all_events), (list(self._formats),)
+
+    def _processes(self, events: int) -> int:
+        # Each process would convert a checkpoint of log format 1 for itself.
+        is_current = all(format.layout is Layout.CURRENT for format in self._formats.values())
+        return super()._processes(events) if is_current else 1
+
     def __enter__(self) -> Restoring:
         return self
 
@@ -409,10 +446,10 @@ class Restoring(Restore):
     def _stored_events(self, partition: int) -> int:
         return max(source.logs[partition].events for source in self._sources if partition in source.logs)
 
-    def _committed(self, partition: int, after: Entry | None) -> Iterator[list[Entry]]:
-        end = self.point.ends[partition]
+    def _committed(self, after: Copied) -> Iterator[list[Entry]]:
+        partition, end = after.partition, self.point.ends[after.partition]
         copies = [copy._replace(commit=min(copy.commit, end)) for copy in self._copies[partition]]
-        index, term, position = (after.index + 1, after.term, after.next_position) if after else (1, 0, 1)
+        index, term, position = after.index + 1, after.term, after.events + 1
         while index <= end:
             intact = next(filter(None, (_verified(copy, partition, index) for copy in copies)), None)
             if intact is None:

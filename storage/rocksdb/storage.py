@@ -64,6 +64,7 @@ from allsource.storage.model.recovery.verification import audit
 from allsource.storage.model.timer_state.timer_records import STREAM_MARKS
 from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.batch import CACHED_HEADS, BatchBuilder, HeadCache, Tail, dropping
+from allsource.storage.rocksdb.bulk import Load, ingest_tables
 from allsource.storage.rocksdb.checkpoint import take_checkpoint
 from allsource.storage.rocksdb.contiguity import count_keys, find_holes
 from allsource.storage.rocksdb.database import Batch, Database, fault_of, named_faults, noted_fault
@@ -268,14 +269,7 @@ class RocksStorage:
         truncated = builder.add_all(combined(writes))
         if builder.has_entries and (full := self._pressure.refuses(builder.size())):
             raise DiskFull(f"{full}: nothing was written; free some space", path=str(self.path))
-        if builder.needs_deletions:
-            self._allow_deletions()
-        if builder.has_format_4 and not self.has_format_4:
-            self._directory.raise_format(has_format_4=True)
-            self.has_format_4 = True
-        if builder.has_format_5 and not self.has_format_5:
-            self._directory.raise_format(has_format_5=True)
-            self.has_format_5 = True
+        self._raise_format(builder)
         if builder.unindexed:
             self._directory.note_backlog(has_backlog=True)
         self._commit(builder.batch)
@@ -286,6 +280,34 @@ class RocksStorage:
         self._heads.age()
         if builder.unindexed:
             self._backlog.add(builder.unindexed)
+
+    @named_faults
+    def ingest(self, partition: int, load: Load, *, moves: bool = False) -> None:
+        """Extend a log of a store that nobody reads yet. With `moves`, take the load's files."""
+        if self._fault is not None:
+            raise self._fault
+        if full := self._pressure.refuses(load.size):
+            raise DiskFull(f"{full}: nothing was written; free some space", path=str(self.path))
+        self._raise_format(load)
+        self._tails.pop(partition, None)
+        if load.tables:
+            ingest_tables(self._database, load.tables, moves=moves)
+        if load.rows:
+            batch = self._database.batch()
+            for family, rows in load.rows.items():
+                for key, value in rows.items():
+                    batch.put(key, value, self._database.handles[family])
+            self._commit(batch)
+
+    def _raise_format(self, new: BatchBuilder | Load) -> None:
+        if new.needs_deletions:
+            self._allow_deletions()
+        if new.has_format_4 and not self.has_format_4:
+            self._directory.raise_format(has_format_4=True)
+            self.has_format_4 = True
+        if new.has_format_5 and not self.has_format_5:
+            self._directory.raise_format(has_format_5=True)
+            self.has_format_5 = True
 
     def _forget_truncated(self, writes: Sequence[PartitionWrite]) -> None:
         self._heads.clear()

@@ -15,9 +15,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+import msgspec
+
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.clock import AHEAD_MAX_US
-from allsource.storage.model.entry import Append, Entry, Mark, NewAppend
+from allsource.storage.model.entry import Append, Entry, Mark, NewAppend, with_deletions
 from allsource.storage.model.log import PartitionState, PartitionWrite
 from allsource.storage.model.recovery.forced import committed_append
 from allsource.storage.model.stream_names.groups import (
@@ -186,14 +188,13 @@ def periods_ahead(entries: Iterable[Entry]) -> Iterator[PeriodAhead]:
                     yield PeriodAhead(mark.position, (entry.timestamp_us // 1_000_000 + 1) * 1_000_000)
 
 
-class GroupRewind:
+class GroupRewind(msgspec.Struct):
     """Reads one partition's log, and finds the marks that return its consumer groups to the horizon."""
 
-    def __init__(self, horizon_us: int | None) -> None:
-        self._horizon_us = horizon_us
-        self._groups: dict[str, tuple[int, Mark]] = {}
-        """By group: its lowest position since the horizon, and its newest mark."""
-        self._is_scavenged = False
+    _horizon_us: int | None
+    _groups: dict[str, tuple[int, Mark]] = {}
+    """By group: its lowest position since the horizon, and its newest mark."""
+    _is_scavenged: bool = False
 
     def read(self, entries: Sequence[Entry]) -> None:
         """Follow the groups' marks through the next entries."""
@@ -239,14 +240,13 @@ class GroupRewind:
         }
 
 
-class RestoredTimers:
+class RestoredTimers(msgspec.Struct):
     """Reads one partition's log, and counts its pending timers. Scavenging may have removed the mark that
     counted them at the restore point, because a later one superseded it."""
 
-    def __init__(self) -> None:
-        self._pending: dict[str, int] = {}
-        """By the mark of each stream that has any."""
-        self._counted = Mark(COUNT_MARK, 0, 0)
+    _pending: dict[str, int] = {}
+    """By the mark of each stream that has any."""
+    _counted: Mark = Mark(COUNT_MARK, 0, 0)
 
     @property
     def pending(self) -> int:
@@ -256,7 +256,7 @@ class RestoredTimers:
     def read(self, entries: Sequence[Entry]) -> None:
         """Count the timers in the next entries. Raises `Corrupt`."""
         # Every entry with a timer record has the format flag `needs_deletions`.
-        self.add(append for entry in entries if entry.needs_deletions for append in entry.appends)
+        self.add(append for entry in with_deletions(entries) for append in entry.appends)
 
     def add(self, appends: Iterable[Append]) -> None:
         """Count the timers in the next appends. Raises `Corrupt`."""
