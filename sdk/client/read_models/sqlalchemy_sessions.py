@@ -183,6 +183,8 @@ class _JoinedSession:
         self.is_closed = True
         with self._session:
             end()
+        del self._session.get_bind, self._choose_bind  # reference cycles would cost garbage collections
+        self._session = self._root = None
 
 
 def _refuse_commit(**_: object) -> None:
