@@ -17,11 +17,11 @@ pytestmark = pytest.mark.long
 
 SEEDS_MAX = 200
 FIRST = {
-    "condition-stale-labels": 4,
+    "condition-stale-labels": 13,
     "deletion-no-window": 8,
     "grouping-whole-entry": 3,
-    "names-of-survivors": 15,
-    "names-recovered": 14,
+    "names-of-survivors": 123,
+    "names-recovered": 52,
     "names-upgraded": 39,
     "node-answers-for-all": 3,
     "node-conflicts-settle": 177,
