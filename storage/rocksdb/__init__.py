@@ -17,6 +17,8 @@ Modules
     families    tracks which copy of a column family is active
     reclaim     frees the space of dropped partitions, including blob files
     purge       removes scavenged data from the files
+    superseded  records the keys that a purge must compact
+    blobs       finds the live entries of a blob file
     small_files merges the files that short runs of an embedded store leave
     checkpoint  copies an open database
     adoption    turns a checkpoint into an independent store

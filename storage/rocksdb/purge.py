@@ -5,10 +5,11 @@ The MANIFEST and RocksDB's LOG hold keys but no values, and no key has a label's
 recycled. So a purge:
 
 1. Flushes every column family, which makes the write-ahead log files obsolete.
-2. Merges the upper levels into the bottom level. That drops every hidden version, and rewrites only the
-   bottom tables that newer ones overlap. No record of the affected ranges is needed.
-3. Copies the live entries out of the blob files that have garbage. RocksDB collects only the oldest files,
-   so all older ones are copied too.
+2. Merges the superseded keys (`superseded`) into the bottom level. That drops their hidden versions, and
+   rewrites only the tables that hold them and those that RocksDB merges with these.
+3. Empties the blob files that have garbage, by writing their live entries again and repeating step 2.
+   RocksDB's own collection takes the files that remain, or all of them if that is cheaper. It also copies
+   all older blob files, and all tables.
 4. Waits until the obsolete files are deleted. An open iterator delays that.
 
 A *complete* purge does all of it. Otherwise a step runs only if it frees a quarter of what it may rewrite,
@@ -19,7 +20,8 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable, Sequence
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from itertools import accumulate
 from pathlib import Path
@@ -28,11 +30,13 @@ from rocksdict import BottommostLevelCompaction, CompactOptions, Rdict
 
 from allsource.storage.model.errors import DiskFull, Overloaded, StorageFault
 from allsource.storage.rocksdb import keys
-from allsource.storage.rocksdb.contiguity import count_keys
+from allsource.storage.rocksdb.blobs import in_groups, live_blobs
 from allsource.storage.rocksdb.database import BlobFile, Database
 from allsource.storage.rocksdb.options import COMPACTION_BYTES_MAX
 from allsource.storage.rocksdb.pressure import free_bytes
 from allsource.storage.rocksdb.reclaim import collecting, files_to_collect, unshared
+from allsource.storage.rocksdb.small_files import Table, tables_of
+from allsource.storage.rocksdb.superseded import EVERYTHING, Extent, Superseded
 
 WORTHWHILE = 1 / 4
 """The share of garbage at which a background purge rewrites files."""
@@ -41,6 +45,9 @@ TOMBSTONES_MIN = 10_000
 """Fewer tombstones delay a seek by less than a few milliseconds."""
 TOMBSTONES_MAX = 250_000
 """So many are merged whatever their share, in the families that are read with seeks."""
+TABLES_BETWEEN_MIN = 4
+"""Two ranges with fewer tables between them are compacted as one. Under load, each compaction can rewrite
+the base level, which has about so many."""
 DELETION_WAIT_S = 30.0
 _POLL_S = 0.02
 _POLL_S_MAX = 0.5
@@ -64,12 +71,41 @@ def worthwhile_files(files: Sequence[BlobFile], table_bytes: int) -> int:
     )
 
 
+def ranges_to_compact(prefixes: Iterable[bytes], tables: Sequence[Table]) -> list[tuple[bytes, bytes]]:
+    """Ascending ranges that cover all keys with these prefixes, none of which is empty."""
+    firsts = sorted(table.first for table in tables)
+    ranges: list[tuple[bytes, bytes]] = []
+    for prefix in sorted(prefixes):
+        stem = prefix.rstrip(b"\xff")  # a partition's number does not begin with 0xFF
+        begin, end = prefix, stem[:-1] + bytes([stem[-1] + 1])
+        if (
+            ranges
+            and bisect_left(firsts, begin) - bisect_right(firsts, ranges[-1][1]) <= TABLES_BETWEEN_MIN
+        ):
+            begin, previous_end = ranges.pop()
+            end = max(end, previous_end)
+        ranges.append((begin, end))
+    return ranges
+
+
+def is_cheaper_to_move(files: Sequence[BlobFile], table_bytes: int, free: int) -> bool:
+    """Whether to move the live entries of the files with garbage, instead of letting RocksDB collect them.
+    A move writes an entry twice, and frees nothing until all are moved."""
+    needed = max((count for count, file in enumerate(files, 1) if file.garbage), default=0)
+    collected = table_bytes + sum(file.size - file.garbage for file in files[:needed])
+    moved = 2 * sum(file.size - file.garbage for file in files if file.garbage)
+    return 0 < moved < min(collected, free - _BASE_LEVEL_BYTES)
+
+
 class Purge:
     """One purge. It must run in the `Reclaimer`'s thread, so that no other manual compaction runs."""
 
-    def __init__(self, database: Database, check: Callable[[], None], *, complete: bool) -> None:
+    def __init__(
+        self, database: Database, superseded: Superseded, check: Callable[[], None], *, complete: bool
+    ) -> None:
         """`check` raises if the purge must end: the storage is closing, or has a corrupt file."""
         self._database = database
+        self._superseded = superseded
         self._check = check
         self._complete = complete
 
@@ -88,28 +124,32 @@ class Purge:
         if not due:
             return False
         logs = self._files("*.log")
-        self._flush()
-        for role in due:
-            self._merge_levels(role)
+        self._merge(due)
         if keys.EVENTS in due:
             self._collect_blobs()
         if self._complete:
             self._await_deletion(logs | self._files("*.sst") | self._files("*.blob"))
         return keys.EVENTS in due
 
-    def _has_tombstones(self, role: str, *, many: bool = False) -> bool:
-        """Whether a family's tombstones are worth a merge or, with `many`, a rewrite of all its tables."""
-        family = self._database.families[role]
-        values, tombstones, _ = count_keys(family) or (0, 0, 0)
-        for table in ("active-mem-table", "imm-mem-tables"):
-            deletes = _property(family, f"num-deletes-{table}")
-            values += _property(family, f"num-entries-{table}") - deletes
-            tombstones += deletes
-        if self._complete and role == keys.TAGS:  # a tombstone's key can hold the digest of a label
+    def _has_tombstones(self, role: str) -> bool:
+        """Whether a family's tombstones are worth a merge."""
+        tombstones = self._superseded.tombstones(role)
+        if self._complete or (role != keys.IDS and tombstones >= TOMBSTONES_MAX):
             return tombstones > 0
-        if not many and (self._complete or (role != keys.IDS and tombstones >= TOMBSTONES_MAX)):
-            return tombstones > 0
+        return self._are_many(role, tombstones)
+
+    def _are_many(self, role: str, tombstones: int) -> bool:
+        """Whether so many tombstones are worth a rewrite of all tables of a family."""
+        values = _property(self._database.families[role], "estimate-num-keys") + tombstones
         return tombstones >= max(TOMBSTONES_MIN, WORTHWHILE * values)
+
+    def _merge(self, roles: Sequence[str]) -> None:
+        with self._superseded.merging(roles) as extents:
+            self._flush()
+            for role, extent in extents.items():
+                if extent.prefixes:
+                    self._merge_levels(role, extent)
+        self._database.delete_obsolete_files()
 
     def _flush(self) -> None:
         families = [self._database.db, *self._database.families.values()]
@@ -118,7 +158,7 @@ class Purge:
             self._check()
             family.flush(wait=True)
 
-    def _merge_levels(self, role: str) -> None:
+    def _merge_levels(self, role: str, extent: Extent) -> None:
         family = self._database.families[role]
         level0 = _LEVEL0_MIB.search(family.property_value("rocksdb.levelstats") or "")
         largest_job = (int(level0[1]) << 20 if level0 else 0) + _BASE_LEVEL_BYTES
@@ -127,9 +167,12 @@ class Purge:
         if is_short:  # a job frees its input only at its end
             family.set_options({"max_compaction_bytes": str(max(_JOB_BYTES_MIN, free // 4))})
         try:
-            self._compact(family, BottommostLevelCompaction.skip())
-            if self._has_tombstones(role, many=True):  # a table that overlaps no other is only moved
-                self._compact(family, BottommostLevelCompaction.force_optimized())
+            # A table that overlaps no other is only moved, with its tombstones, unless that is forced.
+            if EVERYTHING in extent.prefixes:  # in `tags`, a tombstone's key can hold the digest of a label
+                self._compact(family, forced=role == keys.TAGS or self._are_many(role, extent.tombstones))
+            else:
+                for begin, end in ranges_to_compact(extent.prefixes, tables_of(self._database, family)):
+                    self._compact(family, begin, end, forced=extent.tombstones > 0)
         finally:
             if is_short:
                 family.set_options({"max_compaction_bytes": str(COMPACTION_BYTES_MAX)})
@@ -140,6 +183,10 @@ class Purge:
         if not self._complete:
             files = files[: worthwhile_files(files[: unshared(files)], _table_bytes(database.events))]
         wanted = {file.path for file in files if file.garbage}  # later garbage must not prolong the purge
+        if self._complete and is_cheaper_to_move(
+            files, _table_bytes(database.events), free_bytes(database.path)
+        ):
+            self._empty([file for file in files if file.garbage])
         oldest = None
         while True:
             files = database.blob_files()
@@ -153,15 +200,28 @@ class Purge:
                 raise Overloaded(f"a compaction did not collect {oldest.name}; the purge will be repeated")
             oldest = files[0].path
             with collecting(database, count, len(files)):
-                self._compact(database.events, BottommostLevelCompaction.force_optimized())
+                self._compact(database.events, forced=True)
 
-    def _compact(self, family: Rdict, bottom: BottommostLevelCompaction) -> None:
+    def _empty(self, files: Sequence[BlobFile]) -> None:
+        for file in files:
+            for group in in_groups(live_blobs(self._database, file, self._check)):
+                self._check()
+                self._need(_BASE_LEVEL_BYTES // 2)
+                self._superseded.write_again([blob.key for blob in group])
+                if _property(self._database.events, "num-immutable-mem-table") > 1:
+                    self._flush()  # appends are refused if the flushes fall behind
+        self._merge([keys.EVENTS])
+
+    def _compact(
+        self, family: Rdict, begin: bytes | None = None, end: bytes | None = None, *, forced: bool
+    ) -> None:
         """rocksdict discards the result of a compaction, so a failure shows only in a counter."""
         self._check()
         errors = _property(self._database.db, "background-errors")
         options = CompactOptions()
+        bottom = BottommostLevelCompaction.force_optimized() if forced else BottommostLevelCompaction.skip()
         options.set_bottommost_level_compaction(bottom)
-        family.compact_range(None, None, options)
+        family.compact_range(begin, end, options)
         self._check()
         if _property(self._database.db, "background-errors") > errors:
             raise StorageFault(f"a compaction failed; {self._database.path / 'LOG'} has the reason")

@@ -65,12 +65,12 @@ def merge_small_files(database: Database) -> None:
     blobs = database.blob_files()
     small_blobs = sum(file.size < SMALL_BYTES for file in blobs)
     # RocksDB collects only the oldest blob files, so it must copy all of them to reach the small ones.
-    table_bytes = sum(table.size for table in _tables(database, database.events))
+    table_bytes = sum(table.size for table in tables_of(database, database.events))
     if is_worthwhile(small_blobs, table_bytes + sum(file.size for file in blobs)):
         with collecting(database, len(blobs), len(blobs)):
             _compact(database.events, None, None)
     for family in database.families.values():
-        for first, last in ranges_to_merge(_tables(database, family)):
+        for first, last in ranges_to_merge(tables_of(database, family)):
             _compact(family, first, last)
 
 
@@ -79,7 +79,7 @@ def _stored_bytes(database: Database) -> int:
     return tables + sum(file.size for file in database.blob_files())
 
 
-def _tables(database: Database, family: Rdict) -> list[Table]:
+def tables_of(database: Database, family: Rdict) -> list[Table]:
     """rocksdict lists the tables of all families together, so a property tells which are this one's."""
     numbers = _TABLE_NUMBER.findall(family.property_value("rocksdb.sstables") or "")
     names = {f"/{int(number):06}.sst" for number in numbers}

@@ -80,6 +80,7 @@ from allsource.storage.rocksdb.purge import Purge
 from allsource.storage.rocksdb.reclaim import Reclaimer
 from allsource.storage.rocksdb.repair import Damage, indexes_to_rebuild, rebuild_indexes
 from allsource.storage.rocksdb.small_files import merge_small_files
+from allsource.storage.rocksdb.superseded import NotingBatch, Superseded
 from allsource.storage.rocksdb.wal import Padding
 
 FSYNC = "fsync"
@@ -133,7 +134,7 @@ class RocksStorage:
         self._closed = False
         self._directory = directory
         self._disk_free_bytes_min = disk_free_bytes_min
-        self._checkpointing, self._syncing_meta = Lock(), Lock()
+        self._checkpointing, self._syncing_meta, self._writing = Lock(), Lock(), Lock()
         self._damage: Damage | None = None
         self._reclaimer: Reclaimer | None = None
         self._defers_indexing = False
@@ -150,6 +151,7 @@ class RocksStorage:
         self._padding = Padding(self._database.path)
         self._pressure = Pressure(self._database, disk_free_bytes_min)
         if not read_only:
+            self._superseded = Superseded(self._database, self._commit, self.sync)
             self._damage = Damage(self._database, directory, self, self.partition_count + 1)
             self._pressure.uncompacted = self._damage.families
             self._reclaimer = Reclaimer(self._database, self._damage)
@@ -258,7 +260,8 @@ class RocksStorage:
     def write(self, writes: Sequence[PartitionWrite]) -> None:
         if self._fault is not None:
             raise self._fault
-        builder = BatchBuilder(self._database, self._heads, self._tail)
+        noting = self._batch_if_truncating(writes)
+        builder = BatchBuilder(self._database, self._heads, self._tail, noting)
         if self._backlog.labels:
             cuts = [(w.partition, w.truncate_from) for w in writes if w.truncate_from is not None]
             self._backlog.finish(
@@ -272,7 +275,10 @@ class RocksStorage:
         self._raise_format(builder)
         if builder.unindexed:
             self._directory.note_backlog(has_backlog=True)
-        self._commit(builder.batch)
+        if noting is None:
+            self._commit(builder.batch)
+        else:
+            self._superseded.commit(noting)
         self._tails.update(builder.tails)
         if truncated:
             self._forget_truncated(writes)
@@ -309,6 +315,13 @@ class RocksStorage:
             self._directory.raise_format(has_format_5=True)
             self.has_format_5 = True
 
+    def _batch_if_truncating(self, writes: Sequence[PartitionWrite]) -> NotingBatch | None:
+        """A truncated entry can hold a copy of data that is erased later."""
+        for write in writes:
+            if write.truncate_from is not None:
+                return NotingBatch(self._database, self._database.batch())
+        return None
+
     def _forget_truncated(self, writes: Sequence[PartitionWrite]) -> None:
         self._heads.clear()
         self._last_read.clear()
@@ -343,12 +356,13 @@ class RocksStorage:
                 old.partition == partition and any(e.first_index <= old.index <= e.index for e in entries)
             )
         )
-        builder = BatchBuilder(self._database, self._heads, self._tail, dropping(self._database, (), meta))
+        batch = NotingBatch(self._database, dropping(self._database, (), meta))
+        builder = BatchBuilder(self._database, self._heads, self._tail, batch)
         for entry in entries:
             builder.replace(entry, self.pacer)
         if entries:
             self._allow_deletions()
-        self._commit(builder.batch)
+        self._superseded.commit(batch)
         self._heads.drop(builder.heads)
         if entries:
             self.pacer.forget(partition, min(e.first_index for e in entries), max(e.index for e in entries))
@@ -368,7 +382,8 @@ class RocksStorage:
 
         def task() -> None:
             removed = self._removed_bytes
-            if Purge(self._database, reclaimer.check, complete=complete).run(removed - self._purged_bytes):
+            purge = Purge(self._database, self._superseded, reclaimer.check, complete=complete)
+            if purge.run(removed - self._purged_bytes):
                 self._purged_bytes = removed
 
         reclaimer.run(task)
@@ -380,21 +395,24 @@ class RocksStorage:
 
     def _commit(self, batch: Batch) -> None:
         size = batch.size_in_bytes()
-        try:
-            self._database.write(batch)
-        except Exception as error:
-            if means_full(error):  # RocksDB now rejects all writes, and this one may be partial
-                self._fault = disk_ran_full(self.path)
-                raise self._fault from error
-            raise
-        if self._fsync:
-            self._padding.wrote(size)
+        with self._writing:  # a purge writes from its own thread
+            try:
+                self._database.write(batch)
+            except Exception as error:
+                if means_full(error):  # RocksDB now rejects all writes, and this one may be partial
+                    self._fault = disk_ran_full(self.path)
+                    raise self._fault from error
+                raise
+            if self._fsync:
+                self._padding.wrote(size)
 
     @named_faults
     def drop(self, *partitions: int, meta: Mapping[str, bytes] | None = None) -> None:
         if self._fault is not None:
             raise self._fault
-        self._commit(dropping(self._database, partitions, meta or {}))
+        batch = NotingBatch(self._database, dropping(self._database, partitions, meta or {}))
+        batch.note_dropped(partitions)
+        self._superseded.commit(batch)
         self._backlog.forget(partitions)
         for partition in partitions:
             self._tails[partition] = Tail()
@@ -1009,8 +1027,8 @@ class RocksStorage:
     def _finish_writing(self) -> None:
         if self._defers_indexing and self._directory.format.has_backlog:
             self._clear_backlog()
-        else:
-            self._sync()
+        self._superseded.close()
+        self._sync()
 
     @named_faults  # while the directory is still claimed, so that corruption can be recorded in it
     def _close_database(self) -> None:

@@ -223,7 +223,7 @@ _WRITE_BYTES_MAX = BLOCK_BYTES // 2
 
 class Padding:
     """Fills the newest log file with zeros to the end of its current block, which makes most syncs cheaper.
-    Call it from the writing thread.
+    Call it while no other thread writes.
 
     To sync a file that has grown, the file system must also write its size and its new extents. To sync
     bytes that replace zeros, it writes only those. RocksDB writes at its own offset, so its next records

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import shutil
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
 from pathlib import Path
 from threading import Event
 
@@ -12,11 +14,13 @@ from allsource.storage.model.appends.append import AppendRequest, append_part
 from allsource.storage.model.deletion import deletions
 from allsource.storage.model.errors import Corrupt, DiskFull, Overloaded, StorageFault
 from allsource.storage.model.events import BINARY, NewEvent
-from allsource.storage.rocksdb import purge
+from allsource.storage.model.log import HardState, PartitionWrite
+from allsource.storage.rocksdb import keys, purge, superseded
 from allsource.storage.rocksdb.contiguity import count_keys
 from allsource.storage.rocksdb.database import BlobFile
 from allsource.storage.rocksdb.storage import claim_and_open
-from tests.storage.contract import PARTITIONS
+from tests.seeds import draw_seed
+from tests.storage.contract import PARTITIONS, P
 from tests.storage.scavenge_contract import ALWAYS, NEVER, A, B, Writer, check_lookups
 
 SMALL, LARGE = 200, 20_000
@@ -161,3 +165,156 @@ def test_closing_ends_a_purge_and_releases_the_database(writer, monkeypatch):
         assert isinstance(purging.exception(60), StorageFault)
     writer.storage = opened(writer.storage.path)
     assert writer.stored() == writer.live()
+
+
+def reopen(writer):
+    writer.storage.close()
+    writer.storage = opened(writer.storage.path)
+
+
+def spread(writer, count, size):
+    """Store `count` files, each with an event of both streams. Returns the samples of `A` and `B`."""
+    samples = []
+    for _ in range(count):
+        samples.append((append(writer, A, size), append(writer, B, size)))
+        writer.storage._database.events.flush()
+        writer.storage._database.events.compact_range(None, None)
+    return [a for a, _ in samples], [b for _, b in samples]
+
+
+def erase(writer, *versions):
+    writer.remove(deletions.erasure(A, versions))
+    writer.scavenge(NEVER)
+
+
+def data_files(writer):
+    database = writer.storage._database
+    return {*purge.tables_of(database, database.events), *(file.path for file in database.blob_files())}
+
+
+@pytest.mark.parametrize("size", [3000, LARGE])
+def test_a_purge_rewrites_no_more_files_in_a_larger_store(tmp_path, size):
+    def rewritten(count):
+        writer = Writer(opened(tmp_path / str(count)))
+        samples, _ = spread(writer, count, size)
+        before = data_files(writer)
+        erase(writer, count - 1)
+        reopen(writer)
+        with closing(writer.storage):
+            writer.storage.purge()
+            after = data_files(writer)
+            writer.storage.purge()
+            assert data_files(writer) == after
+            assert found(writer, samples) == [*samples[:-2], samples[-1]]
+            return len(before - after)
+
+    assert rewritten(24) == rewritten(6)
+
+
+def test_only_ranges_with_many_tables_between_them_are_compacted_apart():
+    tables = [purge.Table(bytes([0, at]), bytes([0, at, 9]), 1) for at in range(100)]
+    prefixes = [b"\0\x01\xff", b"\0\x03", b"\0\x03\x01", b"\0\x50\xff"]
+    assert purge.ranges_to_compact(prefixes, tables) == [
+        (b"\0\x01\xff", b"\0\x04"),
+        (b"\0\x50\xff", b"\0\x51"),
+    ]
+
+
+def copy_as_killed(source, target):
+    """Copy the files as they are at one instant."""
+
+    def listing():
+        return {path: path.stat().st_size for path in source.rglob("*")}
+
+    while True:
+        shutil.rmtree(target, ignore_errors=True)
+        with suppress(FileNotFoundError, shutil.Error):
+            before = listing()
+            shutil.copytree(source, target)
+            if listing() == before:
+                return target
+
+
+@pytest.mark.long
+def test_erased_data_leaves_all_files_after_a_kill_at_any_step(writer, tmp_path, monkeypatch):
+    seed = draw_seed()
+    writer.random.seed(seed)
+    monkeypatch.setattr(superseded, "PREFIXES_MAX", writer.random.choice((2, 1024)))
+    (small, kept), (large, also_kept) = spread(writer, 3, SMALL), spread(writer, 6, LARGE)
+    reopen(writer)  # the stored record is now outdated by what follows
+    versions = writer.random.randint(1, 3), writer.random.randint(7, 9)
+    erased = [[*small, *large][version - 1] for version in versions]
+    kept += [sample for sample in (*small, *large, *also_kept) if sample not in erased]
+    erase(writer, *versions)
+    storage, copies = writer.storage, {}
+
+    def kill():
+        state = storage._database.db.latest_sequence_number(), frozenset(data_files(writer))
+        if state not in copies:
+            copies[state] = copy_as_killed(storage.path, tmp_path / f"killed-{len(copies)}")
+
+    monkeypatch.setattr(storage._reclaimer, "check", kill)
+    storage.purge()
+    assert found(writer, erased + kept) == kept
+    assert len(copies) >= 5
+    for path in copies.values():
+        writer.storage.close()
+        writer.storage = opened(path)
+        if writer.random.random() < 0.5:
+            reopen(writer)
+        writer.storage.purge()
+        assert found(writer, erased + kept) == kept
+        assert writer.stored() == writer.live()
+
+
+@pytest.mark.parametrize("failing", [1, 2])
+def test_the_next_purge_finishes_one_that_failed(writer, monkeypatch, failing):
+    samples, _ = spread(writer, 6, LARGE)
+    erase(writer, 5)
+    merges, merge, oldest = [], purge.Purge._merge_levels, writer.storage._database.blob_files()[0]
+
+    def fail(*given):
+        merges.append(1)
+        if len(merges) == failing:
+            raise DiskFull("no space")
+        merge(*given)
+
+    monkeypatch.setattr(purge.Purge, "_merge_levels", fail)
+    with pytest.raises(DiskFull):
+        writer.storage.purge()
+    writer.storage.purge()
+    assert not found(writer, [samples[4]])
+    assert oldest.path.exists()
+
+
+@pytest.mark.parametrize("removal", ["truncation", "drop", "deletion"])
+def test_a_purge_removes_the_values_and_tombstones_of_every_removal(writer, monkeypatch, removal):
+    samples, _ = spread(writer, 4, SMALL)
+    writer.write(writer.request(A, labels=("customer:1",)))
+    storage = writer.storage
+    if removal == "truncation":
+        storage.write([PartitionWrite(P, HardState(2), 1, [])])
+    elif removal == "drop":
+        monkeypatch.setattr(storage._reclaimer, "dropped", lambda _: None)
+        storage.drop(P)
+    else:
+        for stream in (A, B):
+            writer.remove(deletions.deletion(stream))
+        writer.scavenge(ALWAYS)
+    storage.purge()
+    assert not found(writer, samples)
+    assert not any(count_keys(storage._database.families[role]).tombstones for role in keys.BY_PARTITION)
+
+
+def test_moving_an_entry_does_not_undo_a_concurrent_erasure(writer, monkeypatch):
+    sample, put = append(writer, A, LARGE), superseded.NotingBatch.put
+
+    def erase_first(*given):
+        monkeypatch.setattr(superseded.NotingBatch, "put", put)
+        erase(writer, 1)
+        put(*given)
+
+    monkeypatch.setattr(superseded.NotingBatch, "put", erase_first)
+    writer.storage._superseded.write_again([keys.entry_key(P, 1)])
+    writer.storage.purge()
+    assert not found(writer, [sample])
