@@ -17,6 +17,9 @@ own cursor (`ScavengeProgress`):
    timers leaves an empty timer record. That stays as long as the deletion record, because a backup may
    still hold the cancelled timers.
 
+Pruning finds the moves in a long stretch of the log through the index of marks. It reads the entries of a
+stretch that is short, or has nearly as many marks as entries.
+
 The first two passes stop before a record that waits for a backup (rule 117). The later records that do not
 wait are cleared ahead of the cursor, so that erasures and retention still take effect.
 
@@ -80,6 +83,7 @@ from allsource.storage.model.partition import (
 from allsource.storage.model.stream_names.groups import sets_position
 from allsource.storage.model.timer_state.timer_records import (
     COUNT_MARK,
+    QUEUE_MARKS,
     STREAM_MARKS,
     may_be_timer_id,
     stream_mark,
@@ -89,6 +93,13 @@ from allsource.storage.model.timer_state.timer_records import (
 STEP_BYTES = 32 << 10
 """The approximate memory of the entries that one step examines."""
 _UNPRUNED = (DELETION_MARKS, ARCHIVE_MARKS, KEPT_IDS_MARK)
+_NOT_LISTED = (*_UNPRUNED, STREAM_MARKS, QUEUE_MARKS)
+"""The prefixes of the marks that the third pass skips."""
+STRETCH_MIN = 256
+"""Pruning reads a shorter stretch of the log."""
+MARKS_MAX = 20_000
+"""It also reads the log of a partition with more marks, because each run would look up all of them."""
+_NAMES_AT_ONCE = 128
 _RECORDS_AT_ONCE = 32
 _SLICES_AT_ONCE = 256
 _INDEXES_MAX = 100_000
@@ -105,6 +116,8 @@ class ScavengeStore(RetentionLog, Protocol):
     def load(self, partition: int) -> PartitionState: ...
 
     def rewrite(self, partition: int, entries: Sequence[Entry], meta: Mapping[str, bytes]) -> None: ...
+
+    def mark_names(self, partition: int, prefix: str, after: str, limit: int) -> list[str]: ...
 
     def get_meta(self, key: str) -> bytes | None: ...
 
@@ -439,6 +452,80 @@ class Scavenge:
     def _prune(self, cursor: str) -> Iterator[None]:
         """Run a pruning pass. `cursor` is its field in `ScavengeProgress`: `pruned` for marks, or
         `timers`."""
+        if (yield from self._prune_by_index(cursor)) < self._prune_entries_max:
+            yield from self._prune_by_log(cursor)
+        else:
+            self.has_more = True
+
+    def _prune_by_index(self, cursor: str) -> Generator[None, None, int]:
+        """Advance a pruning pass for as long as the index is cheaper than the log. Returns the number of
+        entries that it has examined."""
+        pruned = self._pruned
+        end = yield from self._end_of_stretch(pruned[cursor], self._until_us[cursor])
+        names = yield from self._names_to_prune(cursor, min(MARKS_MAX, (end - pruned[cursor]) // 2))
+        if names is None:
+            return 0
+        examined, length = 0, max(STRETCH_MIN, 2 * len(names))
+        while length and pruned[cursor] < end and examined < self._prune_entries_max:
+            last = min(end, pruned[cursor] + length)
+            indexes = yield from self._superseded_by(names, pruned[cursor], last)
+            if indexes is None:
+                length //= 4
+                continue
+            pruned[cursor] = last
+            yield from self._rewrite(indexes)
+            self._save(self.progress._replace(**{cursor: last}))
+            examined += len(indexes)
+            length *= 2
+        return examined
+
+    def _end_of_stretch(self, after: int, until_us: int) -> Generator[None, None, int]:
+        """The last index that is dated `until_us` or earlier, or `after` if it is within `STRETCH_MIN`."""
+        low, high, probe = after, self._bound, after + STRETCH_MIN
+        while low < probe <= high:
+            if (yield from self._read(self._entry, probe)).timestamp_us <= until_us:
+                low = probe
+            else:
+                high = probe - 1 if low > after else after
+            probe = (low + high + 1) // 2
+            yield
+        return low
+
+    def _names_to_prune(self, cursor: str, limit: int) -> Generator[None, None, list[str] | None]:
+        """The marks that a pass prunes; None unless they are fewer than `limit`."""
+        prefix, skipped = (STREAM_MARKS, ()) if cursor == "timers" else ("", _NOT_LISTED)
+        names, after = list[str](), ""
+        while len(names) < limit:
+            page = yield from self._read(
+                self._store.mark_names, self._partition, prefix, after, _NAMES_AT_ONCE
+            )
+            if not page:
+                return names
+            names += [name for name in page if not name.startswith(skipped)]
+            after = max([page[-1], *(f"{each}\U0010ffff" for each in skipped if page[-1].startswith(each))])
+            yield
+        return None
+
+    def _superseded_by(
+        self, names: Iterable[str], after: int, last: int
+    ) -> Generator[None, None, set[int] | None]:
+        """The indexes of the entries whose moves may be superseded by those after `after` and up to
+        `last`; None if they are too many."""
+        indexes: set[int] = set()
+        for name in names:
+            move = yield from self._read(self._mark, name, last)
+            while move and move.index > after:
+                if move.ordinal:  # an earlier append of its entry may have moved the mark too
+                    indexes.add(move.index)
+                if move := (yield from self._read(self._mark, name, move.index - 1)):
+                    indexes.add(move.index)
+                if len(indexes) > _INDEXES_MAX:
+                    return None
+                yield
+            yield
+        return indexes
+
+    def _prune_by_log(self, cursor: str) -> Iterator[None]:
         store, partition, pruned = self._store, self._partition, self._pruned
         indexes: set[int] = set()
         examined, is_last, has_more = 0, pruned[cursor] == self._bound, False
