@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Awaitable
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from typing import Any
 
 import click
+from aiohttp import ClientTimeout
 
 from allsource.cli.admin import AdminClient, AdminError
 from allsource.cli.backup.waiting import Waiting, waiting_deletions
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.loop import run_loop
+from allsource.cli.numbers import duration
 from allsource.cli.options import (
     NOTHING_CHANGED,
     dry_run_option,
@@ -27,8 +30,8 @@ from allsource.storage.model.printable import pluralize
 _PATH = "/v1/scavenge"
 POLL_S = 0.1
 PROGRESS_S = 2.0
-START_TIMEOUT_S = 600.0
-"""A node first applies the retention policies."""
+PROBE_S = 2.0
+"""How often a node is probed while it applies the retention policies, which has no time limit."""
 SILENCE_S = 15.0
 """How long a node that has started its scavenge may fail to respond."""
 ATTEMPTS = 3
@@ -135,6 +138,9 @@ class _Node:
     problems: list[str] = field(default_factory=list)
     request: int = 0
     """The id of this command's request."""
+    is_starting: bool = False
+    most_pending: tuple[int, float] = (0, 0.0)
+    """The most pending deletions that `progress` has seen, and when it first did."""
 
     @property
     def is_finished(self) -> bool:
@@ -153,11 +159,43 @@ class _Node:
             f"{report['removed_bytes'] / 2**20:,.1f}",
         ]
 
+    def progress(self, now_s: float) -> str:
+        """What the node is doing, with an estimate once it has cleared some deletions."""
+        if self.is_starting:
+            return f"{self.id}: applying the retention policies"
+        pending, (most, since_s) = self.report["pending_deletions"], self.most_pending
+        line = (
+            f"{self.id}: {self.report['state']}, {pluralize(pending, 'deletion')} pending,"
+            f" {pluralize(self.report['rewritten_entries'], 'entry', 'entries')} rewritten"
+        )
+        if pending > most:
+            self.most_pending = pending, now_s
+        elif 0 < pending < most and self.report["state"] == "rewriting":
+            line += f", about {duration((now_s - since_s) * pending / (most - pending))} until the purge"
+        return line
+
+    async def _start(self, admin: AdminClient) -> dict[str, Any]:
+        """Request a scavenge, and wait for as long as the node responds to probes."""
+        response = asyncio.create_task(admin.request_json("POST", self.address, _PATH, {}, ClientTimeout()))
+        self.is_starting, heard_at = True, time.monotonic()
+        try:
+            while not (await asyncio.wait([response], timeout=PROBE_S))[0]:
+                try:
+                    await admin.request_json("GET", self.address, _PATH)
+                    heard_at = time.monotonic()
+                except AdminError:
+                    if not response.done() and time.monotonic() - heard_at > SILENCE_S:
+                        raise
+            return response.result()
+        finally:
+            self.is_starting = False
+            response.cancel()
+
     async def ask(self, admin: AdminClient, *, starts: bool = False) -> str:
         """Fetch the report, or start a scavenge. Returns why that failed, or an empty string."""
         try:
             if starts:
-                self.report = await admin.request_json("POST", self.address, _PATH, {}, START_TIMEOUT_S)
+                self.report = await self._start(admin)
                 self.request = self.report["requested"]
             else:
                 self.report = await admin.request_json("GET", self.address, _PATH)
@@ -215,22 +253,16 @@ async def _scavenge(target: Target, status: ClusterStatus, *, starts: bool, wait
         # The probe keeps a hung node from delaying the others. Each leader applies the retention policies
         # at the first request, so only the second one covers the truncations of all leaders.
         for is_request in (False, *[True] * (starts + waits)):
-            await asyncio.gather(*(node.begin(admin, starts=is_request) for node in nodes))
+            await _with_progress(nodes, [node.begin(admin, starts=is_request) for node in nodes])
         if waits:
-            following = asyncio.gather(*(node.follow(admin) for node in nodes))
-            last_line = ""
-            while not (await asyncio.wait([following], timeout=PROGRESS_S))[0]:
-                if (line := _progress(nodes)) != last_line:
-                    note(last_line := line)
-            await following
+            await _with_progress(nodes, [node.follow(admin) for node in nodes])
     return nodes
 
 
-def _progress(nodes: list[_Node]) -> str:
-    return "; ".join(
-        f"{node.id}: {node.report['state']},"
-        f" {pluralize(node.report['pending_deletions'], 'deletion')} pending,"
-        f" {pluralize(node.report['rewritten_entries'], 'entry', 'entries')} rewritten"
-        for node in nodes
-        if not node.is_finished
-    )
+async def _with_progress(nodes: list[_Node], calls: list[Awaitable[None]]) -> None:
+    running, last_line = asyncio.gather(*calls), ""
+    while not (await asyncio.wait([running], timeout=PROGRESS_S))[0]:
+        busy = [node for node in nodes if node.is_starting or (node.request and not node.is_finished)]
+        if busy and (line := "; ".join(node.progress(time.monotonic()) for node in busy)) != last_line:
+            note(last_line := line)
+    await running

@@ -6,7 +6,8 @@ as that pays. A *complete* purge, which leaves the data in no file, runs at most
 `scavenge.purge_interval`, and for every request of an operator.
 
 A request first asks each partition's leader for its newest deletion record. It is finished when every local
-replica has cleared that record and the files are purged, or when it can name what prevents that.
+replica has cleared that record and the files are purged, or when it can name what prevents that. If
+the node restarts first, the background rounds continue the work, and end it with a complete purge.
 
 Background rounds leave a user's deletions for the next backup (`model.cleanup.backup_wait`).
 
@@ -66,6 +67,7 @@ _PRUNED_PER_ROUND = 20_000
 _PURGE_PAUSE_FACTOR = 4
 """After a background purge, the next one waits this many times as long as it took."""
 _KEY, _ABSENT_KEY = "scavenger", "scavenger-absent"
+_PURGE_DUE_KEY = "scavenger-purge-due"
 
 LIMIT_US = 600_000_000
 REQUESTED_LIMIT_US = 10_000_000
@@ -223,6 +225,8 @@ class Scavenger:
         self._stored = None if stored is None else msgspec.msgpack.decode(stored, type=_DurableState)
         absent = storage.get_meta(_ABSENT_KEY)
         self._absent = _Absent() if absent is None else msgspec.msgpack.decode(absent, type=_Absent)
+        self._is_resuming = bool(storage.get_meta(_PURGE_DUE_KEY))
+        """Whether an earlier process has left a request without its complete purge."""
         self._saving = asyncio.Lock()
         self._newest: dict[int, int | str] = {}
         """By partition, the result of `_newest_record` for the newest request."""
@@ -269,9 +273,8 @@ class Scavenger:
                 unapplied.append(f"{problem}: {error.message}")
         self._unapplied = unapplied
         async with self._saving:
-            if self._stored is None:
-                await self._save(_DurableState(), _Absent())
-        self._requested = max(self._requested + 1, self._wall_us())
+            await self._save(self._stored or _DurableState(), self._absent, is_purge_due=True)
+            self._requested = max(self._requested + 1, self._wall_us())
         self._wake()
 
     def report(self) -> dict[str, Any]:
@@ -337,7 +340,7 @@ class Scavenger:
         request, problems, pause_s = self._requested, [], ROUND_S
         try:
             if request > self._finished:
-                problems = [*self._unapplied, *await self._serve()]
+                problems = [*self._unapplied, *await self._serve(request)]
             else:
                 pause_s = await self._background()
         except AllsourceError as error:
@@ -363,17 +366,17 @@ class Scavenger:
             return 0
         stored, began_us = self._stored or _DurableState(), self._steady_us()
         age_ms = abs(self._wall_us() // 1000 - stored.purged_s * 1000)
-        if (
+        if (self._is_resuming and not unfinished) or (
             age_ms >= self._settings.purge_interval_ms
             and await self.background.run(self._cleared) != stored.cleared
         ):
-            await self._purge_completely()
+            await self._purge_completely(self._finished)
         elif self._rewritten_entries != self._purged_entries and began_us >= self._purge_at_us:
             await self._purge(complete=False)
             self._purge_at_us = self._steady_us() + _PURGE_PAUSE_FACTOR * (self._steady_us() - began_us)
         return _POLL_S if unfinished and not self._obstacle() else ROUND_S
 
-    async def _serve(self) -> list[str]:
+    async def _serve(self, request: int) -> list[str]:
         """Carry out a request. Returns what prevents its completion."""
         self._state = "waiting"
         records = await asyncio.gather(*map(self._newest_record, self._partitions))
@@ -400,7 +403,7 @@ class Scavenger:
             self._state = "waiting"
             await asyncio.sleep(_POLL_S)
         obstacle = self._obstacle()
-        await self._purge_completely()
+        await self._purge_completely(request)
         by_reason: dict[str, list[str]] = {}
         for partition, why in sorted(left.items()):
             by_reason.setdefault(obstacle or why, []).append(str(partition))
@@ -539,16 +542,25 @@ class Scavenger:
         await asyncio.to_thread(self._storage.purge, complete=complete)
         self._purged_entries = entries
 
-    async def _purge_completely(self) -> None:
+    async def _purge_completely(self, request: int) -> None:
+        """`request` is the newest one that needs no further purge afterwards."""
         cleared, began_s = await self.background.run(self._cleared), self._wall_us() // 1_000_000
         absent = _Absent(self._map_version(), tuple(p for p in self._partitions if p not in self._kept))
         await self._purge(complete=True)
         async with self._saving:
-            await self._save(_DurableState(began_s, cleared, self._wall_us() // 1_000_000), absent)
+            stored = _DurableState(began_s, cleared, self._wall_us() // 1_000_000)
+            await self._save(stored, absent, is_purge_due=self._requested > request)
+        self._is_resuming = False
 
-    async def _save(self, stored: _DurableState, absent: _Absent) -> None:
+    async def _save(self, stored: _DurableState, absent: _Absent, *, is_purge_due: bool) -> None:
         encode = msgspec.msgpack.encode
-        self._storage.stage_meta({_KEY: encode(stored), _ABSENT_KEY: encode(absent)})
+        self._storage.stage_meta(
+            {
+                _KEY: encode(stored),
+                _ABSENT_KEY: encode(absent),
+                _PURGE_DUE_KEY: b"1" if is_purge_due else b"",
+            }
+        )
         await asyncio.to_thread(self._storage.sync_meta)
         self._stored, self._absent = stored, absent
 

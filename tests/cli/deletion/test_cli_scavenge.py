@@ -24,8 +24,9 @@ from allsource.cluster.membership.changes import apply, founding_map, members_of
 from allsource.cluster.membership.cluster_map import MemberState
 from allsource.config.load import load_settings
 from allsource.config.schema import NodeSettings
+from allsource.node.checkpoints import ScavengeControl
 from allsource.node.replica.scavenger import Scavenger
-from allsource.storage.model.errors import UpgradeRequired
+from allsource.storage.model.errors import NoOwner, UpgradeRequired
 from allsource.storage.model.events import BINARY
 from tests.node.members import streams_in
 from tests.storage.timer_contract import timer
@@ -249,3 +250,35 @@ async def test_no_copy_is_clean_until_the_ended_timers_before_an_erasure_are_pru
     assert await allsource(nodes, "checkpoint", "monday") == 0
     assert await allsource(nodes, "scavenge", "--wait") == 1
     assert await backup_is_clean()
+
+
+@pytest.mark.parametrize("responds", [True, False])
+async def test_retention_may_take_as_long_as_the_node_responds(nodes, monkeypatch, capsys, responds):
+    for name in ("PROBE_S", "PROGRESS_S", "SILENCE_S"):
+        monkeypatch.setattr(command, name, 0.01)
+    probes, request, report, applied = [], Scavenger.request, ScavengeControl.report, asyncio.Event()
+
+    async def slowly(self):
+        await applied.wait()
+        await request(self)
+
+    async def probed(self):
+        probes.append(1)
+        if len(probes) > 5:
+            if not responds:
+                raise NoOwner("no report")
+            applied.set()
+        return await report(self)
+
+    monkeypatch.setattr(Scavenger, "request", slowly)
+    monkeypatch.setattr(ScavengeControl, "report", probed)
+    assert await allsource(nodes, "scavenge", "--wait") == int(not responds)
+    applied.set()
+    assert "n1: applying the retention policies" in capsys.readouterr().err
+
+
+def test_the_time_left_follows_the_rate_at_which_deletions_are_cleared():
+    node = command._Node("n1", "", {"state": "rewriting", "pending_deletions": 100, "rewritten_entries": 0})
+    assert "about" not in node.progress(5.0)
+    node.report["pending_deletions"] = 75
+    assert "about 30s" in node.progress(15.0)

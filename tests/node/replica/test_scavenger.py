@@ -430,3 +430,41 @@ def test_rounds_do_not_keep_growing_when_work_needs_more_than_the_share(needed, 
         shares.add(percent)
         assert took_us < 60_000_000
     assert (shares != {10}) == lags
+
+
+async def test_a_request_gets_its_complete_purge_after_a_restart(monkeypatch):
+    async with nodes(1) as cluster:
+        await append(cluster)
+        assert await requested(cluster) == []
+        await delete(cluster)
+        await cluster.members["n1"].scavenger.request()
+        cluster.kill("n1")
+        purges = []
+        monkeypatch.setattr(cluster.storages["n1"], "purge", lambda complete: purges.append(complete))
+        cluster.start("n1")
+        await until(lambda: True in purges and not secrets(cluster))
+        await rounds(cluster, monkeypatch)
+        assert purges.count(True) == 1
+
+
+async def test_the_first_scavenge_does_not_read_a_longer_log(monkeypatch):
+    monkeypatch.setattr(model, "STRETCH_MIN", 8)
+
+    async def entries_read(length):
+        async with nodes(1) as cluster:
+            for position in (1, 2, 3):
+                await append(cluster, length // 3)
+                await move(cluster, position)
+            storage, read = cluster.storages["n1"], []
+
+            def counted(method):
+                return lambda *given: (read.extend(entries := method(*given)), entries)[1]
+
+            with monkeypatch.context() as patch:
+                for name in ("entries", "entries_at"):
+                    patch.setattr(storage, name, counted(getattr(storage, name)))
+                assert await requested(cluster) == []
+            assert moves(cluster) == [3]
+            return len(read)
+
+    assert await entries_read(300) < await entries_read(30) + 30
