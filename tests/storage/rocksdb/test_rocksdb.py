@@ -79,12 +79,13 @@ class RocksBackend:
     def crash(self, storage: RocksStorage, random: Random) -> RocksStorage:
         left = next(self._paths)
         copy_while_open(storage, self._path, left)
+        synced = dict(self._synced)  # closing writes and syncs, which the copy does not see
         storage.close()
         newest_flush = _read_manifest(left / "db").newest_flush
         for name, size in wal_sizes(left).items():
             if int(Path(name).stem) < newest_flush:  # a flush in the background has synced the whole file
                 continue
-            end = random.randint(self._synced.get(name, 0), size)
+            end = random.randint(synced.get(name, 0), size)
             os.truncate(left / "db" / name, end)
             os.truncate(left / "db" / name, end + random.choice((0, -end % BLOCK_BYTES)))
         self._path = left
