@@ -25,6 +25,7 @@ from allsource.cli.backup.manifest import (
     Manifest,
     Segment,
     SegmentEncoder,
+    outline,
 )
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.cut import find_cut
@@ -97,11 +98,11 @@ class Nodes:
         return [_PartitionCut(*pair) for pair in zip(cut.indexes, cut.leaders, strict=True)]
 
     async def page(self, node: str, partition: int, first: int, last: int) -> tuple[LogPage, list[Entry]]:
-        """A page and its verified entries. Raises `_NodeFailed`."""
+        """A verified page and its `outline`. Raises `_NodeFailed`."""
         body = await self._request(node, f"/logs/{partition}?from={first}&to={last}")
         try:
             page = msgspec.msgpack.decode(body, type=LogPage)
-            return page, [decode_entry(record) for record in page.records]
+            return page, outline(page.records)
         except (msgspec.DecodeError, Corrupt) as error:
             raise _NodeFailed(f"{node} sent a damaged page of partition {partition}: {error}") from None
 
@@ -228,7 +229,8 @@ class LogCopier:
                 positions = new[-1].next_position - end.next_position
                 self._progress(positions, self._indexes_read / self._indexes_wanted)
                 end = LogEnd.at(new[-1], _history_of(page, new[-1].index))
-                if buffer.add(new, _cleared_before(page, new)):
+                records = [new[0].record, *page.records[1:]]  # a first gap may have been shortened
+                if buffer.add(records, new, _cleared_before(page)):
                     rewritten_as_of = max(rewritten_as_of, page.rewritten_as_of, end.index)
             is_at_cut = end.index >= last
             if buffer.size and (is_at_cut or buffer.size >= SEGMENT_BYTES):
@@ -259,17 +261,17 @@ class LogCopier:
             await asyncio.shield(self._saving)
 
 
-def _cleared_before(page: LogPage, entries: list[Entry]) -> Moment:
-    """These entries of the page hold no data that was deleted before the result."""
+def _cleared_before(page: LogPage) -> Moment:
+    """The page holds no data that was deleted before the result."""
     # A node that `keeps_errors`, as in release 0.4, leaves errors that quote deleted events (rule 107).
-    return LOG_START if page.keeps_errors and _has_stored_errors(entries) else Moment(*page.cleared_before)
+    return LOG_START if page.keeps_errors and _has_stored_errors(page) else Moment(*page.cleared_before)
 
 
-def _has_stored_errors(entries: list[Entry]) -> bool:
-    """Whether a consumer group has stored the text of an error in these entries."""
+def _has_stored_errors(page: LogPage) -> bool:
+    """Whether a consumer group has stored the text of an error in this page."""
     return any(
         error_in(event.type, event.data)
-        for entry in entries
+        for entry in map(decode_entry, page.records)
         for located in entry.located_parts()
         if located.part.stream.startswith(GROUPS)
         for event in entry.events_of(located)
@@ -282,7 +284,7 @@ def _history_of(page: LogPage, index: int) -> int:
 
 
 def _continuation(end: LogEnd, page: LogPage, entries: list[Entry]) -> list[Entry] | None:
-    """The page's entries as they follow a log with this end. None if the node has another history."""
+    """The page's outline as it follows a log with this end. None if the node has another history."""
     history = _history_of(page, end.index)
     if end.index and (page.previous_term, history) != (end.term, end.history):
         return None
@@ -292,4 +294,4 @@ def _continuation(end: LogEnd, page: LogPage, entries: list[Entry]) -> list[Entr
         if not gap.first_position <= end.next_position <= gap.next_position:
             return None
         entries = [make_gap(gap, end.index + 1, end.next_position), *rest]
-    return entries if end.is_followed_by(entries) else None
+    return entries if end.is_followed_by(entries[:1]) else None

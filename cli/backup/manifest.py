@@ -17,10 +17,12 @@ from hashlib import sha256
 import msgspec
 
 from allsource.cluster.membership.replica_names import generation_of
+from allsource.storage import kernels
+from allsource.storage.model import checksum
 from allsource.storage.model.entry import CONFIG, GAP, Configuration, Entry, decode_entry, with_deletions
 from allsource.storage.model.errors import Corrupt, StorageFault
 from allsource.storage.model.partition import DELETION_MARKS
-from allsource.storage.model.recovery.restore_point import Moment, PeriodAhead, periods_ahead
+from allsource.storage.model.recovery.restore_point import AHEAD_MARKS, Moment, PeriodAhead, periods_ahead
 from allsource.storage.model.times import as_microseconds, read_time
 
 FORMAT = 1
@@ -29,6 +31,7 @@ ID = r"[0-9]{8}-[0-9a-f]{8}"
 LOG_START = Moment(0, 0)
 """Precedes every entry."""
 _LENGTH = struct.Struct(">I")
+_RUN_RECORDS = 64
 
 
 class LogEnd(msgspec.Struct, frozen=True):
@@ -229,6 +232,23 @@ def _digest(form: int, body: bytes) -> str:
     return sha256(b"%d\n%b" % (form, body)).hexdigest()
 
 
+def outline(records: Sequence[bytes]) -> list[Entry]:
+    """Verify consecutive records, and decode at least the first, the last, and those that a `Segment`
+    describes. Raises `Corrupt`."""
+    entries: list[Entry] = []
+    for at in range(0, len(records), _RUN_RECORDS):
+        run = tuple(records[at : at + _RUN_RECORDS])
+        is_plain = len(run) > 2 and kernels.are_plain(
+            run, AHEAD_MARKS.encode(), checksum.crc32, decode_entry
+        )
+        new = list(map(decode_entry, (run[0], run[-1]) if is_plain else run))
+        previous, *following = entries[-1:] + (new[:1] if is_plain else new)
+        if not LogEnd.at(previous).is_followed_by(following):
+            raise Corrupt(f"the log records after index {previous.index} are not consecutive")
+        entries += new
+    return entries
+
+
 class SegmentEncoder:
     """Builds a segment file from consecutive entries. It keeps only their bytes."""
 
@@ -240,12 +260,12 @@ class SegmentEncoder:
         self._cleared: list[Moment] = []
         self._ahead: list[PeriodAhead] = []
 
-    def add(self, entries: Sequence[Entry], cleared_before: Moment) -> bool:
-        """Add entries that hold no data which was deleted before that moment. Returns whether one of them
-        `may_be_rewritten`."""
+    def add(self, records: Sequence[bytes], entries: Sequence[Entry], cleared_before: Moment) -> bool:
+        """Add records, of which `entries` is the `outline`. They hold no data that was deleted before that
+        moment. Returns whether one of them `may_be_rewritten`."""
         if not self._pieces:
             self._partition, self._first = entries[0].partition, entries[0].first_index
-        self._pieces.append(b"".join([_LENGTH.pack(len(each.record)) + each.record for each in entries]))
+        self._pieces.append(b"".join([_LENGTH.pack(len(record)) + record for record in records]))
         self.size += len(self._pieces[-1])
         self._cleared.append(cleared_before)
         self._ahead += periods_ahead(entries)

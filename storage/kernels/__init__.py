@@ -44,6 +44,7 @@ IS_NATIVE = _module is not twins
 if TYPE_CHECKING:
     from allsource.storage.kernels.twins import all_distinct as all_distinct
     from allsource.storage.kernels.twins import all_json as all_json
+    from allsource.storage.kernels.twins import are_plain as are_plain
     from allsource.storage.kernels.twins import decode_record as decode_record
     from allsource.storage.kernels.twins import derive_ids as derive_ids
     from allsource.storage.kernels.twins import distinct_strings as distinct_strings
@@ -56,4 +57,4 @@ else:
     all_distinct, all_json, events_of = _module.all_distinct, _module.all_json, _module.events_of
     is_json, pack_columns, summarize = _module.is_json, _module.pack_columns, _module.summarize
     derive_ids, distinct_strings = _module.derive_ids, _module.distinct_strings
-    decode_record, page_events = _module.decode_record, _module.page_events
+    are_plain, decode_record, page_events = _module.are_plain, _module.decode_record, _module.page_events

@@ -6,7 +6,7 @@
 
 #include <string.h>
 
-#define INTERFACE 4 /* as in twins.py */
+#define INTERFACE 5 /* as in twins.py */
 
 typedef struct {
     PyObject *twins;
@@ -71,13 +71,14 @@ KERNEL(all_distinct, 1, chunks_all_distinct(arguments, &((State *)PyModule_GetSt
 KERNEL(events_of, 6, chunks_events_of(arguments))
 KERNEL(page_events, 4, chunks_page_events(arguments))
 KERNEL(decode_record, 5, records_decode(arguments))
+KERNEL(are_plain, 4, records_are_plain(arguments))
 
 #define METHOD(name) {#name, (PyCFunction)(void (*)(void))name, METH_FASTCALL, "See its twin in twins.py."}
 
 static PyMethodDef methods[] = {
     METHOD(is_json),   METHOD(all_json),     METHOD(pack_columns), METHOD(distinct_strings), METHOD(derive_ids),
     METHOD(summarize), METHOD(all_distinct), METHOD(events_of),    METHOD(page_events),      METHOD(decode_record),
-    {NULL, NULL, 0, NULL},
+    METHOD(are_plain), {NULL, NULL, 0, NULL},
 };
 
 static int draw_key(HashKey *key) {

@@ -18,7 +18,9 @@ enum { ENTRY, APPEND, PART, LABELLED_PART, CHUNK_HEAD, MARK, CLASSES };
 
 typedef struct {
     Span heads, chunks; /* what is still unread */
-    PyObject *classes, *crc32;
+    PyObject *classes;  /* NULL if the record is only verified: every object is then None */
+    PyObject *crc32;
+    Span unwanted; /* the prefix of the marks that are declined, if `at` is set */
     bool is_whole, has_labels;
     long long events;
 } Reader;
@@ -60,17 +62,31 @@ typedef struct {
 /* It takes over the reference to `value`, which is NULL after a failure. */
 static bool add(Fields *fields, PyObject *value) { return (fields->values[fields->count++] = value) != NULL; }
 
-static bool add_number(Fields *fields, long long number) { return add(fields, PyLong_FromLongLong(number)); }
+static bool add_number(const Reader *reader, Fields *fields, long long number) {
+    return reader->classes == NULL || add(fields, PyLong_FromLongLong(number));
+}
 
 /* An instance of the class if `is_ok`. It releases the fields. */
 static PyObject *make(const Reader *reader, int kind, Fields *fields, bool is_ok) {
-    PyObject **v = fields->values, *made = NULL, *type = PyTuple_GetItem(reader->classes, kind);
-    if (is_ok) made = PyObject_CallFunctionObjArgs(type, v[0], v[1], v[2], v[3], v[4], v[5], v[6], v[7], v[8], NULL);
+    PyObject **v = fields->values, *made = NULL;
+    if (is_ok && reader->classes == NULL) {
+        made = Py_NewRef(Py_None);
+    } else if (is_ok) {
+        PyObject *type = PyTuple_GetItem(reader->classes, kind);
+        made = PyObject_CallFunctionObjArgs(type, v[0], v[1], v[2], v[3], v[4], v[5], v[6], v[7], v[8], NULL);
+    }
     for (int at = 0; at < fields->count; at++) Py_XDECREF(v[at]);
     return made;
 }
 
-static PyObject *text_of(Span text) { return PyUnicode_DecodeUTF8((const char *)text.at, (Py_ssize_t)text.size, NULL); }
+static PyObject *text_of(const Reader *reader, Span text) {
+    if (reader->classes == NULL) {
+        uint8_t bits = 0;
+        for (size_t at = 0; at < text.size; at++) bits |= text.at[at];
+        if (bits < 0x80) return Py_NewRef(Py_None);
+    }
+    return PyUnicode_DecodeUTF8((const char *)text.at, (Py_ssize_t)text.size, NULL);
+}
 
 /* -- the heads */
 
@@ -103,6 +119,10 @@ static PyObject *read_tuple(Reader *reader, size_t least, ReadItem *read_item) {
     Seen seen;
     seen.count = 0;
     if (!take_array(&reader->heads, &count) || count < least || count > reader->heads.size) return NULL;
+    if (reader->classes == NULL) {
+        for (PyObject *item; count > 0 && (item = read_item(reader, &seen)) != NULL; count--) Py_DECREF(item);
+        return count == 0 ? Py_NewRef(Py_None) : NULL;
+    }
     PyObject *items = PyTuple_New((Py_ssize_t)count);
     for (Py_ssize_t at = 0; items != NULL && at < (Py_ssize_t)count; at++) {
         PyObject *item = read_item(reader, &seen);
@@ -114,13 +134,13 @@ static PyObject *read_tuple(Reader *reader, size_t least, ReadItem *read_item) {
 
 static PyObject *read_type(Reader *reader, Seen *Py_UNUSED(seen)) {
     Span type;
-    return take_text(&reader->heads, &type) && type.size >= 1 && type.size <= NAME_BYTES_MAX ? text_of(type) : NULL;
+    return take_text(&reader->heads, &type) && type.size >= 1 && type.size <= NAME_BYTES_MAX ? text_of(reader, type) : NULL;
 }
 
 static PyObject *read_label(Reader *reader, Seen *seen) {
     Span label;
     reader->has_labels = true;
-    return take_text(&reader->heads, &label) && label.size >= 1 && is_new(seen, label) ? text_of(label) : NULL;
+    return take_text(&reader->heads, &label) && label.size >= 1 && is_new(seen, label) ? text_of(reader, label) : NULL;
 }
 
 static PyObject *read_chunk_head(Reader *reader, Seen *Py_UNUSED(seen)) {
@@ -135,8 +155,9 @@ static PyObject *read_chunk_head(Reader *reader, Seen *Py_UNUSED(seen)) {
     }
     reader->events += count;
     Fields fields = {0};
-    bool is_ok = add_number(&fields, count) && add_number(&fields, raw_size) && add_number(&fields, stored_size) &&
-                 add_number(&fields, codec) && add_number(&fields, crc);
+    bool is_ok = add_number(reader, &fields, count) && add_number(reader, &fields, raw_size) &&
+                 add_number(reader, &fields, stored_size) && add_number(reader, &fields, codec) &&
+                 add_number(reader, &fields, crc);
     return make(reader, CHUNK_HEAD, &fields, is_ok);
 }
 
@@ -151,20 +172,25 @@ static PyObject *read_part(Reader *reader, Seen *seen) {
         return NULL;
     }
     Fields fields = {0};
-    bool is_ok = add(&fields, text_of(stream)) && add_number(&fields, version) && add_number(&fields, count) &&
-                 add(&fields, bytes_of(id)) && add_number(&fields, tag_number) &&
+    bool is_ok = add(&fields, text_of(reader, stream)) && add_number(reader, &fields, version) &&
+                 add_number(reader, &fields, count) && add(&fields, bytes_of(id)) && add_number(reader, &fields, tag_number) &&
                  add(&fields, read_tuple(reader, 1, read_type)) && add(&fields, read_tuple(reader, 1, read_chunk_head)) &&
                  reader->events - events_before == count && (length == 7 || add(&fields, read_tuple(reader, 1, read_label)));
     return make(reader, length == 7 ? PART : LABELLED_PART, &fields, is_ok);
+}
+
+static bool has_prefix(Span name, Span prefix) {
+    return prefix.at != NULL && name.size >= prefix.size && memcmp(name.at, prefix.at, prefix.size) == 0;
 }
 
 static PyObject *read_mark(Reader *reader, Seen *seen) {
     long long position, generation;
     Span name;
     Fields fields = {0};
-    bool is_ok = take_struct(reader, 3) && take_name(reader, seen, &name) && take_between(reader, 0, NUMBER_MAX, &position) &&
-                 take_between(reader, 0, NUMBER_MAX, &generation) && add(&fields, text_of(name)) &&
-                 add_number(&fields, position) && add_number(&fields, generation);
+    bool is_ok = take_struct(reader, 3) && take_name(reader, seen, &name) && !has_prefix(name, reader->unwanted) &&
+                 take_between(reader, 0, NUMBER_MAX, &position) && take_between(reader, 0, NUMBER_MAX, &generation) &&
+                 add(&fields, text_of(reader, name)) && add_number(reader, &fields, position) &&
+                 add_number(reader, &fields, generation);
     return make(reader, MARK, &fields, is_ok);
 }
 
@@ -192,24 +218,43 @@ static bool take_header(Span *rest, long long *header) {
     return (header[FORM] == FORMAT || header[FORM] == FORMAT_WITH_LABELS) && header[KIND] == EVENTS && header[FLAGS] == 0;
 }
 
+static PyObject *read_record(Reader *reader, PyObject *bytes, long long *header) {
+    static const int numbers[] = {PARTITION, INDEX, TERM, KIND, POSITION, COUNT, TIMESTAMP}; /* as in `Entry` */
+    Span record;
+    if (!span_of(bytes, &record)) return NULL;
+    reader->chunks = record;
+    bool is_ok = take_header(&reader->chunks, header) &&
+                 take_bytes(&reader->chunks, (size_t)header[HEADS_BYTES], &reader->heads) &&
+                 has_crc(reader, (Span){record.at + 4, HEADER_BYTES - 4 + reader->heads.size}, header[CRC]);
+    Fields fields = {0};
+    for (size_t at = 0; is_ok && at < sizeof numbers / sizeof *numbers; at++) {
+        is_ok = add_number(reader, &fields, header[numbers[at]]);
+    }
+    is_ok = is_ok && add(&fields, read_tuple(reader, 0, read_append)) && add(&fields, Py_NewRef(bytes)) &&
+            reader->heads.size == 0 && reader->chunks.size == 0 && reader->events == header[COUNT] &&
+            reader->has_labels == (header[FORM] == FORMAT_WITH_LABELS);
+    if (!is_ok && PyErr_Occurred() && PyErr_ExceptionMatches(PyExc_UnicodeDecodeError)) PyErr_Clear(); /* the twin reports it */
+    return make(reader, ENTRY, &fields, is_ok);
+}
+
 PyObject *records_decode(PyObject *const *arguments) {
     Reader reader = {.is_whole = arguments[1] != Py_False, .classes = arguments[2], .crc32 = arguments[3]};
     long long header[HEADER_FIELDS] = {0};
-    Span record;
     if (!PyTuple_CheckExact(reader.classes) || PyTuple_Size(reader.classes) != CLASSES) return NULL;
-    if (!span_of(arguments[0], &record)) return NULL;
-    reader.chunks = record;
-    if (!(take_header(&reader.chunks, header) && take_bytes(&reader.chunks, (size_t)header[HEADS_BYTES], &reader.heads) &&
-          has_crc(&reader, (Span){record.at + 4, HEADER_BYTES - 4 + reader.heads.size}, header[CRC]))) {
-        return NULL;
+    return read_record(&reader, arguments[0], header);
+}
+
+PyObject *records_are_plain(PyObject *const *arguments) {
+    long long header[HEADER_FIELDS] = {0};
+    Span unwanted;
+    if (!PyTuple_CheckExact(arguments[0]) || !span_of(arguments[1], &unwanted)) return NULL;
+    for (Py_ssize_t at = 0, count = PyTuple_Size(arguments[0]); at < count; at++) {
+        long long index = header[INDEX] + 1, term = header[TERM], position = header[POSITION] + header[COUNT];
+        Reader reader = {.is_whole = true, .crc32 = arguments[2], .unwanted = unwanted};
+        PyObject *none = read_record(&reader, PyTuple_GetItem(arguments[0], at), header);
+        if (none == NULL) return NULL;
+        Py_DECREF(none);
+        if (at > 0 && (header[INDEX] != index || header[TERM] != term || header[POSITION] != position)) return NULL;
     }
-    Fields fields = {0};
-    bool is_ok = add_number(&fields, header[PARTITION]) && add_number(&fields, header[INDEX]) &&
-                 add_number(&fields, header[TERM]) && add_number(&fields, EVENTS) && add_number(&fields, header[POSITION]) &&
-                 add_number(&fields, header[COUNT]) && add_number(&fields, header[TIMESTAMP]) &&
-                 add(&fields, read_tuple(&reader, 0, read_append)) && add(&fields, Py_NewRef(arguments[0])) &&
-                 reader.heads.size == 0 && reader.chunks.size == 0 && reader.events == header[COUNT] &&
-                 reader.has_labels == (header[FORM] == FORMAT_WITH_LABELS);
-    if (!is_ok && PyErr_Occurred() && PyErr_ExceptionMatches(PyExc_UnicodeDecodeError)) PyErr_Clear(); /* the twin reports it */
-    return make(&reader, ENTRY, &fields, is_ok);
+    return PyBool_FromLong(1);
 }

@@ -1,4 +1,4 @@
-/* The kernel for log records. Its conventions are those of chunks.h. */
+/* The kernels for log records. Their conventions are those of chunks.h. */
 
 #ifndef ALLSOURCE_RECORDS_H
 #define ALLSOURCE_RECORDS_H
@@ -6,5 +6,6 @@
 #include <Python.h>
 
 PyObject *records_decode(PyObject *const *arguments);
+PyObject *records_are_plain(PyObject *const *arguments);
 
 #endif

@@ -16,7 +16,7 @@ from typing import Annotated, Any, TypeVar
 
 import msgspec
 
-INTERFACE = 4
+INTERFACE = 5
 """It rises when a function is added or changed, here and in module.c, so that an older build is ignored."""
 
 ID_BYTES = 16
@@ -29,6 +29,8 @@ PackedEvent = tuple[
 ]
 """The id, type, data, metadata and encoding of an event."""
 _EVENTS_MAX = 256
+_EVENTS_KIND = 1
+"""`storage.model.entry.EVENTS`."""
 _LAST_BYTES = bytes(range(256))
 _Natural = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 _Chunk = tuple[_Natural, _Natural, _Natural, bytes]
@@ -183,6 +185,27 @@ def decode_record(
     """`storage.model.entry.decode_entry`. Its Python code stays beside the format, and is passed as
     `in_python`. The C code needs the classes of the result, and the checksum function."""
     return in_python(record, whole)
+
+
+def are_plain(
+    records: tuple[bytes, ...],
+    prefix: bytes,
+    crc32: Callable[[bytes], int],
+    decode: Callable[[bytes], Any],
+    /,
+) -> bool:
+    """Whether these log records are consecutive entries of one term that hold only appends, without
+    deletions, timers or a mark with this prefix. If so, all are verified. `decode` is `decode_entry`."""
+    expected = None
+    for entry in map(decode, records):
+        if entry.kind != _EVENTS_KIND or entry.needs_deletions:
+            return False
+        if expected not in (None, (entry.index, entry.term, entry.first_position)):
+            return False
+        if any(mark.name.encode().startswith(prefix) for each in entry.appends for mark in each.marks):
+            return False
+        expected = entry.index + 1, entry.term, entry.next_position
+    return True
 
 
 def _decoded(raw: bytes, count: int) -> list[PackedEvent]:

@@ -33,7 +33,7 @@ from allsource.storage.model.timer_state.timer_records import COUNT_MARK, timers
 MARGIN_US = 2_000_000
 """The safety margin for each source of error in a time: clock skew, a follower's lag, and the delay between
 a checkpoint's snapshot and its timestamp."""
-_AHEAD_MARKS = "clock:ahead/"
+AHEAD_MARKS = "clock:ahead/"
 
 
 class Moment(NamedTuple):
@@ -175,7 +175,7 @@ def ahead_mark(newest_us: int, now_us: int) -> Mark | None:
     unreliable."""
     if newest_us <= now_us + AHEAD_MAX_US:
         return None
-    return Mark(f"{_AHEAD_MARKS}{newest_us // 1_000_000}", max(now_us, 1), 0)
+    return Mark(f"{AHEAD_MARKS}{newest_us // 1_000_000}", max(now_us, 1), 0)
 
 
 def periods_ahead(entries: Iterable[Entry]) -> Iterator[PeriodAhead]:
@@ -184,7 +184,7 @@ def periods_ahead(entries: Iterable[Entry]) -> Iterator[PeriodAhead]:
     for entry in entries:
         for append in entry.appends:
             for mark in append.marks:
-                if mark.name.startswith(_AHEAD_MARKS):
+                if mark.name.startswith(AHEAD_MARKS):
                     yield PeriodAhead(mark.position, (entry.timestamp_us // 1_000_000 + 1) * 1_000_000)
 
 

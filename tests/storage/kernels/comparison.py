@@ -287,13 +287,22 @@ def records_are_decoded_alike(native: ModuleType, random: Random) -> None:
         body = struct.pack(">BBBHQQQIQI", *header, len(packed)) + packed
         return zlib.crc32(body).to_bytes(4) + body + data
 
+    def in_python(record: bytes) -> Entry:
+        return decode_in_python(record, True)
+
     def decode(record: bytes, **options: bool) -> object:
+        agree(native, "are_plain", (record,), b"absent", zlib.crc32, in_python, **options)
         arguments = record, random.random() < 0.8, RECORD_CLASSES, zlib.crc32, decode_in_python
         return agree(native, "decode_record", *arguments, **options)
 
     header, heads, data = record_fields(random)
     valid = sealed(header, packed := msgpack.packb(heads))
     assert decode(valid, is_ordinary=True).record is valid
+    for changed in (4, 5, 6, 8):  # the term, the index, the position and the time
+        second = [*header[:5], header[5] + 1, header[6] + header[7], *header[7:]]
+        second[changed] ^= 1
+        prefix = random.choice((b"absent", b"", b"a", b"s", b"s2"))
+        agree(native, "are_plain", (valid, sealed(second, packed)), prefix, zlib.crc32, in_python)
     for _ in range(6):  # the checksum would hide most damage, so it is computed afterwards
         decode(damaged(random, valid, PAGE_PIECES))
         decode(sealed(header, damaged(random, packed, PAGE_PIECES)))
