@@ -4,8 +4,8 @@ A call whose first attempt times out gives up its connection and its slots, and 
 waiting calls on half of the pool. However many rows are locked, other calls go on.
 
 The server logs each timeout as an error, and the call loses its place in the queue. So a write's first
-attempt waits `QUEUE_S`, which covers a queue of other writers. While a call is *blocked*, which means that
-it has waited longer, first attempts are short. Those of reads and shared statements always are.
+attempt takes a turn if one is free, and then waits `QUEUE_S`, which covers a queue of other writers. All
+other first attempts are brief.
 
 The server ends a frozen process's transaction only between two statements. No timeout covers the wait
 between Parse and Bind, or for a client to take its rows. So a waiting call ends such sessions between its
@@ -18,6 +18,7 @@ import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
+from time import monotonic
 from typing import Any
 
 from allsource.storage.postgres.driver import literal, quoted
@@ -27,6 +28,8 @@ BRIEF_S = 0.2
 QUEUE_S = 1.5
 ATTEMPTS = 5
 """How many long attempts fit into the time for which a frozen process may hold a lock."""
+_SPARE_CONNECTIONS = 2
+"""Long first attempts must leave one connection for reads, and one for the other writes."""
 _PAUSES = 3
 """With only one connection, the pause before an attempt is this many times as long as a brief attempt."""
 
@@ -64,7 +67,7 @@ class Slot:
 
 
 class LockWaits:
-    """The calls of one pool whose first attempt has met a lock."""
+    """The calls of one pool that may wait long for a lock."""
 
     def __init__(self, schema: str, pool_size: int, frozen_s: float, statement_timeout_s: float) -> None:
         self._long_s = min(frozen_s, statement_timeout_s or frozen_s) / ATTEMPTS
@@ -75,22 +78,26 @@ class LockWaits:
         self._width, self._takes_all = max(1, pool_size // 2), pool_size == 1
         self._turns = asyncio.Semaphore(self._width)
         self._queue_s = min(QUEUE_S, self._long_s)
-        self._callers = self._blocked = 0
+        self._may_queue = pool_size - self._width >= _SPARE_CONNECTIONS
+        self._queued_at: list[float] = []
+        """When each first attempt that has a turn began, oldest first."""
+        self._callers = 0
 
-    def first_attempt_s(self) -> float:
-        """The lock timeout of a write's first attempt. The short one makes up for the time that the blocked
-        calls have taken from the others."""
-        return self.brief_s / 2 if self._blocked else self._queue_s
-
-    @contextmanager
-    def after_first_attempt(self, waited_s: float | None) -> Iterator[None]:
-        """The further attempts of a call, whose first one had this lock timeout."""
-        is_blocked = waited_s == self._queue_s
-        self._blocked += is_blocked
-        try:
-            yield
-        finally:
-            self._blocked -= is_blocked
+    @asynccontextmanager
+    async def first_attempt(self) -> AsyncIterator[float]:
+        """The lock timeout of a write's first attempt. It never waits for a turn."""
+        now = monotonic()
+        if not self._may_queue or self._turns.locked():
+            # A queued write keeps its slots, so the others must pass through the remaining ones faster.
+            is_crowded = self._queued_at and now - self._queued_at[0] > self.brief_s
+            yield self.brief_s / 2 if is_crowded else self.brief_s
+            return
+        async with self._turns:
+            self._queued_at.append(now)
+            try:
+                yield self._queue_s
+            finally:
+                self._queued_at.remove(now)
 
     @asynccontextmanager
     async def turn(self) -> AsyncIterator[None]:
@@ -109,7 +116,8 @@ class LockWaits:
     def attempt_s(self, *, has_other_callers: bool) -> float:
         """The lock timeout of an attempt. It is long unless that would delay another call. A long attempt
         keeps its place in the server's queue, and makes an autovacuum yield to a migration."""
-        delays_others = self._callers > self._width or (self._takes_all and has_other_callers)
+        callers = self._callers + len(self._queued_at)
+        delays_others = callers > self._width or (self._takes_all and has_other_callers)
         return self.brief_s if delays_others else self._long_s
 
     async def end_frozen(self, connection: Any) -> None:

@@ -466,21 +466,21 @@ class Pool:
         after each lock timeout, until the statement timeout has passed. A call `queues` if it normally
         waits behind other writers."""
         pool, waits, deadline = self._pool, self._lock_waits, inf
-        first_s: float | None = None
 
-        def first(connection: Any) -> Awaitable[T]:
-            nonlocal deadline, first_s
+        async def first(connection: Any) -> T:
+            nonlocal deadline
             deadline = monotonic() + self._statement_timeout_s
-            first_s = waits.first_attempt_s() if queues else None
-            return attempt(connection, first_s)
+            if not queues:
+                return await attempt(connection, None)
+            async with waits.first_attempt() as lock_timeout_s:
+                return await attempt(connection, lock_timeout_s)
 
         try:
             return await self.run(first)
         except driver().LockNotAvailableError:
             self._callers += 1  # also between its attempts
         try:
-            with waits.after_first_attempt(first_s):
-                return await self._attempts_in_turns(attempt, pool, deadline)
+            return await self._attempts_in_turns(attempt, pool, deadline)
         finally:
             self._leave()
 

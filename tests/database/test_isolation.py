@@ -249,13 +249,17 @@ async def test_a_write_that_waits_its_turn_is_not_cancelled(own_url, monkeypatch
         await write
 
 
-def test_first_attempts_are_short_only_while_a_call_is_blocked():
-    waits = lock_waits.LockWaits("schema", POOL_SIZE, NEVER_S, NEVER_S)
-    with waits.after_first_attempt(long_s := waits.first_attempt_s()):
-        short_s = waits.first_attempt_s()
-    assert short_s < lock_waits.BRIEF_S < long_s
-    with waits.after_first_attempt(short_s):
-        assert waits.first_attempt_s() == long_s
+@pytest.mark.parametrize("pool_size", [2, POOL_SIZE])
+@pytest.mark.parametrize("call", [append, in_a_transaction])
+async def test_writes_that_wait_their_turn_leave_a_connection(own_url, monkeypatch, call, pool_size):
+    monkeypatch.setattr(lock_waits, "QUEUE_S", NEVER_S)
+    monkeypatch.setattr(lock_waits, "ATTEMPTS", 1 / NEVER_S)
+    async with without_maintenance(Client(f"{own_url}&pool_size={pool_size}", timeout_s=NEVER_S)) as client:
+        scene = Scene(call, client, own_url, None, monkeypatch)
+        async with is_suspended_in_another_process(scene), asyncio.timeout(20):  # before statements end
+            await asyncio.gather(*scene.well)
+            for name in WELL:
+                await call(client, name)
 
 
 async def test_the_other_timers_fire_beside_locked_streams(own_url, monkeypatch):
