@@ -8,20 +8,23 @@ from __future__ import annotations
 
 from allsource.database.store import Store
 from allsource.storage.model.partition import DELETIONS
-from allsource.storage.postgres.deleting import HAS_TYPES
 
+PRESENT_MAX = 10_000
+"""The most events that a range may still have."""
 _PARTS_MAX = 10_000
 """Bounds the work for one page."""
 # The statement counts the missing rows again, because more events may have been deleted since the page.
-# A part can begin before the range, and can end with events that still exist.
+# A part can begin before the range, and can end with events that still exist. Only such a part needs its
+# stream's first version. The limit on `present` lets the planner hash it.
 _COUNT = f"""
-    SELECT $3::bigint + 1 - $2::bigint
-        - (SELECT count(*) FROM (
-            SELECT FROM events WHERE partition_id = $1 AND position BETWEEN $2 AND $3 ORDER BY position
-        ) AS present)
-        - coalesce(sum(greatest(0, least($3 + 1, position + event_count, position - first_version + (
-            SELECT version FROM events e WHERE e.stream_id = part.stream_id ORDER BY version LIMIT 1
-        )) - greatest($2, position))), 0)::bigint
+    WITH present AS MATERIALIZED (
+        SELECT position FROM events WHERE partition_id = $1 AND position BETWEEN $2::bigint AND $3::bigint
+        ORDER BY position LIMIT {PRESENT_MAX})
+    SELECT $3 + 1 - $2 - (SELECT count(*) FROM present) - coalesce(sum(greatest(0,
+        CASE WHEN least($3, position + event_count - 1) IN (SELECT position FROM present)
+             THEN position - first_version + (
+                 SELECT version FROM events e WHERE e.stream_id = part.stream_id ORDER BY version LIMIT 1)
+             ELSE least($3 + 1, position + event_count) END - greatest($2, position))), 0)::bigint
     FROM (
         (SELECT * FROM deleted_parts WHERE partition_id = $1 AND position < $2
          ORDER BY position DESC LIMIT 1)
@@ -34,7 +37,7 @@ _COUNT = f"""
 
 async def deleted_within(store: Store, partition: int, first: int, last: int, prefixes: list[str]) -> int:
     """An upper bound for the deleted events of streams with these prefixes, from `first` to `last`."""
-    if not await store.fetch(HAS_TYPES):  # the schema has no `deleted_parts`
+    if not await store.has_deleted_parts():
         return last + 1 - first
     ((count,),) = await store.fetch(_COUNT, partition, first, last, prefixes)
     return int(count)

@@ -15,7 +15,7 @@ from functools import cache
 from typing import Any, NamedTuple
 
 from allsource.cluster.protocol.requests import FindEvents, FoundPage
-from allsource.database.deleted_counts import deleted_within
+from allsource.database.deleted_counts import PRESENT_MAX, deleted_within
 from allsource.database.store import Store
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.chunks import PLAIN, Chunk
@@ -45,7 +45,7 @@ from allsource.storage.postgres.lookups import last_until
 from allsource.storage.postgres.searching import LAST_NUMBER, LAST_POSITION, PAGE_BYTES
 from allsource.storage.postgres.tables import EVENT_COLUMNS, labelled_events_of, labels_column
 
-SCANNED_MAX = 10_000
+SCANNED_MAX = PRESENT_MAX
 _LATEST_US = 1 << 57
 """Later than any event."""
 

@@ -46,6 +46,7 @@ from allsource.storage.model.queries import StreamsRead
 from allsource.storage.model.reads.finding import Found, Search
 from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.postgres.appending import has_delay
+from allsource.storage.postgres.deleting import HAS_TYPES
 from allsource.storage.postgres.driver import IS_WRITABLE, holds, untraced
 from allsource.storage.postgres.driver_internals import receive_notifications
 from allsource.storage.postgres.failures import connection_errors
@@ -128,6 +129,7 @@ class Store(PostgresEventStreamRepository):
         self.expects_events = maintains
         """False for most commands, which must still show and export a store that has moved."""
         self._maintains = maintains
+        self._has_deleted_parts = False
         self._writers = asyncio.Semaphore(max(1, self.pool_size - 1))
         """Appends leave a connection for reads and heartbeats, even if their commits are slow."""
 
@@ -231,6 +233,11 @@ class Store(PostgresEventStreamRepository):
     async def with_labels(self, read: Callable[[bool], Awaitable[_T]]) -> _T:
         """Call `read` with whether the schema has its tables for labels and timers."""
         return await self._with_labels(read)
+
+    async def has_deleted_parts(self) -> bool:
+        """Whether the schema has that table. Another process may add it at any time."""
+        self._has_deleted_parts = self._has_deleted_parts or bool(await self.fetch(HAS_TYPES))
+        return self._has_deleted_parts
 
     async def search(self, read: Search) -> Found:
         """One page of a read by label."""

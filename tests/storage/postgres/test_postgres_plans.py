@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from allsource.config.schema import Limits
+from allsource.database import deleted_counts
 from allsource.database.pages import stream_ranges
 from allsource.database.store import Store
 from allsource.storage.model.answers import AppendResult, StreamAppend
@@ -296,6 +297,7 @@ async def test_a_repository_with_deletions(
         "streams of a partition": lambda: events.get_streams_by_partition(PARTITION, limit=3),
         "end of a stream": lambda: events._newest(EventSource("stream", PARTITION, LONG)),
         "end of a tag": lambda: events._newest(EventSource("tag", PARTITION, "t")),
+        "count by prefix": fetch(deleted_counts._COUNT, PARTITION, 200_001, 201_000, ["z"]),
         "forget": lambda: deleting.forget(connection, 1, 1),
         "forget an append": lambda: deleting.forget_append(connection, PARTITION, 200_000 + ROWS // 2, 0),
         "superseded erasure": fetch(deleting._ERASURES_AT_POSITIONS, [PARTITION], [ROWS // 2]),
