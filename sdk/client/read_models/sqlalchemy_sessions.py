@@ -8,12 +8,16 @@ this module uses `_prepare_impl` and `_connections` of a `SessionTransaction`.
 A session can also choose another engine, such as a replica. That connection would miss the uncommitted rows
 of earlier events, so such an event gets its own transaction. The other connection commits first: a crash
 can repeat its writes, and never loses them.
+
+A *variant* of the table's engine differs only in its `schema_translate_map`, so it uses the transaction's
+connection. A connection has one map. Once an event has needed two, variants count as other engines.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from contextvars import Context, copy_context
+from functools import cached_property
 from typing import Any
 
 from allsource.client.consuming.log import LOG
@@ -39,6 +43,7 @@ class SessionFactory:
         self._maker, self._engine = maker() if given is True else given, engine
         self.is_awaited = is_awaited
         self._has_warned = False
+        self.joins_variants = True
 
     def session_on(self, connection: Any) -> Any:
         """A session whose objects stay readable after its end."""
@@ -55,13 +60,18 @@ class SessionFactory:
         named = [self._maker.kw.get("bind"), *binds.values()]
         if not binds or all(each is None or each.engine.url != url for each in named):
             return {}
-        return {key: each for key, each in binds.items() if each.engine.url != url}
+        usual = self.schemas, self.schemas or _schemas_of(self._engine)
+        return {
+            key: each
+            for key, each in binds.items()
+            if each.engine.url != url or _schemas_of(each.engine) not in usual
+        }
 
     @property
     def schemas(self) -> Any:
         """The `schema_translate_map` of the engine that the table's connection replaces."""
         bind = self._maker.kw.get("bind")
-        return bind and bind.engine.get_execution_options().get("schema_translate_map")
+        return bind and _schemas_of(bind.engine)
 
     def warn_of(self, other: Any) -> None:
         """Report once that a session has used another engine."""
@@ -81,18 +91,22 @@ class Sessions:
         """`connection` is the blocking one."""
         self._factory, self._connection = factory, connection
         self._open: list[tuple[_JoinedSession, Context]] = []
-        self._calls = 0
+        self._calls, self._must_repeat = 0, False
+        self._schemas: list[Any] = []
+        """The schemas of the first bind that the current call has chosen, if any."""
         self.can_share = True
         """Whether the sessions have used only the transaction's connection."""
         if schemas := factory.schemas:
             connection.execution_options(schema_translate_map=schemas)
+        self._usual_schemas = _schemas_of(connection)
 
     async def call(self, handler: Handler, event: Event, connection: Any) -> None:
         """The first step of the commit belongs to the call, so that its error counts against this event."""
         self._calls += 1
+        self._schemas.clear()
         session, is_awaited = self._factory.session_on(connection), self._factory.is_awaited
         joined = _JoinedSession(
-            session.sync_session if is_awaited else session, self._connection, self._note_other
+            session.sync_session if is_awaited else session, self._connection, self._route, self._note_other
         )
         try:
             await handler(event, session)
@@ -113,13 +127,41 @@ class Sessions:
         for joined, context in self._open:
             run_hook(context, joined.commit if is_committed else joined.roll_back)
 
+    def _route(self, bind: Any) -> Any:
+        """What a session uses in place of the bind that it has chosen."""
+        connection = self._connection
+        if bind is connection:
+            return self._connection_with(self._usual_schemas)
+        schemas = _schemas_of(bind)
+        if _is_variant(bind, connection.engine) and (
+            self._factory.joins_variants or schemas == self._usual_schemas
+        ):
+            return self._connection_with(schemas)
+        self._note_other(bind)
+        return self._engine_copy if bind is connection.engine else bind
+
+    @cached_property
+    def _engine_copy(self) -> Any:
+        """A session has one connection for each engine."""
+        return self._connection.engine.execution_options()
+
+    def _connection_with(self, schemas: Any) -> Any:
+        if not self._schemas:
+            self._schemas.append(schemas)
+            if schemas != self._usual_schemas:
+                self._connection.execution_options(schema_translate_map=schemas)
+        elif schemas not in self._schemas:
+            self._factory.joins_variants, self._must_repeat = False, True
+            raise CannotShare
+        return self._connection
+
     def _note_other(self, bind: Any) -> None:
         self.can_share = False
         self._factory.warn_of(bind)
         self._check_sharing()
 
     def _check_sharing(self) -> None:
-        if self._calls > 1 and not self.can_share:
+        if self._must_repeat or (self._calls > 1 and not self.can_share):
             raise CannotShare
 
 
@@ -127,22 +169,33 @@ class _JoinedSession:
     """The blocking session of one event. It joins at its first statement, because the handler may first
     set what `after_begin` reads."""
 
-    def __init__(self, session: Any, connection: Any, note_other: Callable[[Any], None]) -> None:
+    def __init__(
+        self, session: Any, connection: Any, route: Callable[[Any], Any], note_other: Callable[[Any], None]
+    ) -> None:
         from sqlalchemy.event import listen
 
         self._session, self._connection, self._note_other = session, connection, note_other
         self._root: Any = None
         """The session's first transaction."""
         self.is_closed = False
-        self._choose_bind, session.get_bind = session.get_bind, self._get_bind
+        choose_bind = session.get_bind
+        session.get_bind = lambda *arguments, **options: route(choose_bind(*arguments, **options))
+        self._close_fully, session.close = session.close, self._close
         listen(session, "after_transaction_create", self._note_transaction)
 
-    def _get_bind(self, *arguments: Any, **options: Any) -> Any:
-        bind = self._choose_bind(*arguments, **options)
-        if bind is self._connection or bind is self._connection.engine:
-            return self._connection
-        self._note_other(bind)
-        return bind
+    def _close(self) -> None:
+        """A handler's `with session` keeps the transaction. If it discards changes, `prepare` raises."""
+        session = self._session
+        if (
+            self.is_closed
+            or session.new
+            or session.dirty
+            or session.deleted
+            or session.in_nested_transaction()
+        ):
+            self._close_fully()
+        else:
+            session.expunge_all()
 
     def _note_transaction(self, _session: Any, transaction: Any) -> None:
         self._root = self._root or transaction
@@ -183,8 +236,23 @@ class _JoinedSession:
         self.is_closed = True
         with self._session:
             end()
-        del self._session.get_bind, self._choose_bind  # reference cycles would cost garbage collections
+        # Reference cycles would cost garbage collections.
+        del self._session.get_bind, self._session.close, self._close_fully
         self._session = self._root = None
+
+
+def _schemas_of(bind: Any) -> Any:
+    return bind.get_execution_options().get("schema_translate_map")
+
+
+def _is_variant(bind: Any, engine: Any) -> bool:
+    """Another pool can have another role or search path. On a SQLite file, it could never write."""
+    if bind is engine or (engine.dialect.name == "sqlite" and bind.engine.url == engine.url):
+        return True
+    ours, theirs = (
+        {**each.get_execution_options(), "schema_translate_map": None} for each in (engine, bind)
+    )
+    return bind.engine.pool is engine.pool and ours == theirs
 
 
 def _refuse_commit(**_: object) -> None:

@@ -232,6 +232,41 @@ def tenant_of_engine(app):
     return handler
 
 
+def tenant_of_binds(app):
+    def handler(session, number):
+        if number % 2:
+            add(session, number)
+        else:
+            session.execute(sqlalchemy.insert(same_name).values(number=number))
+
+    same_name = Row.__table__.to_metadata(sqlalchemy.MetaData())
+    app.session_options["binds"] = {Row: app.view.table._engine.execution_options(**create_tenant(app))}
+    return handler
+
+
+def tenant_of_get_bind(app):
+    engines = app.engine, app.engine.execution_options(**create_tenant(app))
+    app.session_class.get_bind = lambda session, *_, **__: engines[session.info["number"] % 2]
+    return add
+
+
+def tenant_and_shared_rows(app):
+    def handler(session, number):
+        session.execute(sqlalchemy.insert(same_name).values(number=10 + number))
+        add(session, number)
+
+    same_name = Row.__table__.to_metadata(sqlalchemy.MetaData())
+    app.session_options["bind"] = app.engine.execution_options(**create_tenant(app))
+    app.session_options["binds"] = {Row: app.engine}
+    return handler
+
+
+def second_engine_on_the_file(app):
+    other = app.other_engine()
+    app.session_class.get_bind = lambda *_, **__: getattr(other, "sync_engine", other)
+    return add
+
+
 ENGINES = "sqlalchemy-postgres", "async-asyncpg", "sqlalchemy-sqlite", "async-aiosqlite"
 
 
@@ -239,15 +274,29 @@ ENGINES = "sqlalchemy-postgres", "async-asyncpg", "sqlalchemy-sqlite", "async-ai
     ("kind", "habit"),
     [
         *product(ENGINES, [get_bind, savepoints, hooks]),
-        *product(ENGINES[:2], [replica]),
-        *product(ENGINES[:1], [second_database, tenant_of_event, tenant_of_engine]),
+        *product(ENGINES[:2], [replica, tenant_of_binds, tenant_of_get_bind]),
+        *product(ENGINES[2:], [second_engine_on_the_file]),
+        *product(ENGINES[:1], [second_database, tenant_of_event, tenant_of_engine, tenant_and_shared_rows]),
     ],
 )
 async def test_a_session_writes_the_same_rows(app, habit, caplog):
     await app.compare(*app.with_sessions(habit))
     assert len(app.notes) == (EVENTS if habit in (hooks, second_database) else 0)
-    assert caplog.text.count("not its table's engine") == (habit in (replica, second_database))
+    uses_two_connections = habit in (replica, second_database, tenant_and_shared_rows)
+    assert caplog.text.count("not its table's engine") == uses_two_connections
     assert "hook has failed" not in caplog.text
+
+
+@pytest.mark.parametrize("kind", ENGINES[:2])
+async def test_a_handler_may_close_a_session_that_it_has_flushed(app):
+    def handler(session, number):
+        with session:
+            add(session, number)
+            session.flush()
+
+    table, habit, _ = app.with_sessions(lambda _: handler)
+    outcome = await app.outcome("read_model", table, app.handlers(habit, None, None)[1])
+    assert outcome == (list(range(EVENTS)), [], [])
 
 
 @pytest.mark.parametrize("kind", ENGINES[:1])
