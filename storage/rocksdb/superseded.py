@@ -172,7 +172,8 @@ def _stored(database: Database) -> dict[str, Extent] | None:
     if before_opening == 0:
         return {role: Extent() for role in keys.BY_PARTITION}
     with suppress(Exception):  # it is missing or unreadable
-        sequence, extents = msgspec.msgpack.decode(database.meta[_KEY], type=tuple[int, dict[str, Extent]])
+        stored = database.meta.get(_KEY) or b""
+        sequence, extents = msgspec.msgpack.decode(stored, type=tuple[int, dict[str, Extent]])
         if sequence == before_opening:
             return {role: extents[role] for role in keys.BY_PARTITION}
     return None

@@ -282,3 +282,18 @@ def test_the_time_left_follows_the_rate_at_which_deletions_are_cleared():
     assert "about" not in node.progress(5.0)
     node.report["pending_deletions"] = 75
     assert "about 30s" in node.progress(15.0)
+
+
+async def test_an_erasure_rewrites_no_more_blob_files_on_a_larger_node(nodes):
+    storage, random, removed = nodes.running["n1"].parts.storage, Random(1), []
+    async with nodes.client() as client:
+        for count in (5, 20):
+            for number in range(count):
+                for stream in ("other", f"customer-{count}-{number}"):
+                    await client.append(stream, NewEvent("T", random.randbytes(20_000), encoding=BINARY))
+                storage._database.events.flush()
+            before = list(storage.path.glob("db/*.blob"))
+            await client.erase(stream)
+            assert await allsource(nodes, "scavenge", "--wait") == 0
+            removed.append(sum(not path.exists() for path in before))
+    assert removed == [1, 1]
