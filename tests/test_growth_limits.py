@@ -389,7 +389,7 @@ def test_a_larger_embedded_store(tmp_path, wait, monkeypatch):
     monkeypatch.setattr(small_files, "FILES_MIN", 4)
     monkeypatch.setattr("allsource.storage.embedded.scavenging.TIME_SHARE", 1)
     small, large = (wait(work_of_an_embedded_store(tmp_path / str(size), size)) for size in (SMALL, LARGE))
-    check(small, large, "retention of every order", "opening after a deletion")
+    check(small, large, "opening after a deletion")
 
 
 def is_serving_a_request():

@@ -5,14 +5,18 @@ of the partitions that it leads as any client would. A truncation names a versio
 the leader changes meanwhile. Before each batch, the round confirms that the policies are still the same,
 and leaves out the streams that a consumer group may need again.
 
+Each policy has a *pass* of its own, and the passes take turns. A long one continues in the next rounds,
+which start new passes for the other policies.
+
 Until the first policy is set, a node with a replica of the policies' partition makes no request.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Collection, Generator, Iterator, Mapping, Sequence
-from contextlib import aclosing
+from collections import deque
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from structlog.typing import FilteringBoundLogger
@@ -51,7 +55,7 @@ from allsource.storage.model.cleanup.retention_plan import (
 from allsource.storage.model.cleanup.retention_plan import Hold as Hold
 from allsource.storage.model.cleanup.retention_sizes import RetentionLog
 from allsource.storage.model.deletion.deletions import expiry
-from allsource.storage.model.deletion.retention import Policies, StoredPolicies, policy_for
+from allsource.storage.model.deletion.retention import Policies, RetentionPolicy, StoredPolicies, policy_for
 from allsource.storage.model.entry import Entry, LocatedPart
 from allsource.storage.model.errors import AllsourceError, Unavailable
 from allsource.storage.model.events import new_event_id
@@ -69,7 +73,9 @@ from allsource.storage.model.stream_names.groups import (
 ROUND_INTERVAL_US = 500_000
 """The shortest time between the starts of two rounds."""
 PAUSE_US = 2_000_000
-"""The shortest pause between two rounds. After a long round, the pause is three times as long as it."""
+"""The shortest pause between two passes of a policy. After a long pass, it is three times as long."""
+ROUND_US = 2_000_000
+"""After this time, a round leaves its unfinished passes to the next one."""
 IDLE_PAUSE_US = 15_000_000
 """The pause while there are no policies. A node without a replica of their partition must ask."""
 SLICE_US = 2_000
@@ -214,6 +220,18 @@ class _PlannerRun(NamedTuple):
     """Their progress by partition, which the run fills in."""
 
 
+@dataclass
+class _Pass:
+    """One application of one policy."""
+
+    policy: RetentionPolicy
+    run: _PlannerRun
+    steps: Iterator[Expired | None]
+    began_us: int
+    holds: Holds = field(default_factory=Holds)
+    batch: list[Expired] = field(default_factory=list)
+
+
 class Retention:
     """The retention of one node."""
 
@@ -245,8 +263,21 @@ class Retention:
         self._timestamp_us = timestamp_us
         self._log = log
         self._failures = LogBackoff(steady_us)
-        self._last = _PlannerRun(*self._without_caches(()), {}, (), {})
-        """The newest round, whose caches the next one uses."""
+        self._planner, self._positions = self._without_caches(())
+        self._cached_groups: Mapping[int, object] = {}
+        """The Raft groups whose logs these two may have read."""
+        self._passes: deque[_Pass] = deque()
+        """The unfinished passes, in the order of their turns."""
+        self._passes_version = 0
+        """The version of the policies that they apply."""
+        self._pass_at: dict[str, int] = {}
+        """By prefix, the earliest start of the next pass."""
+        self._needs_exact: set[str] = set()
+        """The prefixes for which an exact pass has yet to finish."""
+        self._unrested_us = 0
+        """The time worked since the last rest."""
+        self._preparation_us = 0
+        """How long the last round took to read the policies and the groups."""
         self._lock = asyncio.Lock()
         self._is_awaited = 0
         """The number of callers that wait for a round. A round does not rest while there are any."""
@@ -260,7 +291,7 @@ class Retention:
         self.stored = StoredPolicies()
         """The newest policies that this node knows of."""
         self.holds: list[Hold] = []
-        """What the last round found in this node's replicas."""
+        """What each policy's last pass found in this node's replicas."""
         self.deleted_events = 0
 
     def poll(self) -> None:
@@ -287,7 +318,10 @@ class Retention:
             return
         self._is_awaited += 1
         try:
-            await self._round(exact=True)
+            async with self._lock:
+                self._passes_version = -1  # the running passes do not cover the newest events
+                while not await self._round() or self._needs_exact:
+                    pass
         finally:
             self._is_awaited -= 1
 
@@ -296,17 +330,28 @@ class Retention:
         partition of which this node has a current replica."""
         names = await self._groups_for(policies)
         hosted = await self._current(self._data_groups(), names)
-        run = _PlannerRun(*self._without_caches(policies), hosted, names, {})
+        run = _PlannerRun(*self._without_caches(policies, saves=False), hosted, names, {})
         effects: dict[int, dict[str, Effect]] = {partition: {} for partition in hosted}
-        async with aclosing(self._plan(run, self._timestamp_us, hosted, exact=True)) as plan:
-            async for expired in plan:
-                if expired.stream.startswith(under):
-                    expired.add_to(effects[expired.partition])
+        bounds = await self._read_groups(run)
+        enclosing = [policy_for(policies, prefix) for prefix in under]
+        for policy in policies:
+            if policy.prefix.startswith(under) or policy in enclosing:
+                steps = run.planner.round(
+                    self._timestamp_us(), bounds, groups=run.groups, exact=True, only=policy
+                )
+                is_done = False
+                while not is_done:
+                    found, is_done = await self._slice(run, steps)
+                    for expired in found:
+                        if expired.stream.startswith(under):
+                            expired.add_to(effects[expired.partition])
         return {partition: list(sums.values()) for partition, sums in effects.items()}
 
-    def _without_caches(self, policies: Policies) -> tuple[RetentionPlanner, GroupPositions]:
+    def _without_caches(
+        self, policies: Policies, *, saves: bool = True
+    ) -> tuple[RetentionPlanner, GroupPositions]:
         storage, pace = self._storage, self._background
-        return RetentionPlanner(storage, policies, pace), GroupPositions(storage, pace)
+        return RetentionPlanner(storage, policies, pace, saves=saves), GroupPositions(storage, pace)
 
     def _is_due(self, now: int) -> bool:
         partition = partition_of(POLICY_STREAM, self._storage.partition_count)
@@ -327,52 +372,96 @@ class Retention:
         return stored
 
     async def _in_background(self) -> None:
-        began, pause_us = self._steady_us(), PAUSE_US
+        pause_us = PAUSE_US
         try:
-            await self._round(exact=False)
-            if not (self.stored.policies or self.stored.suspended):
+            async with self._lock:
+                while not await self._round():
+                    pass
+            pause_us = max(PAUSE_US, 3 * self._preparation_us)
+            if self._passes:
+                pause_us = 0
+            elif not (self.stored.policies or self.stored.suspended):
                 pause_us = IDLE_PAUSE_US
         except AllsourceError as error:
             self._failed(error)
         except Exception:
             self._log.exception("a round of retention failed")
-        now = self._steady_us()
-        self._round_at = now + max(pause_us, 3 * (now - began))
+        self._round_at = self._steady_us() + pause_us
 
     def _failed(self, error: AllsourceError) -> None:
         if self._failures.holds():
             self._log.warning("retention is postponed", reason=error.message)
 
-    async def _round(self, *, exact: bool) -> None:
-        async with self._lock:
-            while not await self._attempt(exact=exact):
-                pass
+    async def _round(self) -> bool:
+        """Returns False if the policies changed meanwhile. A pass that fails does not end the others."""
+        began_us = self._steady_us()
+        await self._start_passes()
+        self._preparation_us = self._steady_us() - began_us
+        until_us = self._steady_us() + max(ROUND_US, 3 * self._preparation_us)
+        failure: AllsourceError | None = None
+        while self._passes and self._steady_us() < until_us:
+            try:
+                if not await self._take_turn(self._passes.popleft()):
+                    return False
+            except AllsourceError as error:
+                failure = error
+        if failure is not None:
+            raise failure
+        return True
 
-    async def _attempt(self, *, exact: bool) -> bool:
-        """Returns False if the policies changed meanwhile."""
+    async def _start_passes(self) -> None:
+        """Start a pass for each policy that is due and has none. After a change, all start again."""
         stored = self._learn(await read_policies(self._submit))
         policies = stored.in_effect
         names, hosted = await self._groups_for(policies), self._data_groups()
         if any(policy.size for policy in policies):  # an outdated replica may count deleted events
             hosted = await self._current(hosted, ())
-        planner, progress = self._last.planner, self._last.progress
-        is_new = policies != planner.policies
-        if is_new or not self._still_hosts(self._last.hosted):
-            planner, progress = self._without_caches(policies)
-        self._last = run = _PlannerRun(planner, progress, hosted, names, {})
+        if policies != self._planner.policies or not self._still_hosts(self._cached_groups):
+            self._planner, self._positions = self._without_caches(policies)
+            self._passes.clear()
+        planner, self._cached_groups = self._planner, self._data_groups()
+        if stored.version != self._passes_version:
+            self._passes.clear()
+            self._passes_version, self._pass_at = stored.version, {}
+            self._needs_exact = {policy.prefix for policy in policies}
+            self.holds = [hold for hold in self.holds if hold.prefix in self._needs_exact]
+        run = _PlannerRun(planner, self._positions, hosted, names, {})
         # Followers plan too if a group can hold events back, so that every node's status names the group.
         partitions = [p for p in hosted if names or self._replica.is_leader(p)]
-        holds = Holds()
-        batch: list[Expired] = []
-        async with aclosing(self._plan(run, self._earliest_us, partitions, exact=exact or is_new)) as plan:
-            async for expired in plan:
-                holds.add(expired)
-                if expired.events and self._replica.is_leader(expired.partition):
-                    batch.append(expired)
-                if len(batch) == BATCH and not await self._truncate(run, batch, stored.version):
-                    return False
-        self.holds = holds.listed()
-        return not batch or await self._truncate(run, batch, stored.version)
+        bounds = await self._read_groups(run)
+        running, now = {each.policy.prefix for each in self._passes}, self._steady_us()
+        for policy in planner.policies:
+            if policy.prefix not in running and now >= self._pass_at.get(policy.prefix, now):
+                exact = policy.prefix in self._needs_exact
+                steps = planner.round(
+                    self._earliest_us(),
+                    bounds,
+                    partitions=partitions,
+                    groups=run.groups,
+                    exact=exact,
+                    only=policy,
+                )
+                self._passes.append(_Pass(policy, run, steps, now))
+
+    async def _take_turn(self, current: _Pass) -> bool:
+        """Advance a pass, and queue it again unless it has ended. Returns False as `_truncate` does."""
+        batch, prefix = current.batch, current.policy.prefix
+        found, is_done = await self._slice(current.run, current.steps, BATCH - len(batch))
+        for expired in found:
+            current.holds.add(expired)
+            if expired.events and self._replica.is_leader(expired.partition):
+                batch.append(expired)
+        is_ready = len(batch) == BATCH or (is_done and batch)
+        if is_ready and not await self._truncate(current.run, batch, self._passes_version):
+            return False
+        if is_done:
+            now, others = self._steady_us(), [hold for hold in self.holds if hold.prefix != prefix]
+            self.holds = sorted(others + current.holds.listed())
+            self._pass_at[prefix] = now + max(PAUSE_US, 3 * (now - current.began_us))
+            self._needs_exact.discard(prefix)
+        else:
+            self._passes.append(current)
+        return True
 
     async def _truncate(self, run: _PlannerRun, batch: list[Expired], version: int) -> bool:
         """Commit and clear the batch. Returns False instead if the policies no longer have this version."""
@@ -428,36 +517,43 @@ class Retention:
         results = await gather_all(map(is_current, hosted))
         return {partition: hosted[partition] for partition, ok in zip(hosted, results, strict=True) if ok}
 
-    async def _plan(
-        self, run: _PlannerRun, now_us: Callable[[], int], partitions: Collection[int], *, exact: bool
-    ) -> AsyncGenerator[Expired, None]:
-        """Run the planner in slices. Raises `Unavailable` if a replica is dropped meanwhile."""
+    async def _read_groups(self, run: _PlannerRun) -> dict[int, int]:
+        """Fill in `run.groups`, and return the commit indexes at which they were read."""
+        bounds: dict[int, int] = {}
 
-        def every_step() -> Iterator[Expired | None]:
-            bounds = {partition: self._replica.commit_index(partition) for partition in run.hosted}
+        def every_step() -> Iterator[None]:
+            bounds.update({partition: self._replica.commit_index(partition) for partition in run.hosted})
             for partition, bound in bounds.items():
                 run.groups[partition] = yield from run.progress.read(partition, bound, run.names)
                 yield None
-            yield from run.planner.round(
-                now_us(), bounds, partitions=partitions, groups=run.groups, exact=exact
-            )
 
+        steps, is_done = every_step(), False
+        while not is_done:
+            _, is_done = await self._slice(run, steps)
+        return bounds
+
+    async def _slice(
+        self, run: _PlannerRun, steps: Iterator[Expired | None], found_max: int = BATCH
+    ) -> tuple[list[Expired], bool]:
+        """Take steps for a short time. Returns what they found, and whether they have ended. Raises
+        `Unavailable` if a replica was dropped."""
+        if self._unrested_us >= SLICE_US:
+            await asyncio.sleep(0 if self._is_awaited else SLICE_PAUSE_S)
+            self._unrested_us = 0
         await self._background.turn()
-        steps, until = every_step(), self._steady_us() + SLICE_US
-        while self._still_hosts(run.hosted):
-            for expired in steps:
-                if expired is not None:
-                    yield expired
-                    break
-                if self._steady_us() >= until:
-                    break
-            else:
-                return
-            if self._steady_us() >= until:
-                await asyncio.sleep(0 if self._is_awaited else SLICE_PAUSE_S)
-                await self._background.turn()
-                until = self._steady_us() + SLICE_US
-        raise Unavailable("this node gave up a replica while it applied retention; try again")
+        if not self._still_hosts(run.hosted):
+            raise Unavailable("this node gave up a replica while it applied retention; try again")
+        found: list[Expired] = []
+        began_us, is_done = self._steady_us(), False
+        for expired in steps:
+            if expired is not None:
+                found.append(expired)
+            if len(found) == found_max or self._steady_us() - began_us >= SLICE_US:
+                break
+        else:
+            is_done = True
+        self._unrested_us += self._steady_us() - began_us
+        return found, is_done
 
     def _data_groups(self) -> dict[int, object]:
         return {p: group for p, group in self._hosted.items() if p < self._storage.partition_count}

@@ -3,6 +3,8 @@
 Modules
     retention_plan   turns the policies into truncations
     retention_sizes  measures the streams under a prefix, for `max_bytes`
+    retention_cursor which streams a round must examine
+    retention_cache  stores the cursors and sizes
     backup_wait      which deletions scavenging leaves for the next backup
     scavenge         rewrites a log without its deleted data
     pace             lets a node pause these steps while its disk is slow

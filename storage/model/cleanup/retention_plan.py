@@ -1,9 +1,9 @@
 """Turns retention policies into truncations, in short steps over a `Storage`.
 
-A *round* applies every policy once. It lists the stream heads under each prefix, and finds a stream's new
-first version by a binary search in its index. It reads no events, except for `max_bytes`
-(`retention_sizes`). The planner writes nothing, and its memory is only a cache, so a round can be abandoned
-at any step. Another can continue from its `Progress`.
+A *round* applies every policy once. It examines the streams that can have exceeded a limit since the last
+round (`retention_cursor`), and finds a stream's new first version by a binary search in its index. It takes
+their names from the log, or lists the heads under the prefix if those are fewer. All that the planner keeps
+or stores is a cache, so a round can be abandoned at any step. Another can continue from its `Progress`.
 
 A round postpones a small excess (rule 108), unless it is `exact`.
 
@@ -20,13 +20,15 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
-from functools import partial
+from functools import lru_cache
 from operator import attrgetter
 from typing import NamedTuple
 
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.cleanup.pace import UNPACED, Pace
-from allsource.storage.model.cleanup.retention_sizes import PrefixSize, RetentionLog
+from allsource.storage.model.cleanup.retention_cache import RetentionCache
+from allsource.storage.model.cleanup.retention_cursor import Cursor, Extent, NextCursor
+from allsource.storage.model.cleanup.retention_sizes import PlannedLog, PrefixSize, RetentionLog
 from allsource.storage.model.deletion.deletions import Deletion, expiry
 from allsource.storage.model.deletion.retention import Policies, RetentionPolicy, StoredPolicies, policy_for
 from allsource.storage.model.deletion.views import state_at
@@ -43,6 +45,8 @@ DELAY_MAX_US = 3_600_000_000
 PAUSE_MIN_US = 2_000_000
 """The shortest time without appends that counts as a pause of the writers."""
 _STREAMS_AT_ONCE = 128
+_PAGE_BYTES = 64 << 10
+_CACHED_TIMES = 4096
 
 
 # -- what has expired, and what groups hold back
@@ -232,18 +236,33 @@ class RetentionPlanner:
     """Plans the rounds for one set of policies. Create another when the policies change, or when the store
     drops a partition."""
 
-    def __init__(self, store: RetentionLog, policies: Policies, pace: Pace = UNPACED) -> None:
+    def __init__(
+        self, store: PlannedLog, policies: Policies, pace: Pace = UNPACED, *, saves: bool = True
+    ) -> None:
+        """Without `saves`, it uses the stored cursors and sizes, but does not update them."""
         self.policies = policies
         self.progress: Progress | None = None
         """The current round has yielded everything before this."""
         self._store = store
+        self._pace = pace
         self._read = pace.read
         self._sizes = {
-            policy.prefix: PrefixSize(store, policies, policy, pace) for policy in policies if policy.size
+            policy.prefix: PrefixSize(store, policies, policy, pace, saves=saves)
+            for policy in policies
+            if policy.size
         }
-        self._empty_below: dict[tuple[int, str], int] = {}
-        """By partition and prefix: a stream whose last append is below this log index had no events left
-        in an earlier round, and is skipped."""
+        self._caches = [
+            RetentionCache(store, "cursor", Cursor, policies, policy, pace, saves=saves)
+            for policy in policies
+        ]
+        self._cursors: dict[tuple[int, int], tuple[int, Cursor]] = {}
+        """By policy and partition: the bound of the last round, and its cursor."""
+
+        @lru_cache(_CACHED_TIMES)
+        def time_of(partition: int, index: int) -> int:
+            return store.entries_at(partition, [index])[0].timestamp_us
+
+        self._time_of = time_of
 
     def round(
         self,
@@ -254,17 +273,19 @@ class RetentionPlanner:
         groups: Mapping[int, Sequence[GroupPosition]] | None = None,
         exact: bool = False,
         start: Progress | None = None,
+        only: RetentionPolicy | None = None,
     ) -> Iterator[Expired | None]:
         """Yield what has expired, and None after each short step. The log may grow between steps.
 
         `bounds` has the commit index of each partition in the store; all count towards `max_bytes`. The
-        round plans for `partitions`, by default all of them. Raises `Corrupt`.
+        round plans for `partitions`, by default all of them. Rounds for `only` one policy each can run side
+        by side. Raises `Corrupt`.
 
         `start` resumes an abandoned round. For the interrupted policy, it skips `max_bytes`: the measured
         sizes may be lost, and rounds that each began by measuring again might never get further.
         """
         for number, policy in enumerate(self.policies):
-            if start is not None and number < start.policy:
+            if (start is not None and number < start.policy) or (only and only is not policy):
                 continue
             resumed = start if start is not None and number == start.policy else None
             self.progress = begin = resumed or Progress(number)
@@ -283,9 +304,9 @@ class RetentionPlanner:
                 )
                 if partition >= begin.partition and not limits.is_unlimited:
                     after = begin.after if partition == begin.partition else ""
-                    yield from self._plan_partition(
-                        Progress(number, partition, after), bounds[partition], limits
-                    )
+                    self.progress = at = Progress(number, partition, after)
+                    yield from self._plan_partition(at, bounds[partition], limits, resumes=at == resumed)
+                    yield None  # a search that finds no stream takes time too
 
     def _size_cuts(
         self, policy: RetentionPolicy, bounds: Mapping[int, int], now_us: int, *, exact: bool
@@ -297,37 +318,161 @@ class RetentionPlanner:
             return (yield from size.cuts())
         return {}
 
-    def _plan_partition(self, start: Progress, bound: int, limits: _Limits) -> Iterator[Expired | None]:
+    def _plan_partition(
+        self, start: Progress, bound: int, limits: _Limits, *, resumes: bool
+    ) -> Iterator[Expired | None]:
         """Yield what has expired under one policy in one partition, from `start` on."""
-        self.progress = start
         number, partition, after = start
-        store, policy = self._store, self.policies[number]
-        prefix = policy.prefix
-        empty_below = self._empty_below.get((partition, prefix), 0)
-        next_empty_below = bound + 1
-        list_streams = partial(store.streams, partition, prefix=prefix, limit=_STREAMS_AT_ONCE)
+        cache = self._caches[number]
+        known = self._cursors.get((number, partition)) or (yield from cache.load(partition))
+        committed, cursor = known or (0, Cursor())
+        bound = max(bound, committed)  # a replica that has just started may know less
+        goal, spans = yield from self._goal(partition, cursor, bound, limits)
+        search = _Search(self._store, self._pace, self.policies, start, bound, limits, cursor, goal)
+        if not resumes:
+            yield from search.in_pending()
+        events = yield from self._read(self._events_in, partition, spans)
+        # Only a listing can be resumed. One that follows an interruption therefore always gets further.
+        if resumes or (events and not (yield from search.has_more_streams_than(events))):
+            above = 0 if resumes else spans[0].start - 1
+            while after := (yield from search.in_heads(after, above, with_pending=resumes)):
+                self.progress = Progress(number, partition, after)
+                yield None
+        elif events:
+            yield from search.in_log(spans)
+        if not start.after:  # otherwise it has not seen all streams
+            reached = search.next.result()
+            self._cursors[number, partition] = bound, reached
+            if reached != cursor:
+                yield from cache.update(partition, bound, reached, events + len(cursor.pending))
 
-        def examine(name: str, head: StreamHead) -> tuple[bool, Expired | None]:
-            """Whether all events of the stream are deleted, and what has expired."""
-            stream = _LiveVersions(store, partition, name, head, bound)
-            return (True, None) if stream.first > head.version else (False, stream.expired(prefix, limits))
+    def _goal(
+        self, partition: int, cursor: Cursor, bound: int, limits: _Limits
+    ) -> Generator[None, None, tuple[Cursor, list[range]]]:
+        """The cursor after a round that finds nothing, and the spans that the round must cover."""
+        cleared, aged, cut = cursor.cleared, cursor.aged, 0
+        if 0 < limits.max_age_us <= limits.now_us:
+            until_us = limits.now_us - limits.max_age_us
+            delay_us = 0 if limits.exact else _age_delay_us(limits.max_age_us)
+            cleared = yield from self._last_until(partition, until_us - delay_us, cleared, bound)
+            aged = yield from self._last_until(partition, until_us, max(aged, cleared), bound)
+        if limits.size_cut:
+            index = yield from self._read(self._store.index_of_position, partition, limits.size_cut)
+            cut = min(index or bound, bound)
+        # The entry at the cut can keep some events, so the round covers it but does not pass it.
+        goal = Cursor(max(cleared, cut - 1), aged, bound if limits.max_count else 0)
+        return goal, cursor.spans_to(goal._replace(cleared=max(cleared, cut)))
 
-        while heads := (yield from self._read(partial(list_streams, after=after))):
-            after, _ = heads[-1]
-            for name, head in heads:
-                if head.index < empty_below or policy_for(self.policies, name) is not policy:
-                    continue
-                if limits.may_affect(head):
-                    is_empty, expired = yield from self._read(examine, name, head)
-                    yield expired
-                    if is_empty:
-                        continue
-                next_empty_below = min(next_empty_below, head.index)
-            self.progress = Progress(number, partition, after)
-            yield None
-        if not start.after:  # a resumed pass has not seen all streams
-            self._empty_below[partition, prefix] = next_empty_below
-        yield None  # a search that finds no stream takes time too
+    def _last_until(self, partition: int, until_us: int, low: int, high: int) -> Generator[None, None, int]:
+        """The last index up to `high` whose entry is not later than `until_us`, but at least `low`. The
+        steps double from `low`, so the work depends on the distance to the result."""
+        step = 1
+        while low < high:
+            index = min(low + step, (low + high + 1) // 2)
+            if (yield from self._read(self._time_of, partition, index)) <= until_us:
+                low, step = index, 2 * step
+            else:
+                high = index - 1
+        return low
+
+    def _events_in(self, partition: int, spans: list[range]) -> int:
+        ends = (self._store.entries_at(partition, sorted({span[0], span[-1]})) for span in spans)
+        return sum(entries[-1].next_position - entries[0].first_position for entries in ends)
+
+
+class _Search:
+    """Examines streams for one policy, in one partition and one round. It yields each at most once."""
+
+    def __init__(
+        self,
+        store: RetentionLog,
+        pace: Pace,
+        policies: Policies,
+        at: Progress,
+        bound: int,
+        limits: _Limits,
+        cursor: Cursor,
+        goal: Cursor,
+    ) -> None:
+        self.next = NextCursor(goal)
+        self._store = store
+        self._read = pace.read
+        self._policies = policies
+        self._policy = policies[at.policy]
+        self._partition = at.partition
+        self._bound = bound
+        self._limits = limits
+        self._pending = dict.fromkeys(cursor.pending)
+
+    def has_more_streams_than(self, count: int) -> Generator[None, None, bool]:
+        """Whether the prefix has more streams. It lists no more than it must."""
+        after = ""
+        while heads := (yield from self._read(self._heads, after, min(count + 1, _STREAMS_AT_ONCE))):
+            after, count = heads[-1][0], count - len(heads)
+            if count < 0:
+                return True
+            if len(heads) < _STREAMS_AT_ONCE:
+                break
+            yield
+        return False
+
+    def in_pending(self) -> Iterator[Expired | None]:
+        """Examine the streams that the last round has left pending."""
+        for name in self._pending:
+            _, expired = yield from self._examine(name)
+            yield expired
+
+    def in_heads(
+        self, after: str, above: int, *, with_pending: bool
+    ) -> Generator[Expired | None, None, str]:
+        """Of the next page of streams, examine those that end above a log index. Returns the page's last
+        name, or "" at the end."""
+        heads = yield from self._read(self._heads, after)
+        for name, head in heads:
+            is_candidate = head.index > above and self._limits.may_affect(head) and self._applies_to(name)
+            if with_pending if name in self._pending else is_candidate:
+                _, expired = yield from self._examine(name, head)
+                yield expired
+        return heads[-1][0] if heads else ""
+
+    def in_log(self, spans: list[range]) -> Iterator[Expired | None]:
+        """Examine the streams with events in the spans, except the pending ones."""
+        for span in spans:
+            first = span.start
+            while first in span:
+                entries = yield from self._read(
+                    self._store.entries, self._partition, first, span[-1], _PAGE_BYTES
+                )
+                page = range(first, entries[-1].index + 1)
+                for name in dict.fromkeys(part.stream for entry in entries for part in entry.parts):
+                    if name not in self._pending and self._applies_to(name):
+                        extent, expired = yield from self._examine(name)
+                        yield expired if extent and extent.index_in(spans) in page else None
+                first = page.stop
+                yield None
+
+    def _applies_to(self, name: str) -> bool:
+        return policy_for(self._policies, name) is self._policy
+
+    def _heads(self, after: str, limit: int = _STREAMS_AT_ONCE) -> list[tuple[str, StreamHead]]:
+        return self._store.streams(self._partition, prefix=self._policy.prefix, after=after, limit=limit)
+
+    def _examine(
+        self, name: str, head: StreamHead | None = None
+    ) -> Generator[None, None, tuple[Extent | None, Expired | None]]:
+        extent, expired = yield from self._read(self._look_up, name, head)
+        if extent:
+            self.next.add(name, extent)
+        return extent, expired
+
+    def _look_up(self, name: str, head: StreamHead | None) -> tuple[Extent | None, Expired | None]:
+        if head is None or head.index > self._bound:  # an uncommitted one may have been replaced
+            head = self._store.head(self._partition, name)
+        if head is None or not (name in self._pending or self._limits.may_affect(head)):
+            return None, None
+        stream = _LiveVersions(self._store, self._partition, name, head, self._bound)
+        extent = stream.extent(self._limits.max_count)
+        return extent, stream.expired(self._policy.prefix, self._limits) if extent else None
 
 
 class _Limits(NamedTuple):
@@ -363,7 +508,11 @@ def is_excess_due(amount: int, limit: int, oldest_us: int, newest_us: int, now_u
 def is_age_due(age_us: int, oldest_us: int, newest_us: int, now_us: int) -> bool:
     """Whether expired events are worth a record: all have expired, or the oldest did so long ago."""
     until_us = now_us - age_us
-    return newest_us <= until_us or oldest_us <= until_us - min(age_us // SLACK, DELAY_MAX_US)
+    return newest_us <= until_us or oldest_us <= until_us - _age_delay_us(age_us)
+
+
+def _age_delay_us(age_us: int) -> int:
+    return min(age_us // SLACK, DELAY_MAX_US)
 
 
 class _LiveVersions:
@@ -379,6 +528,21 @@ class _LiveVersions:
         self._bound = bound
         deletion_state, _ = state_at(store, partition, name, bound)
         self.first = deletion_state.first_version
+        self._end = head.version + 1
+        if head.index > bound:  # leave out the uncommitted versions
+            self._end = self._first_where(lambda row: row.index > bound, self._end)
+        self._oldest = _slice(store, partition, name, self.first) if self.first < self._end else None
+
+    def extent(self, max_count: int) -> Extent | None:
+        """Where these versions are in the log; None if there are none."""
+        if self._oldest is None:
+            return None
+        last_index = self._head.index
+        if last_index > self._bound:
+            last_index = (
+                _slice(self._store, self._partition, self._name, self._end - 1) or self._oldest
+            ).index
+        return Extent(self._oldest.index, last_index, 0 < max_count < self._end - self.first)
 
     def expired(self, prefix: str, limits: _Limits) -> Expired | None:
         """The stream's truncation, less what groups still need; None if none is due."""
@@ -392,16 +556,10 @@ class _LiveVersions:
 
     def _first_to_keep(self, limits: _Limits) -> int:
         """The first version within the strictest limit; `self.first` unless a limit is due (rule 108)."""
-        head, first = self._head, self.first
-        if not (limits.max_age_us or limits.size_cut) and head.version - first < limits.max_count:
-            return first
-        oldest = _slice(self._store, self._partition, self._name, first)
+        head, first, end, oldest = self._head, self.first, self._end, self._oldest
         if oldest is None:
             return first
         oldest_us, newest_us, now_us = oldest.timestamp_us, head.updated_us, limits.now_us
-        end = head.version + 1
-        if head.index > self._bound:  # leave out the uncommitted versions
-            end = self._first_where(lambda row: row.index > self._bound, end)
         keep, is_due = first, limits.exact
 
         if limits.max_count and end - first > limits.max_count:

@@ -2,7 +2,8 @@
 
 The indexes hold no sizes, so `PrefixSize` reads each log entry once, and sums the live events in *segments*
 of consecutive entries. A deletion record marks the segments that it may affect as stale. The total is then
-an upper bound. Stale segments are measured again only if that bound exceeds the limit.
+an upper bound. Stale segments are measured again only if that bound exceeds the limit. The segments
+outlast a restart (`retention_cache`).
 
 An event's size is its share of its chunk before compression. Only a chunk that has lost some of its events
 is unpacked.
@@ -19,6 +20,7 @@ from typing import Protocol
 
 from allsource.storage.model.chunks import unpack_chunk
 from allsource.storage.model.cleanup.pace import UNPACED, Pace
+from allsource.storage.model.cleanup.retention_cache import CacheStore, RetentionCache
 from allsource.storage.model.deletion.deletions import record_in
 from allsource.storage.model.deletion.retention import Policies, RetentionPolicy, policy_for
 from allsource.storage.model.deletion.views import DeletionLookup, DeletionView
@@ -30,6 +32,10 @@ from allsource.storage.model.partition import DELETIONS
 _STEP_BYTES = 64 << 10
 _SEGMENTS = 32
 """The approximate number of segments of each partition, when the streams have reached their limit."""
+_SAVED_SEGMENTS_MAX = 32 * _SEGMENTS
+"""More segments exist only far above the limit, and are too large for the store's metadata."""
+_EVENT_BYTES = 256
+"""Reading this much of the log counts as the work for one event."""
 
 _Runs = list[tuple[int, int, int, int]]
 """Runs, each prefixed with its entry's offset in a page."""
@@ -51,6 +57,10 @@ class RetentionLog(DeletionLookup, Protocol):
     ) -> list[tuple[str, StreamHead]]: ...
 
 
+class PlannedLog(RetentionLog, CacheStore, Protocol):
+    """The part of `Storage` that a planner uses."""
+
+
 @dataclass(slots=True)
 class _Segment:
     """Consecutive entries of one partition, and the `size` of the policy's live events in them."""
@@ -70,8 +80,15 @@ class PrefixSize:
     each short step, and raise `Corrupt`."""
 
     def __init__(
-        self, store: RetentionLog, policies: Policies, policy: RetentionPolicy, pace: Pace = UNPACED
+        self,
+        store: PlannedLog,
+        policies: Policies,
+        policy: RetentionPolicy,
+        pace: Pace = UNPACED,
+        *,
+        saves: bool = False,
     ) -> None:
+        self._cache = RetentionCache(store, "sizes", list[_Segment], policies, policy, pace, saves=saves)
         self._read = pace.read
         self._store = store
         self._policies = policies
@@ -100,11 +117,13 @@ class PrefixSize:
             yield from self._measure_new_entries(partition, bound)
         if self.total > self._limit:
             for partition, segments in self._segments.items():
+                stale_bytes = sum(segment.size for segment in segments if segment.is_stale)
                 for segment in segments:
                     if segment.is_stale:
                         segment.size = yield from self._size_of(segment)
                         segment.is_stale = False
                 self._segments[partition] = [segment for segment in segments if segment.size]
+                yield from self._save(partition, stale_bytes)
 
     def cuts(self) -> Generator[None, None, dict[int, int]]:
         """For each partition, the position up to which events must be deleted so that the rest fits the
@@ -136,10 +155,12 @@ class PrefixSize:
     def _measure_new_entries(self, partition: int, bound: int) -> Iterator[None]:
         """Add a partition's entries up to `bound` to its last segment, and begin another when that is
         full."""
-        segments = self._segments.setdefault(partition, [])
+        if partition not in self._segments:
+            stored = yield from self._cache.load(partition)
+            self._measured[partition], self._segments[partition] = stored or (0, [])
+        segments = self._segments[partition]
         view = DeletionView(self._store, partition, bound)
         segment_bytes = self._limit // (_SEGMENTS * self._store.partition_count)
-        self._measured.setdefault(partition, 0)
         while entries := (yield from self._page(partition, self._measured[partition] + 1, bound)):
             sizes = [0] * len(entries)
             for at, _, _, size in (yield from self._runs_in(entries, view)):
@@ -158,7 +179,13 @@ class PrefixSize:
                     last.last_index, last.last_position = entry.index, entry.next_position - 1
                     last.last_us, last.size = entry.timestamp_us, last.size + size
             self._measured[partition] = min(bound, entries[-1].index)
+            yield from self._save(partition, sum(len(entry.record) for entry in entries))
             yield
+
+    def _save(self, partition: int, read_bytes: int) -> Iterator[None]:
+        if len(segments := self._segments[partition]) <= _SAVED_SEGMENTS_MAX:
+            work = -(-read_bytes // _EVENT_BYTES)
+            yield from self._cache.update(partition, self._measured[partition], segments, work)
 
     def _reach_of_deletions(self, entries: list[Entry]) -> Generator[None, None, int]:
         """The log index of the last event that a deletion record in these entries removes, or 0."""
