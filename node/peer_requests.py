@@ -13,6 +13,7 @@ import msgspec
 from yarl import URL
 
 from allsource.cluster.sockets.http import connector, why_no_response
+from allsource.cluster.sockets.long_requests import while_alive
 from allsource.cluster.transport.certificates import NodeCertificates
 from allsource.config.admin_key import signed_headers
 
@@ -89,14 +90,19 @@ class PeerRequests:
             await self._sessions.popitem()[1].close()
 
     async def ask(self, method: str, target: str, body: bytes, etag: str) -> tuple[list[bytes], list[str]]:
-        """Ask every peer. Returns the successful responses' bodies, and a description of each failure."""
+        """Ask every peer, and wait while it is up. Returns the successful responses' bodies, and a
+        description of each failure."""
         bodies: list[bytes] = []
         failures: list[str] = []
         headers = {"If-Match": etag}
 
         async def ask_one(node: str, address: str) -> None:
+            async def is_up() -> bool:
+                return self.is_up(node)
+
             try:
-                response, content = await self._request(http, node, address, method, target, body, headers)
+                request = self._request(http, node, address, method, target, body, headers)
+                response, content = await while_alive(request, is_up)
                 if response.status == 200:
                     bodies.append(content)
                 else:
@@ -104,7 +110,8 @@ class PeerRequests:
             except (aiohttp.ClientError, OSError, msgspec.DecodeError) as error:
                 failures.append(f"{node}: {why_no_response(error)}")
 
-        async with aiohttp.ClientSession(connector=connector(self._trust), timeout=TIMEOUT) as http:
+        timeout = aiohttp.ClientTimeout(connect=TIMEOUT.connect)
+        async with aiohttp.ClientSession(connector=connector(self._trust), timeout=timeout) as http:
             await asyncio.gather(*(ask_one(*peer) for peer in self._addresses().items()))
         return bodies, sorted(failures)
 

@@ -7,6 +7,7 @@ changed the policies in between.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple
 
 import aiohttp
@@ -26,6 +27,7 @@ from allsource.cli.options import (
 from allsource.cli.output import echo_json, echo_table, note, say, to_type
 from allsource.cli.targets import Target, target_options
 from allsource.cluster.membership.liveness import UP
+from allsource.cluster.sockets.long_requests import CHECK_EVERY_S, while_alive
 from allsource.storage.model.cleanup.retention_plan import Effect
 from allsource.storage.model.deletion.retention import (
     Policies,
@@ -38,8 +40,6 @@ from allsource.storage.model.deletion.retention import (
 from allsource.storage.model.errors import AccessDenied, InvalidRequest, NotFound, UpgradeRequired
 from allsource.storage.model.printable import pluralize
 
-PREVIEW_S = 600.0
-"""How long a node may take to examine its streams."""
 SUSPENSION = (
     "a restore has suspended retention: no policy deletes events until `allsource retention resume`"
 )
@@ -292,15 +292,19 @@ async def _preview_in_database(url: str, policies: Policies, under: tuple[str, .
 async def _preview(
     target: Target, status: ClusterStatus, policies: list[RetentionPolicy] | None
 ) -> dict[str, Any]:
-    """The result of a dry run on the first node that can serve it."""
+    """The result of a dry run on the first node that can serve it. It waits while that node responds."""
     method, path, body = "POST", "/v1/retention/resume", b""
     if policies is not None:
         method, path, body = "PUT", "/v1/retention", encode_policies(tuple(policies))
-    timeout, failures = aiohttp.ClientTimeout(total=PREVIEW_S, connect=target.timeout_s), []
+    timeout, failures = aiohttp.ClientTimeout(connect=target.timeout_s), []
     async with AdminClient(target.web, timeout, status.founding_id) as admin:
         for node in sorted(status.nodes, key=lambda node: node.state != UP):
             try:
-                preview = await admin.request_json(method, node.http_address, f"{path}?dry_run=true", body)
+                request = admin.request_json(method, node.http_address, f"{path}?dry_run=true", body)
+                preview = await while_alive(request, partial(_responds, admin, node.http_address))
+            except TimeoutError:
+                failures.append(f"{node.id}: it has stopped responding")
+                continue
             except AdminError as error:
                 if error.code in (AccessDenied.code, UpgradeRequired.code):
                     raise
@@ -312,3 +316,11 @@ async def _preview(
     raise _NoPreview(
         f"no node can show what the change deletes ({'; '.join(failures)}); --yes proceeds without that"
     )
+
+
+async def _responds(admin: AdminClient, address: str) -> bool:
+    try:
+        await admin.request("GET", address, "/health/live", timeout_s=CHECK_EVERY_S)
+    except AdminError as error:
+        return bool(error.status)
+    return True

@@ -10,7 +10,7 @@ results for one partition can differ, and the largest counts.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from itertools import chain
 from typing import Annotated, Any, NotRequired, Protocol, TypedDict
@@ -18,6 +18,7 @@ from typing import Annotated, Any, NotRequired, Protocol, TypedDict
 import msgspec
 from aiohttp import web
 
+from allsource.cluster.sockets.long_requests import while_alive
 from allsource.node.http import schemas
 from allsource.node.http.bodies import read_body, read_bytes
 from allsource.node.http.callers import SIGNED_BYTES_MAX, caller_of
@@ -234,9 +235,8 @@ class RetentionRoutes(ServiceRoutes):
             if is_dry:
                 prefixes = affected_prefixes(old, policies, resumes=resumes and old.suspended)
                 authorize(caller.user, prefixes)
-                return _respond(
-                    request, new, **await self._preview(request, new, prefixes, is_local=is_local)
-                )
+                preview = self._preview(request, new, prefixes, is_local=is_local)
+                return _respond(request, new, **await _while_connected(request, preview))
             if new == old and not needs_receipt:  # else a late copy could undo the next change
                 return _respond(request, old)
             chunks = policy_chunks(policies, receipt_id(identity), RESUMED if resumes else b"")
@@ -304,6 +304,18 @@ class RetentionRoutes(ServiceRoutes):
                 every.sort(key=lambda effect: (effect.events, effect.held))
                 by_partition[part["partition"]] = list({effect.prefix: effect for effect in every}.values())
         return failures
+
+
+async def _while_connected(request: web.Request, preview: Awaitable[dict[str, Any]]) -> dict[str, Any]:
+    """Ends a dry run whose caller has left, because it would keep the next one from starting."""
+
+    async def is_connected() -> bool:
+        return request.transport is not None
+
+    try:
+        return await while_alive(preview, is_connected)
+    except TimeoutError:
+        raise Unavailable("the dry run was abandoned; nothing was changed") from None
 
 
 async def _policies_in(request: web.Request) -> Policies | None:

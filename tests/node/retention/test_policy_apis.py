@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import threading
 
 import aiohttp
 import pytest
@@ -16,10 +17,13 @@ from allsource import (
     WrongExpectedVersion,
 )
 from allsource.cli.app import run
+from allsource.cli.deletion import retention as commands
 from allsource.cli.targets import SECRET_VARIABLE
+from allsource.cluster.sockets import long_requests
+from allsource.node.retention.service import Retention
 from allsource.storage.model.deletion.retention import SUSPENDED, StoredPolicies
 from allsource.testing.node import MemoryNode
-from tests.node.members import DEADLINE_S
+from tests.node.members import DEADLINE_S, until
 from tests.node.users import grant, listed, token_of, write_users
 
 pytestmark = pytest.mark.long
@@ -309,3 +313,36 @@ def test_the_preview_of_a_deletion_says_when_it_cannot_count_exactly(node, capsy
         monkeypatch.setenv(SECRET_VARIABLE, secret)
         assert run(["delete", "metrics-1", "--dry-run", "--node", node.address]) == 0
         assert capsys.readouterr().out.startswith(count)
+
+
+@pytest.mark.parametrize("is_alive", [True, False])
+def test_a_preview_lasts_as_long_as_both_sides_are_alive(node, capsys, monkeypatch, is_alive):
+    preview, responds = Retention.preview, commands._responds
+    checks, began, ended = [], threading.Event(), threading.Event()
+
+    async def slow(*arguments):
+        began.set()
+        try:
+            await until(lambda: len(checks) > 2 * long_requests.FAILED_CHECKS_MAX)
+        except asyncio.CancelledError:
+            ended.set()
+            raise
+        return await preview(*arguments)
+
+    async def check(*arguments):
+        await until(began.is_set)
+        checks.append(is_alive and await responds(*arguments))
+        return checks[-1]
+
+    monkeypatch.setattr(long_requests, "CHECK_EVERY_S", 0.005)
+    monkeypatch.setattr(Retention, "preview", slow)
+    monkeypatch.setattr(commands, "_responds", check)
+    monkeypatch.setenv(SECRET_VARIABLE, node.secret)
+    status = run(["retention", "set", "metrics-", "--max-count", "1", "--dry-run", "--node", node.address])
+    if is_alive:
+        assert status == 0
+        assert "deletes 4 events" in capsys.readouterr().out
+    else:
+        assert status != 0
+        assert "stopped responding" in capsys.readouterr().err
+        assert ended.wait(DEADLINE_S)

@@ -8,6 +8,9 @@ import { href } from "../../lib/router.js";
 import { canChange, cluster } from "../../lib/session.js";
 import { button, card, dialog, empty, errorBox, facts, field, loading, notice, table, toast, update } from "../../lib/ui.js";
 
+/** The longest timer of a browser, because a dry run takes longer in a larger store. */
+const PREVIEW_MS = 2 ** 31 - 1;
+
 const POLL_MS = 5000;
 const LIMITS = [
   { key: "max_age", label: "Maximum age", hint: "Such as 12h or 30d" },
@@ -126,7 +129,8 @@ function changeDialog(stored, title, content, change) {
   const save = button("Save", onSave, { kind: "primary", disabled: true });
   const [method, path] = change ? ["PUT", "/v1/retention"] : ["POST", "/v1/retention/resume"];
   const wanted = () => (change ? encode(change(policies)) : "{}");
-  const send = (body, query) => request(method, path, { query, body, headers: { "if-match": etag } });
+  const send = (body, query, timeoutMs) =>
+    request(method, path, { query, body, timeoutMs, headers: { "if-match": etag } });
 
   function show(shown, body = null) {
     previewed = body;
@@ -147,7 +151,7 @@ function changeDialog(stored, title, content, change) {
     preview.setAttribute("aria-busy", "true");
     show(loading());
     try {
-      const dryRun = await (await send(body, { dry_run: true })).json();
+      const dryRun = await (await send(body, { dry_run: true }, PREVIEW_MS)).json();
       if (body === wanted()) show(effects(dryRun), body);
     } catch (error) {
       await onFailure(error);
