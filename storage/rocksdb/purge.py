@@ -18,13 +18,13 @@ which keeps its cost proportional to what was removed.
 
 from __future__ import annotations
 
+import os
 import re
 import time
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from itertools import accumulate
-from pathlib import Path
 
 from rocksdict import BottommostLevelCompaction, CompactOptions, Rdict
 
@@ -35,7 +35,7 @@ from allsource.storage.rocksdb.database import BlobFile, Database
 from allsource.storage.rocksdb.options import COMPACTION_BYTES_MAX
 from allsource.storage.rocksdb.pressure import free_bytes
 from allsource.storage.rocksdb.reclaim import collecting, files_to_collect, unshared
-from allsource.storage.rocksdb.small_files import Table, tables_of
+from allsource.storage.rocksdb.small_files import Table, table_names, tables_of
 from allsource.storage.rocksdb.superseded import EVERYTHING, Extent, Superseded
 
 WORTHWHILE = 1 / 4
@@ -123,12 +123,12 @@ class Purge:
         ]
         if not due:
             return False
-        logs = self._files("*.log")
+        logs = self._not_empty(self._names(".log"))
         self._merge(due)
         if keys.EVENTS in due:
             self._collect_blobs()
         if self._complete:
-            self._await_deletion(logs | self._files("*.sst") | self._files("*.blob"))
+            self._await_deletion(logs | self._names(".sst", ".blob"))
         return keys.EVENTS in due
 
     def _has_tombstones(self, role: str) -> bool:
@@ -171,7 +171,7 @@ class Purge:
             if EVERYTHING in extent.prefixes:  # in `tags`, a tombstone's key can hold the digest of a label
                 self._compact(family, forced=role == keys.TAGS or self._are_many(role, extent.tombstones))
             else:
-                for begin, end in ranges_to_compact(extent.prefixes, tables_of(self._database, family)):
+                for begin, end in ranges_to_compact(extent.prefixes, tables_of(family)):
                     self._compact(family, begin, end, forced=extent.tombstones > 0)
         finally:
             if is_short:
@@ -227,30 +227,35 @@ class Purge:
             raise StorageFault(f"a compaction failed; {self._database.path / 'LOG'} has the reason")
         self._database.delete_obsolete_files()
 
-    def _await_deletion(self, files: set[Path]) -> None:
+    def _await_deletion(self, files: set[str]) -> None:
         """Wait until each file is deleted or live. The output of a running compaction becomes live."""
         database, end, pause_s = self._database, time.monotonic() + DELETION_WAIT_S, _POLL_S
         while True:
-            files -= {database.path / table["name"].lstrip("/") for table in database.db.live_files()}
-            files -= {file.path for file in database.blob_files()}
-            files &= self._files("*")
+            for family in (database.db, *database.families.values()):
+                files -= table_names(family)
+            files = self._not_empty(files - {file.path.name for file in database.blob_files()})
             if not files:
                 return
             if time.monotonic() > end:
-                raise Overloaded(f"{min(files)} is still in use; the purge will be repeated")
+                raise Overloaded(
+                    f"{database.path / min(files)} is still in use; the purge will be repeated"
+                )
             database.delete_obsolete_files()
             time.sleep(pause_s)
             pause_s = min(2 * pause_s, _POLL_S_MAX)
             self._check()
 
-    def _files(self, pattern: str) -> set[Path]:
-        """The files that are not empty."""
-        paths = set()
-        for path in self._database.path.glob(pattern):
+    def _names(self, *suffixes: str) -> set[str]:
+        # A `Path` for each of thousands of files would keep the GIL from the event loop.
+        return {name for name in os.listdir(self._database.path) if name.endswith(suffixes)}
+
+    def _not_empty(self, names: Iterable[str]) -> set[str]:
+        found = set()
+        for name in names:
             with suppress(FileNotFoundError):
-                if path.stat().st_size:
-                    paths.add(path)
-        return paths
+                if (self._database.path / name).stat().st_size:
+                    found.add(name)
+        return found
 
     def _need(self, size: int) -> int:
         """Return the free space, or raise `DiskFull` if writing `size` bytes might use it up."""

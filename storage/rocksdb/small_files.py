@@ -27,7 +27,8 @@ BYTES_PER_FILE = 1 << 20
 """How much a merge may rewrite for each small file."""
 BYTES_MAX = 256 << 20
 """How much one merge may rewrite. The program waits for it."""
-_TABLE_NUMBER = re.compile(r"^ (\d+):\d+\[", re.MULTILINE)
+_TABLE = re.compile(r"^ (\d+):(\d+)\[[^]]*]\['(\w*)'[^']*'(\w*)'", re.MULTILINE)
+"""A table's number, size, first key and last key in RocksDB's listing."""
 
 
 class Table(NamedTuple):
@@ -65,12 +66,12 @@ def merge_small_files(database: Database) -> None:
     blobs = database.blob_files()
     small_blobs = sum(file.size < SMALL_BYTES for file in blobs)
     # RocksDB collects only the oldest blob files, so it must copy all of them to reach the small ones.
-    table_bytes = sum(table.size for table in tables_of(database, database.events))
+    table_bytes = sum(table.size for table in tables_of(database.events))
     if is_worthwhile(small_blobs, table_bytes + sum(file.size for file in blobs)):
         with collecting(database, len(blobs), len(blobs)):
             _compact(database.events, None, None)
     for family in database.families.values():
-        for first, last in ranges_to_merge(tables_of(database, family)):
+        for first, last in ranges_to_merge(tables_of(family)):
             _compact(family, first, last)
 
 
@@ -79,15 +80,19 @@ def _stored_bytes(database: Database) -> int:
     return tables + sum(file.size for file in database.blob_files())
 
 
-def tables_of(database: Database, family: Rdict) -> list[Table]:
-    """rocksdict lists the tables of all families together, so a property tells which are this one's."""
-    numbers = _TABLE_NUMBER.findall(family.property_value("rocksdb.sstables") or "")
-    names = {f"/{int(number):06}.sst" for number in numbers}
-    return [
-        Table(file["start_key"], file["end_key"], file["size"])
-        for file in database.db.live_files()
-        if file["name"] in names
-    ]
+def tables_of(family: Rdict) -> list[Table]:
+    """The live tables of a family."""
+    return [Table(bytes.fromhex(row[3]), bytes.fromhex(row[4]), int(row[2])) for row in _listing(family)]
+
+
+def table_names(family: Rdict) -> set[str]:
+    """The file names of those tables."""
+    return {f"{row[1]:0>6}.sst" for row in _listing(family)}
+
+
+def _listing(family: Rdict) -> Iterator[re.Match[str]]:
+    """rocksdict's `live_files` lists all families together, and holds the GIL meanwhile."""
+    return _TABLE.finditer(family.property_value("rocksdb.sstables") or "")
 
 
 def _compact(family: Rdict, first: bytes | None, last: bytes | None) -> None:

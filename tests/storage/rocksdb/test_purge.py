@@ -189,7 +189,7 @@ def erase(writer, *versions):
 
 def data_files(writer):
     database = writer.storage._database
-    return {*purge.tables_of(database, database.events), *(file.path for file in database.blob_files())}
+    return {*purge.tables_of(database.events), *(file.path for file in database.blob_files())}
 
 
 @pytest.mark.parametrize("size", [3000, LARGE])
