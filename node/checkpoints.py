@@ -3,7 +3,7 @@
 A checkpoint contains everything that the node acknowledged before the request. For that, the commit indexes
 are written first; otherwise storage gets them only with the heartbeats. That write is the only work on the
 event loop. The copy is made in a thread, which holds the GIL for some milliseconds at the end
-(`storage.rocksdb.checkpoint`).
+(`storage.rocksdb.checkpoint`). That time grows with the files, so a large store's node stops leading first.
 
 A client chooses a name, never a path: checkpoints are stored under `checkpoints/` in the data directory.
 Their number is limited (`limits.checkpoints_max`), because each keeps old files on the disk. They are never
@@ -13,8 +13,8 @@ removed automatically. The file PURGED in each says which deleted data it does n
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
-from contextlib import nullcontext, suppress
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
@@ -47,6 +47,11 @@ from allsource.storage.model.errors import (
     Overloaded,
 )
 
+MANY_FILES = 2000
+"""Linking this many files takes a fifth of the default `suspicion_timeout`, if one link takes 50 us."""
+_HANDOVER_S = 10.0
+"""After this time, the checkpoint is made even if a peer has not taken a leadership."""
+_HANDOVER_POLL_S = 0.02
 _PURGED = "PURGED"
 
 
@@ -96,7 +101,9 @@ class Checkpoints:
             with (
                 nullcontext() if member is None or cut is None else member.scavenger.cuts.checkpointing(cut)
             ):
-                await asyncio.to_thread(self._take, place, cut)
+                files = await asyncio.to_thread(lambda: len(list(self._data_dir.glob("db/*"))))
+                async with nullcontext() if member is None or files < MANY_FILES else _following(member):
+                    await asyncio.to_thread(self._take, place, cut)
             if purged == self._purged():  # otherwise the copy may have caught a new replica
                 await asyncio.to_thread(_write_purged, place, purged)
             return self._metadata(await asyncio.to_thread(read_checkpoint, place))
@@ -194,6 +201,25 @@ class ScavengeControl:
         if member is None:
             raise NoOwner("this node has not joined its cluster yet")
         return member
+
+
+@asynccontextmanager
+async def _following(member: ServingNode) -> AsyncIterator[None]:
+    """Let other nodes lead during the block, wherever one can."""
+    core = member.core
+
+    def has_successor(partition: int) -> bool:
+        return core.is_leader(partition) and core.registry.owner_of(partition) != core.node_id
+
+    member.driver.expect_pause(True)
+    try:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_HANDOVER_S):
+                while any(map(has_successor, core.groups)):  # noqa: ASYNC110
+                    await asyncio.sleep(_HANDOVER_POLL_S)
+        yield
+    finally:
+        member.driver.expect_pause(False)
 
 
 def _write_purged(checkpoint: Path, purged: Purged) -> None:

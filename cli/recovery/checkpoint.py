@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
 import click
+from aiohttp import ClientTimeout
 
-from allsource.cli.admin import UNREACHABLE, AdminClient, AdminError
+from allsource.cli.admin import NO_ANSWER, UNREACHABLE, AdminClient, AdminError
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.cut import CutSearch, find_cut
 from allsource.cli.loop import run_loop
@@ -21,7 +23,9 @@ from allsource.cli.targets import Target, target_options
 
 _PATH = "/v1/checkpoints"
 COPY_TIMEOUT_S = 600.0
-"""A node first flushes its memory, which takes a while on a slow disk."""
+"""How long a node that creates a checkpoint may be silent. It responds to nothing while it links files."""
+PROBE_EVERY_S = 1.0
+_UNLIMITED = ClientTimeout()
 
 
 def _options(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -151,15 +155,43 @@ class _Request(NamedTuple):
         return self.name is not None and not self.remove
 
     async def send(self, admin: AdminClient, address: str) -> dict[str, Any]:
+        """The work grows with the store, so wait for as long as the node responds to other requests."""
+        response = asyncio.create_task(self._send(admin, address))
+        watch = asyncio.create_task(_watch(admin, address, COPY_TIMEOUT_S if self.creates else None))
+        try:
+            await asyncio.wait((response, watch), return_when=asyncio.FIRST_COMPLETED)
+            if response.done():
+                return response.result()
+            raise AdminError(NO_ANSWER, watch.result())
+        finally:
+            response.cancel()
+            watch.cancel()
+
+    async def _send(self, admin: AdminClient, address: str) -> dict[str, Any]:
         if self.name is None:
-            return await admin.request_json("GET", address, _PATH)
+            return await admin.request_json("GET", address, _PATH, None, _UNLIMITED)
         if self.remove:
-            return await admin.request_json("DELETE", address, f"{_PATH}/{quote(self.name, safe='')}")
+            path = f"{_PATH}/{quote(self.name, safe='')}"
+            return await admin.request_json("DELETE", address, path, None, _UNLIMITED)
         body = {"name": self.name} if self.cut is None else {"name": self.name, "cut": self.cut}
-        return await admin.request_json("POST", address, _PATH, body, COPY_TIMEOUT_S)
+        return await admin.request_json("POST", address, _PATH, body, _UNLIMITED)
 
 
 _LIST = _Request(None, remove=False)
+
+
+async def _watch(admin: AdminClient, address: str, timeout_s: float | None) -> str:
+    """Wait until the node can no longer be working on a request, and return the reason."""
+    while True:
+        await asyncio.sleep(PROBE_EVERY_S)
+        try:
+            status = await admin.request_json("GET", address, "/v1/cluster", None, timeout_s)
+        except AdminError as error:
+            if not error.status:
+                return error.reason
+        else:
+            if any(node["id"] == status["node"] and node.get("disk_hangs") for node in status["nodes"]):
+                return "its disk hangs"
 
 
 async def _ask(

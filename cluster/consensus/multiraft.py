@@ -124,6 +124,7 @@ class MultiRaft(Environment):
         """The peers whose latest heartbeat came from a release that does not know rule 48."""
         self._cordoned: tuple[str, ...] = ()
         self._is_full = False
+        self._expects_pause = False
         self.cannot_store = False
         """See `Heartbeat.cannot_store`. The node sets it."""
         self.outage = False
@@ -571,6 +572,12 @@ class MultiRaft(Environment):
         self._is_full = yields
         self._update_readiness()
 
+    def expect_pause(self, expects: bool, now: int) -> None:
+        """While `expects` is set, yield like a node that pauses repeatedly (rule 48)."""
+        self._now = now
+        self._expects_pause = expects
+        self._update_readiness()
+
     def cordon(self, nodes: tuple[str, ...]) -> None:
         """Let exactly these nodes, which the cluster map lists, lead only where no other can (rule 48)."""
         self._cordoned = nodes
@@ -583,7 +590,7 @@ class MultiRaft(Environment):
             return
         if self._is_full:
             self._set_readiness(Readiness.YIELDS)
-        elif self.pauses.should_yield and not self.outdated_peers:
+        elif (self.pauses.should_yield or self._expects_pause) and not self.outdated_peers:
             self._set_readiness(Readiness.PAUSES)
         else:
             self._set_readiness(Readiness.WILLING)

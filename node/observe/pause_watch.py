@@ -63,4 +63,4 @@ def pause_warnings(core: MultiRaft) -> Iterator[ClusterWarning]:
 
 
 def _yields(core: MultiRaft) -> bool:
-    return core.registry.readiness(core.node_id) is Readiness.PAUSES
+    return core.pauses.should_yield and core.registry.readiness(core.node_id) is Readiness.PAUSES

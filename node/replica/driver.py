@@ -210,6 +210,10 @@ class Driver:
         """With True, lead only where no other node can (the disk is nearly full). False undoes that."""
         self._feed(self._core.yield_leadership, yields, self._clock())
 
+    def expect_pause(self, expects: bool) -> None:
+        """With True, let other nodes lead, because this process is about to pause. False undoes that."""
+        self._feed(self._core.expect_pause, expects, self._clock())
+
     def hand_over(self) -> bool:
         """Transfer every leadership, for shutdown. Returns True when none is left to transfer."""
         return self._stopped or bool(self._feed(self._core.hand_over, self._clock()))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import threading
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
@@ -14,6 +15,8 @@ import pytest
 import structlog
 from yarl import URL
 
+from allsource.cli.admin import AdminError
+from allsource.cli.recovery import checkpoint as command
 from allsource.config.schema import Limits, StorageSettings
 from allsource.node.checkpoints import Checkpoints
 from allsource.node.daemon import start_node
@@ -264,3 +267,53 @@ async def remove(nodes: Nodes, name: str) -> tuple[int, Any]:
     url = f"http://127.0.0.1:{nodes.settings.node('n1').http_port}/v1/checkpoints/{name}"
     async with aiohttp.ClientSession() as session, session.delete(URL(url, encoded=True)) as answer:
         return answer.status, await answer.json()
+
+
+async def test_a_node_with_many_files_leads_nothing_while_it_links_them(tmp_path, monkeypatch) -> None:
+    def leads(status: dict[str, Any]) -> bool:
+        return any(partition["owner"] == "n1" for partition in status["partitions"])
+
+    linking, may_link, link = threading.Event(), threading.Event(), rocksdb_checkpoint._link_files
+    monkeypatch.setattr("allsource.node.checkpoints.MANY_FILES", 1)
+    monkeypatch.setattr(
+        rocksdb_checkpoint, "_link_files", lambda *args: (linking.set(), may_link.wait(), link(*args))
+    )
+    nodes = Nodes(settings_in(tmp_path, 3, suspicion_timeout_ms=5000))
+    await nodes.start()
+    try:
+        await nodes.ready()
+        await nodes.shows("n1", leads)
+        made = asyncio.create_task(make(nodes, "large"))
+        await until(linking.is_set)
+        assert not leads((await nodes.http("n1", "/v1/cluster"))[1])
+        may_link.set()
+        assert (await made)[0] == 201
+        await nodes.shows("n1", leads)
+    finally:
+        may_link.set()
+        await nodes.stop()
+
+
+@pytest.mark.parametrize(("name", "remove"), [(None, False), ("a", False), ("a", True)])
+@pytest.mark.parametrize("end", ["done", "silent", "hangs"])
+async def test_the_command_waits_while_the_node_responds(monkeypatch, name, remove, end) -> None:
+    class Admin:
+        probes = 0
+
+        async def request_json(self, method, address, path, body, limit):
+            if path != "/v1/cluster":
+                assert limit.total is None
+                await until(lambda: end == "done" and self.probes > 3)
+                return {"node": "n1"}
+            self.probes += 1
+            if end == "silent":
+                raise AdminError("no_answer", end)
+            return {"node": "n1", "nodes": [{"id": "n1", "disk_hangs": end == "hangs"}]}
+
+    monkeypatch.setattr(command, "PROBE_EVERY_S", 0)
+    sent = command._Request(name, remove).send(Admin(), "n1")
+    if end == "done":
+        assert await sent == {"node": "n1"}
+    else:
+        with pytest.raises(AdminError, match=end):
+            await sent
