@@ -287,7 +287,7 @@ class StorageSettings:
 
     block_cache_bytes: Annotated[int, Size(1 * MIB, 64 * GIB)] = 128 * MIB
     """rocksdb: cache of blocks read from files, in bytes. Raise it when reads of old streams go to
-    the disk and memory is free."""
+    the disk and memory is free. It grows when pinned indexes and filters take more than half of it."""
 
     background_jobs: Annotated[int, Count(1, 64)] = 2
     """rocksdb: threads that flush and compact. Use about one per spare core."""

@@ -64,11 +64,10 @@ from allsource.node.replica.exit import (
     is_temporary,
     recording_failed_syncs,
 )
-from allsource.node.replica.scrub import Suspect
 from allsource.node.service_manager import notify_ready
 from allsource.node.sync_marker import SyncMarker
 from allsource.storage.concurrency.event_loop import new_event_loop
-from allsource.storage.interface import Remote, Storage
+from allsource.storage.interface import Remote, Storage, Suspect
 from allsource.storage.migration.format1 import MIGRATED_FROM
 from allsource.storage.model.errors import AllsourceError, DiskFull, InvalidRequest, StorageFault
 from allsource.storage.model.printable import printable_lines
@@ -267,7 +266,7 @@ async def start_node(
             storage = open_node_storage(settings, node_id)
         undo.callback(storage.close)
         settings = _settings_for(storage, settings, log)
-        # Recheck corrupt partitions before any caller is waiting. This is rare, but can be slow.
+        # Recheck corrupt partitions before any caller is waiting.
         _recheck_quarantined(storage, settings, log)
         _log_forced_recoveries(storage, settings, log)
         parts = Parts(

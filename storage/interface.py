@@ -346,3 +346,27 @@ class Storage(Protocol):
     def close(self) -> None:
         """Sync and release everything. The object cannot be used afterwards."""
         ...
+
+
+@runtime_checkable
+class Suspect(Protocol):
+    """A storage that can know that it has a corrupt block without knowing its contents (`RocksStorage`)."""
+
+    @property
+    def is_suspect(self) -> bool: ...
+
+    def repair_step(self, bytes_max: int) -> bool:
+        """Do one step of repair. Returns False if nothing is left to do.
+
+        Raises `DiskFull`, or `Corrupt` with the partition whose replica must be dropped first.
+        """
+
+    def check_indexes(self, partition: int, start: bytes, bytes_max: int) -> tuple[int, bytes]:
+        """Read some of a partition's index rows. Returns the bytes read and the next `start`, which is
+        empty at the end. After `Corrupt`, `repair_step` rebuilds that index."""
+
+
+def is_block_fault(message: str) -> bool:
+    """Whether a `Corrupt` of a `Suspect` storage quotes RocksDB's report of a corrupt block. Such a fault
+    starts a repair, whose end shows that the fault is gone."""
+    return ": Corruption: " in message

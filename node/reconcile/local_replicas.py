@@ -10,10 +10,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 
 from allsource.node.corruptions import Corruptions
-from allsource.storage.interface import Storage
-from allsource.storage.model.errors import Corrupt
+from allsource.storage.interface import Storage, Suspect, is_block_fault
+from allsource.storage.model.errors import Corrupt, StorageFault
 from allsource.storage.model.log import PartitionState
 
+VERIFIED_AT_START_MAX = 50_000
+"""The most entries and events that a start verifies in partitions that a repair also reads."""
 _COPY = "copy/"
 _DAMAGED = "damaged/"
 _NONE = b"-"
@@ -70,6 +72,10 @@ class DamagedPartitions:
     If the node restarts before that, it verifies every record and index of the partition. If all are
     intact, for example because a bad cable or memory was replaced, the replica rejoins as if it had been
     offline.
+
+    A large partition with a corrupt block would delay the start for too long. The store's repair decides
+    instead, which reads the whole log in the background, and cannot end while a block of it is corrupt. The
+    replica rejoins at the first start after that repair.
     """
 
     def __init__(self, store: Storage, partitions: Sequence[int]) -> None:
@@ -105,11 +111,22 @@ class DamagedPartitions:
 
     def verify_again(self) -> list[int]:
         """Verify the quarantined partitions. Release those that are now intact, and return them."""
-        intact = [p for p in self.found if next(iter(self._store.verify(p)), None) is None]
+        intact = [p for p in self.found if self._is_intact(p)]
         for partition in intact:
             del self.found[partition]
             self._store.put_meta({_damage_key(partition): b""})
         return intact
+
+    def _is_intact(self, partition: int) -> bool:
+        store = self._store
+        if isinstance(store, Suspect) and is_block_fault(self.found[partition]):
+            try:
+                state = store.load(partition)
+            except StorageFault:
+                return False
+            if state.last_index + state.next_position > VERIFIED_AT_START_MAX // len(self.found):
+                return not store.is_suspect
+        return next(iter(store.verify(partition)), None) is None
 
 
 def recorded_damage(store: Storage, partition: int) -> str:

@@ -12,18 +12,18 @@ after each partition, so that a node that restarts often still completes its pas
 
 If storage has found a corrupt block (`Suspect`), the data around it is copied first, which also
 finds all corruption there. This repair runs even when the scrub is disabled, because storage cannot compact
-until it is done.
+until it is done. Its pauses shrink with the load on the event loop.
 """
 
 from __future__ import annotations
 
+import time
 from asyncio import TimerHandle
 from collections.abc import Callable
-from typing import Protocol, runtime_checkable
 
 from structlog.typing import FilteringBoundLogger
 
-from allsource.storage.interface import Storage
+from allsource.storage.interface import Storage, Suspect
 from allsource.storage.model.errors import AllsourceError, Corrupt
 from allsource.storage.pacing import BACKGROUND_GRACE_S, background_scan, pacer_of
 
@@ -32,31 +32,15 @@ STEP_BYTES = 128 << 10
 INDEX_STEP_BYTES = STEP_BYTES // 8
 """Index rows are small, and each one costs a few calls."""
 REPAIR_BYTES_PER_S = 8 << 20
-"""The rate of repair: an eighth of what the loop could copy."""
+"""The rate of repair on a busy node: an eighth of what the loop could copy."""
+IDLE_PAUSE_S = 0.001
+"""The pause between two steps of repair on an idle node."""
 PASS_EVERY_S = 24 * 3600
 AGAIN_S = 1.0
 """The pause before retrying something that may soon succeed."""
 _REST_FACTOR = 4
 """After a step that a slow disk has cut short, the scrub rests this many times as long."""
 _PROGRESS_KEY = "scrub"
-
-
-@runtime_checkable
-class Suspect(Protocol):
-    """A storage that can know that it has a corrupt block without knowing its contents (`RocksStorage`)."""
-
-    @property
-    def is_suspect(self) -> bool: ...
-
-    def repair_step(self, bytes_max: int) -> bool:
-        """Do one step of repair. Returns False if nothing is left to do.
-
-        Raises `DiskFull`, or `Corrupt` with the partition whose replica must be dropped first.
-        """
-
-    def check_indexes(self, partition: int, start: bytes, bytes_max: int) -> tuple[int, bytes]:
-        """Read some of a partition's index rows. Returns the bytes read and the next `start`, which is
-        empty at the end. After `Corrupt`, `repair_step` rebuilds that index."""
 
 
 class Scrub:
@@ -74,9 +58,10 @@ class Scrub:
         now_s: Callable[[], float],
         log: FilteringBoundLogger,
         on_corrupt_index: Callable[[], None] = lambda: None,
+        cpu_s: Callable[[], float] = time.thread_time,
     ) -> None:
         """`partitions` is the number of partitions to scan, starting at 0. `hosts` returns whether this
-        node serves a partition. `now_s` returns seconds since 1970."""
+        node serves a partition. `now_s` returns seconds since 1970, and `cpu_s` the loop's CPU time."""
         self._storage = storage
         self._pacer = pacer_of(storage)
         self._partitions = partitions
@@ -87,6 +72,9 @@ class Scrub:
         self._now_s = now_s
         self._log = log
         self._on_corrupt_index = on_corrupt_index
+        self._cpu_s = cpu_s
+        self._paused = (0.0, AGAIN_S)
+        """The CPU time at the start of the last pause, and the length of that pause."""
         self._timer: TimerHandle | None = None
         self._partition, self._began_s, self.passed_s = _read(storage.get_meta(_PROGRESS_KEY))
         self._next = 1
@@ -124,6 +112,7 @@ class Scrub:
         except AllsourceError as error:  # a storage failure also reaches the driver
             self._log.warning("the scrub failed; retrying in a minute", reason=error.message)
         finally:  # the loop logs any other error
+            self._paused = self._cpu_s(), pause_s
             self._timer = self._call_later(pause_s, self._step)
 
     def _repair(self) -> float:
@@ -133,9 +122,11 @@ class Scrub:
             return 0
         if self.unrepairable and self._next > 1:  # look for other repairs only between two partitions
             return 0
+        cpu_s, pause_s = self._paused
+        load = min(1.0, (self._cpu_s() - cpu_s) / max(pause_s, IDLE_PAUSE_S))
         try:
             if storage.repair_step(STEP_BYTES):
-                return STEP_BYTES / REPAIR_BYTES_PER_S
+                return max(IDLE_PAUSE_S, load * STEP_BYTES / REPAIR_BYTES_PER_S)
         except Corrupt as fault:
             if "partition" not in fault.details:
                 if not self.unrepairable:

@@ -27,7 +27,7 @@ from tempfile import TemporaryDirectory
 from typing import Any, Concatenate, NamedTuple, ParamSpec, Protocol, TypeAlias, TypeVar
 from weakref import WeakSet
 
-from rocksdict import AccessType, DbClosedError, DBRecoveryMode, Rdict, WriteBatch, WriteOptions
+from rocksdict import AccessType, Cache, DbClosedError, DBRecoveryMode, Rdict, WriteBatch, WriteOptions
 
 from allsource.storage.files.checkpoint import NO_LINKS
 from allsource.storage.files.disk_full import disk_full, means_full
@@ -40,6 +40,7 @@ from allsource.storage.model.errors import (
     StorageFault,
 )
 from allsource.storage.rocksdb.families import (
+    CURSOR,
     MirroredBatch,
     activate,
     active_names,
@@ -57,7 +58,7 @@ from allsource.storage.rocksdb.keys import (
     STREAMS,
     TAGS,
 )
-from allsource.storage.rocksdb.options import RocksOptions, database_options, family_options
+from allsource.storage.rocksdb.options import RocksOptions, cache_capacity, database_options, family_options
 from allsource.storage.rocksdb.wal import check_logs, cut_logs, link_files
 
 _REPLACE = f"`allsource verify` shows what is damaged; {STORE_ADVICE}"
@@ -103,14 +104,14 @@ class Database:
         self.path = path
         self._links = _link_files(path, cuts or {}) if read_only else None
         access = AccessType.read_only(False) if read_only else AccessType.read_write()
-        self._family_options = family_options(options)
+        self._options, self._cache = options, Cache(options.block_cache_bytes)
+        self._family_options = family_options(options, self._cache)
         try:
             on_disk = options_on_disk(path, self._family_options)
             opened = str(path) if self._links is None else self._links.name
             self.db = Rdict(opened, database_options(options), on_disk, access_type=access)
             self._names = active_names(self.db)
-            if not read_only:
-                drop_inactive(self.db, on_disk, self._names)
+            unfinished = None if read_only else drop_inactive(self.db, on_disk, self._names)
         except Exception as error:
             self._remove_links()
             raise fault_of(error, path, advice=_REPLACE) from error
@@ -121,6 +122,9 @@ class Database:
         self.handles = {role: self.db.get_column_family_handle(name) for role, name in self._names.items()}
         self._copied: tuple[str, Any] | None = None
         """The role of the family that is being copied, and the handle of the copy."""
+        self.copy: Rdict | None = None
+        if unfinished is not None:  # before any write
+            self._mirror_into(unfinished)
         self._set_attributes()
 
     def _set_attributes(self) -> None:
@@ -181,27 +185,58 @@ class Database:
                 self.db.set_options({"report_bg_io_stats": "false"})
             del cursor
 
+    def fit_cache(self) -> None:
+        """Adjust the block cache to what the open tables have pinned in it. Call this regularly."""
+        self._cache.set_capacity(cache_capacity(self._options, self._cache.get_pinned_usage()))
+
     # -- replacing a column family with a copy (`repair`)
 
-    def begin_copy(self, family: str) -> Any:
-        """Create an empty family that receives every later write to `family`. Returns its handle."""
+    @property
+    def copied_family(self) -> str | None:
+        """The role of the family that has an unfinished copy."""
+        return None if self._copied is None else self._copied[0]
+
+    @property
+    def copy_handle(self) -> Any:
+        """The handle of that copy. Whoever keeps it keeps the database locked."""
+        return None if self._copied is None else self._copied[1]
+
+    def begin_copy(self, family: str) -> bytes | None:
+        """Create an empty family that receives every later write to `family`, unless there is one already.
+        Returns its `CURSOR`."""
         name = next_name(self._names[family])
-        self._copy = self.db.create_column_family(name, self._family_options[family])
-        self._copy.set_options({"disable_auto_compactions": "false"})
-        self._copied = family, self.db.get_column_family_handle(name)
-        return self._copied[1]
+        if self.copied_family != family:
+            self.discard_copy()
+            self.db.create_column_family(name, self._family_options[family])
+            self._mirror_into(name)
+        assert self.copy is not None
+        self.copy.set_options({"disable_auto_compactions": "false"})
+        cursor: bytes | None = self.copy.get(CURSOR)
+        return cursor
+
+    def _mirror_into(self, name: str) -> None:
+        self.copy = self.db.get_column_family(name)
+        self._copied = role_of(name), self.db.get_column_family_handle(name)
+
+    def discard_copy(self) -> None:
+        """Drop the unfinished copy, if there is one."""
+        if (family := self.copied_family) is not None:
+            self.db.drop_column_family(next_name(self._names[family]))
+            self.copy = self._copied = None
 
     def take_copy(self, sync: Callable[[], None]) -> None:
         """Durably activate the finished copy, and drop the old family with all its files."""
         assert self._copied is not None, "a copy was begun"
-        (family, handle), self._copied = self._copied, None
+        assert self.copy is not None
+        family, handle = self._copied
         old, name = self._names[family], next_name(self._names[family])
         batch = WriteBatch(raw_mode=True)
         activate(batch, name)
+        batch.delete(CURSOR, handle)
         self.db.write(batch)
         self._names[family], self.handles[family] = name, handle
-        replaced, self.families[family] = self.families[family], self._copy
-        del self._copy
+        replaced, self.families[family] = self.families[family], self.copy
+        self.copy = self._copied = None
         self._set_attributes()
         sync()
         self.db.drop_column_family(old)
@@ -219,6 +254,9 @@ class Database:
             parts.callback(self.handles.clear)
             for family in self.families.values():
                 parts.callback(_close, family)
+            if self.copy is not None:
+                parts.callback(_close, self.copy)
+            self._copied = None
 
     def _remove_links(self) -> None:
         if self._links is not None:

@@ -5,12 +5,15 @@ A family (`keys`) is stored under its role's name until `repair` replaces it wit
 
     events -> events.1
 
-An inactive family is left over from an interrupted repair. It is dropped at the next open.
+An inactive family is left over from an interrupted repair. If it holds `CURSOR`, the repair continues with
+it. Otherwise it is dropped at the next open. Releases before 0.10 drop every inactive family before they
+write, and the cursor with it, so a copy that has a cursor has missed no write.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +22,8 @@ from rocksdict import Options, Rdict, WriteBatch
 from allsource.storage.model.errors import STORE_ADVICE, Corrupt
 from allsource.storage.rocksdb.keys import COLUMN_FAMILIES
 
+CURSOR = b"\xff\xff\xffcursor"
+"""The key in an unfinished copy that says where copying continues. It sorts after all partitions."""
 _DEFAULT = "default"
 _NUMBER = "."
 
@@ -58,10 +63,17 @@ def activate(batch: WriteBatch, name: str) -> None:
     batch.put(role_of(name).encode(), name.encode())
 
 
-def drop_inactive(db: Rdict, on_disk: Iterable[str], active: Mapping[str, str]) -> None:
-    """Drop the inactive families."""
-    for name in set(on_disk) - set(active.values()):
-        db.drop_column_family(name)
+def drop_inactive(db: Rdict, on_disk: Iterable[str], active: Mapping[str, str]) -> str | None:
+    """Drop the inactive families, except a copy that a repair can continue. Returns the name of that."""
+    inactive, kept = set(on_disk) - set(active.values()), None
+    for name in inactive.intersection(map(next_name, active.values())):
+        with suppress(Exception):  # an unreadable copy is dropped
+            if db.get_column_family(name).get(CURSOR):
+                kept = name
+    for name in inactive:
+        if name != kept:
+            db.drop_column_family(name)
+    return kept
 
 
 class OneFamilyBatch:

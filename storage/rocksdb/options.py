@@ -100,9 +100,15 @@ def database_options(options: RocksOptions) -> Options:
     return o
 
 
-def family_options(options: RocksOptions) -> dict[str, Options]:
+def cache_capacity(options: RocksOptions, pinned_bytes: int) -> int:
+    """Each open table pins the top level of its index and filter. The cache grows when those take more than
+    half of it, because they would otherwise displace all other blocks of a large store."""
+    return max(options.block_cache_bytes, options.block_cache_bytes // 2 + pinned_bytes)
+
+
+def family_options(options: RocksOptions, cache: Cache | None = None) -> dict[str, Options]:
     """Options of each column family."""
-    cache = Cache(options.block_cache_bytes)
+    cache = cache or Cache(options.block_cache_bytes)
     # A put into a smaller write buffer is quicker, but flushes and compactions cost more than that saves.
     index_bytes = max(1 << 20, options.write_buffer_bytes // 4)
     families = {
@@ -136,7 +142,7 @@ def _family(cache: Cache, write_buffer_bytes: int, *, background_jobs: int) -> O
     table = BlockBasedOptions()
     table.set_block_cache(cache)
     table.set_bloom_filter(_BLOOM_BITS, False)
-    # In the cache, so that memory stays within what was configured however large the database grows.
+    # In the cache, so that only their top levels grow with the database (`cache_capacity`).
     table.set_cache_index_and_filter_blocks(True)
     table.set_pin_l0_filter_and_index_blocks_in_cache(True)
     # Partition indexes and filters into 4 KiB blocks. The cache has 64 shards and keeps nothing larger than

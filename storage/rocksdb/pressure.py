@@ -111,6 +111,7 @@ class Pressure:
     def _poll_disk(self, now: float) -> None:
         if now >= self._disk_at:
             self._disk_at = now + _DISK_EVERY_S
+            self._database.fit_cache()  # a store has no other periodic call
             try:
                 self._free, self._inodes = self._measure(self._database.path)
             except OSError:

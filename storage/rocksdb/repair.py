@@ -7,8 +7,8 @@ it. This module therefore copies the affected family incrementally, and then swa
 Invariant: the copy equals the family for every key that was copied, or written since copying began. Each
 write updates both in one batch (`families.MirroredBatch`), and copying runs in the writing thread.
 
-After a crash, the next start drops whichever family is not durably marked as active (`families`). At the
-time of the swap both are complete, so either outcome is correct. Copying pauses while disk space is low.
+Each step stores a cursor in its batch, and the next start continues there (`families`). At the time of the
+swap both families are complete, so a crash may leave either. Copying pauses while disk space is low.
 
 Live data in a corrupt block must be dropped first. Copying raises `Corrupt` with the affected partition,
 and can continue after `Storage.drop`.
@@ -18,12 +18,13 @@ from __future__ import annotations
 
 import logging
 import re
+import struct
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
 
-from rocksdict import DbClosedError, WriteBatch
+from rocksdict import DbClosedError, Rdict, WriteBatch
 
 from allsource.storage.files.directory import DataDirectory
 from allsource.storage.interface import Storage
@@ -33,13 +34,17 @@ from allsource.storage.model.recent import Recent
 from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.batch import BatchBuilder, Tail
 from allsource.storage.rocksdb.database import Database, fault_of, of_partition, opens_without_indexes
-from allsource.storage.rocksdb.families import OneFamilyBatch
+from allsource.storage.rocksdb.families import CURSOR, OneFamilyBatch
 from allsource.storage.rocksdb.options import RocksOptions
 
 _FILE = re.compile(r"(\d+)\.sst")
 _CORRUPT_TABLE = re.compile(r"(checksum mismatch|Bad table magic number).*\d\.sst")
 _BLOB = re.compile(r"Blob| blob |\d\.blob")
 _REBUILD_STEP_BYTES = 4 << 20
+_PLACE = struct.Struct(">HQ")
+"""The value of `CURSOR`: a partition and an index."""
+_UNFLUSHED_MAX = 2
+"""Copying waits while the copy has this many full write buffers. More would stall all writes."""
 
 _log = logging.getLogger("allsource.storage")
 
@@ -65,6 +70,8 @@ class Damage:
         for blob in database.blob_files():  # on opening, RocksDB checks only its tables
             if not blob.path.exists() or blob.path.stat().st_size < blob.size:
                 self.note(Corrupt(f"{blob.path} is missing or truncated"))
+        if database.copied_family not in self.families or _holds(database.copy, directory.suspicion):
+            database.discard_copy()
 
     def note(self, fault: Corrupt) -> None:
         """Record a corrupt block, and disable compaction of its family, including after a restart."""
@@ -74,12 +81,13 @@ class Damage:
                 for family in families_with(self._database, fault.message)
                 if family not in self.families
             ]
+            is_in_copy = _holds(self._database.copy, fault.message)  # the next start discards the copy
         except DbClosedError:  # found while closing: the next start determines the families
             with suppress(OSError):
                 if fault.message not in self._directory.suspicion:
                     self._directory.suspect(fault.message)
             return
-        if damaged:
+        if damaged or (is_in_copy and fault.message not in self._directory.suspicion):
             self.families += damaged
             self._compact(damaged, "true")
             with suppress(OSError):
@@ -90,9 +98,10 @@ class Damage:
         if not self.families:
             return False
         if self._copying is None:
-            self.families.sort(key=lambda family: family == keys.META)  # last: its repair may be impossible
+            # An unfinished copy is first. `meta` is last, because its repair may be impossible.
+            self.families.sort(key=lambda name: (name != self._database.copied_family, name == keys.META))
             self._copying = Copying(self._database, self.families[0], self._log, self._partitions)
-        if self._copying.step(bytes_max):
+        if self._awaits_flush() or self._copying.step(bytes_max):
             return True
         self._database.take_copy(sync)
         self._copying = None
@@ -100,6 +109,12 @@ class Damage:
         if not self.families:
             self._directory.clear()
         return bool(self.families)
+
+    def _awaits_flush(self) -> bool:
+        copy = self._database.copy
+        if copy is None:
+            return False
+        return (copy.property_int_value("rocksdb.num-immutable-mem-table") or 0) >= _UNFLUSHED_MAX
 
     def _compact(self, families: Iterable[str], disabled: str) -> None:
         for family in families:
@@ -136,16 +151,22 @@ def families_with(database: Database, messages: str) -> list[str]:
     """The families that own the files named in `messages`, which holds RocksDB's error messages. Returns
     all families if it names no file."""
     has_blob = _BLOB.search(messages) is not None  # only `events` has them
-    numbers = set(_FILE.findall(messages))
-    if not numbers:
+    if not _FILE.search(messages):
         return [keys.EVENTS] if has_blob else list(keys.COLUMN_FAMILIES)
-    files = re.compile(rf"^ 0*({'|'.join(str(int(number)) for number in numbers)}):", re.MULTILINE)
     return [
         name
         for name, family in database.families.items()
-        if files.search(family.property_value("rocksdb.sstables") or "")
-        or (has_blob and name == keys.EVENTS)
+        if _holds(family, messages) or (has_blob and name == keys.EVENTS)
     ]
+
+
+def _holds(family: Rdict | None, messages: str) -> bool:
+    """Whether the family has a table that `messages` names."""
+    numbers = "|".join({str(int(number)) for number in _FILE.findall(messages)})
+    if family is None or not numbers:
+        return False
+    tables = family.property_value("rocksdb.sstables") or ""
+    return re.search(rf"^ 0*({numbers}):", tables, re.MULTILINE) is not None
 
 
 class Copying:
@@ -161,10 +182,14 @@ class Copying:
         self._database = database
         self._log = log
         self._partitions = partitions
-        self._partition, self._next = 0, 1
-        """The entry that is copied next."""
         self._meta = _read_meta(database) if family == keys.META else []  # raises before a copy exists
-        self._copy = database.begin_copy(family)
+        cursor = database.begin_copy(family)
+        self._partition, self._next = _PLACE.unpack(cursor) if cursor else (0, 1)
+
+    @property
+    def place(self) -> tuple[int, int]:
+        """The partition and the index of the entry that is copied next."""
+        return self._partition, self._next
 
     def step(self, bytes_max: int) -> bool:
         """Copy about `bytes_max`, and at least one entry. Returns False when done. Raises `Corrupt`."""
@@ -183,7 +208,7 @@ class Copying:
         return False
 
     def _copy_some(self, bytes_max: int) -> int:
-        partition, first = self._partition, self._next
+        partition, first = self.place
         is_index = self.family != keys.EVENTS
         if is_index:
             bytes_max >>= 1  # an index takes longer
@@ -194,13 +219,17 @@ class Copying:
         else:
             batch = WriteBatch(raw_mode=True)
             for record in records:
-                batch.put(keys.entry_key(partition, indexes_of(record)[1]), record, self._copy)
+                batch.put(
+                    keys.entry_key(partition, indexes_of(record)[1]), record, self._database.copy_handle
+                )
+        following = indexes_of(records[-1])[1] + 1
+        batch.put(CURSOR, _PLACE.pack(partition, following), self._database.copy_handle)
         self._database.db.write(batch)
-        return indexes_of(records[-1])[1] + 1 - first
+        return following - first
 
     def _indexed(self, entries: Sequence[Entry]) -> WriteBatch:
         """The rows that these entries have in this index."""
-        batch = OneFamilyBatch(self._database.handles[self.family], self._copy)
+        batch = OneFamilyBatch(self._database.handles[self.family], self._database.copy_handle)
         builder = BatchBuilder(self._database, Recent(1), lambda _: Tail(), batch)
         for entry in entries:
             builder.index(entry)
@@ -210,7 +239,7 @@ class Copying:
         """Copy `meta` in one step, since it is small."""
         batch = WriteBatch(raw_mode=True)
         for key, value in self._meta:
-            batch.put(key, value, self._copy)
+            batch.put(key, value, self._database.copy_handle)
         self._database.db.write(batch)
 
 

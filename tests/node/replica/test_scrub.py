@@ -17,10 +17,9 @@ from allsource.node.replica.scrub import (
     REPAIR_BYTES_PER_S,
     STEP_BYTES,
     Scrub,
-    Suspect,
 )
 from allsource.storage.files.directory import claim_existing
-from allsource.storage.interface import Checked, Storage
+from allsource.storage.interface import Checked, Storage, Suspect
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import Corrupt
@@ -48,7 +47,8 @@ class Bench:
         self.found: list[int] = []
         self.hosted = set(range(partitions))
         self._due: Callable[[], None] = lambda: None
-        self.pause_s = 0.0
+        self.pause_s = self.cpu_s = 0.0
+        self.load = 1.0
         self.scrub = Scrub(
             storage,
             partitions,
@@ -57,6 +57,7 @@ class Bench:
             rate,
             call_later=self._call_later,
             now_s=lambda: self.now_s,
+            cpu_s=lambda: self.cpu_s,
             log=structlog.get_logger(),
         )
         self.scrub.start()
@@ -74,6 +75,7 @@ class Bench:
 
     def turn(self) -> None:
         self.now_s += self.pause_s
+        self.cpu_s += self.load * self.pause_s
         self._due()
 
     def run_until(self, is_so: Callable[[], object]) -> None:

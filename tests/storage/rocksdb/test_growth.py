@@ -12,6 +12,7 @@ from allsource.storage.model.log import PartitionWrite
 from allsource.storage.rocksdb.database import Database
 from allsource.storage.rocksdb.keys import BY_PARTITION, EVENTS, IDS, STREAMS, partition_prefix, stream_key
 from allsource.storage.rocksdb.options import RocksOptions
+from allsource.storage.rocksdb.pressure import Pressure
 from allsource.storage.rocksdb.storage import claim_and_open
 from tests.storage.logs import LogModel
 
@@ -68,3 +69,22 @@ def test_only_requested_heads_are_kept_in_memory(tmp_path: Path) -> None:
             assert head is not None
             assert head.version == version
         assert list(storage._heads) == [stream_key(0, "asked")]
+
+
+def test_the_cache_grows_with_what_the_tables_pin(tmp_path: Path) -> None:
+    size = 64 << 10
+    with closing(Database(tmp_path, RocksOptions(block_cache_bytes=size))) as database:
+
+        def capacity() -> int:
+            Pressure(database, 0).refusal()
+            return database.ids.property_int_value("rocksdb.block-cache-capacity")
+
+        assert capacity() == size
+        batch = database.batch()
+        for number in range(60_000):
+            batch.put(b"%09d" % number, b"", database.handles[IDS])
+        database.write(batch)
+        database.ids.flush()
+        pinned = database.ids.property_int_value("rocksdb.block-cache-pinned-usage")
+        assert pinned > size
+        assert capacity() == pinned + size // 2

@@ -13,9 +13,10 @@ from random import Random
 
 import pytest
 
+from allsource.node.reconcile import local_replicas
 from allsource.storage.files.directory import claim_existing
 from allsource.storage.model.errors import Corrupt, DiskFull
-from allsource.storage.rocksdb import purge
+from allsource.storage.rocksdb import keys, purge
 from allsource.storage.rocksdb.pressure import FreeSpace, Pressure
 from allsource.storage.rocksdb.storage import RocksStorage
 from tests.storage.contract import LABELS, check_equal
@@ -311,3 +312,73 @@ def test_an_error_that_is_kept_does_not_keep_the_corrupt_file(path, read, monkey
             pass
         storage.purge()
         assert not corrupt.exists()
+
+
+@pytest.mark.parametrize("crashes", [False, True])
+def test_a_repair_ends_although_the_store_restarts_after_each_step(path: Path, crashes: bool) -> None:
+    storage, random = open_rocks(path), Random(1)
+    logs = dropped(storage)
+    for number in range(20):
+        if not storage.repair_step(150_000):
+            break
+        if crashes and number == 0:  # later, the damaged family always has a compaction pending
+            storage.sync()
+            copy_while_open(storage, path, path := path.with_name(f"left{number}"))
+        storage.close()
+        storage = open_rocks(path)
+        for _ in range(4):  # before the repair continues
+            change(logs, storage, random)
+    assert number > 1
+    assert_repaired(storage, logs)
+    storage.close()
+
+
+def test_a_copy_that_an_earlier_release_began_is_not_continued(path: Path) -> None:
+    with closing(open_rocks(path)) as storage:
+        logs = dropped(storage)
+        assert storage.repair_step(150_000)
+        storage._database.discard_copy()  # as 0.9 does when it opens the store
+        change(logs, storage, Random(1))
+        storage._database.begin_copy(keys.EVENTS)
+    with closing(open_rocks(path)) as storage:
+        while storage.repair_step(1 << 20):
+            pass
+        assert_repaired(storage, logs)
+
+
+def test_a_corrupt_copy_is_not_continued(path: Path) -> None:
+    with closing(open_rocks(path)) as storage:
+        logs = dropped(storage)
+        assert storage.repair_step(150_000)
+        storage._database.copy.flush(wait=True)
+        table = max((path / "db").glob("*.sst"))
+        flip(table, 100)
+        storage.note_damage(Corrupt(f"block checksum mismatch in {table}"))
+    with closing(open_rocks(path)) as storage:
+        while storage.repair_step(1 << 20):
+            pass
+        assert_repaired(storage, logs)
+
+
+def test_a_start_leaves_the_check_of_a_large_partition_to_the_repair(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(local_replicas, "VERIFIED_AT_START_MAX", 10)
+    monkeypatch.setattr(RocksStorage, "verify", lambda *_: pytest.fail("the log was verified"))
+    with closing(open_rocks(tmp_path)) as storage:
+        log = LogModel(0)
+        entries = [log.events(("s", 1), data=Random(i).randbytes(2000)) for i in range(40)]
+        storage.write([log.write(*entries)])
+    table = biggest_table(tmp_path)
+    intact = table.read_bytes()
+    flip(table, len(intact) // 2)
+    with closing(open_rocks(tmp_path)) as storage:
+        with pytest.raises(Corrupt) as fault:
+            storage.check(0, 1, 1 << 30)
+        damage = local_replicas.DamagedPartitions(storage, [0])
+        damage.add(0, fault.value.message)
+        with pytest.raises(Corrupt):
+            storage.repair_step(1 << 20)
+        assert damage.verify_again() == []
+        table.write_bytes(intact)  # the cause was a cable
+        while storage.repair_step(1 << 20):
+            pass
+        assert damage.verify_again() == [0]
