@@ -5,7 +5,8 @@ waited for the disk for a few milliseconds, its next lookup raises `Interrupted`
 run until the `Progress` is ready, and then repeats the attempt with it.
 
 * Every attempt reads the current contents, and raises the same errors as without a pacer.
-* Every attempt gets further than the previous one, whatever the caches hold.
+* Every attempt gets further than the previous one, whatever the caches hold. So a search must repeat its
+  probes although the log grows (`Pacer.recall`, `steady_middle`).
 * An attempt must have no effect before its last lookup. Attempts do not nest.
 
 `Storage.check` and `Storage.records` return less instead of raising, and so does `Storage.entries` in an
@@ -14,14 +15,16 @@ attempt with a `grace_s`. Of the writes, only `Storage.rewrite` can be interrupt
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
-from typing import Protocol, runtime_checkable
+from typing import Protocol, TypeVar, runtime_checkable
 
 from allsource.storage.interface import Storage
 
 BACKGROUND_GRACE_S = 0.005
 """The `grace_s` of background work. On a local SSD, its attempts end sooner, and so are not repeated."""
+
+_T = TypeVar("_T")
 
 
 class Progress(Protocol):
@@ -58,6 +61,11 @@ class Pacer:
     def end(self) -> None:
         """End the attempt, whatever its outcome."""
 
+    def recall(self, partition: int, key: Hashable, value: _T) -> _T:
+        """The first `value` that a repeated attempt of this reader has passed with `key`, since the
+        partition's log was last truncated. It must stay valid when the log grows or is scavenged."""
+        return value
+
     def waited_s(self) -> float:
         """A clock that runs while the loop's thread is blocked. It stands still if there is no disk."""
         return 0.0
@@ -74,6 +82,13 @@ class Paced(Protocol):
 def pacer_of(store: Storage) -> Pacer:
     """The storage's pacer, or one that never interrupts."""
     return store.pacer if isinstance(store, Paced) else Pacer()
+
+
+def steady_middle(low: int, high: int) -> int:
+    """The next probe of a binary search in `range(low, high)`. It splits the range at a multiple of the
+    highest power of two, so it rarely moves when `high` grows."""
+    bits = (low ^ high).bit_length() - 1
+    return (high >> bits << bits) - 1
 
 
 @contextmanager

@@ -17,6 +17,7 @@ from allsource.storage.model.lookups import STEP_WORK
 from allsource.storage.model.partition import DELETIONS, SYSTEM_PREFIX
 from allsource.storage.model.stream_names.group_filter import GroupFilter
 from allsource.storage.model.stream_names.groups import is_bookkeeping
+from allsource.storage.pacing import pacer_of
 from allsource.storage.reading.filters import subject_of
 
 WORK_BYTES = 32 << 20
@@ -35,6 +36,18 @@ class BacklogCount(NamedTuple):
     start."""
 
 
+class _Estimate:
+    """The work on a count that exceeds its budget. It outlasts an interruption (`storage.pacing`)."""
+
+    def __init__(self) -> None:
+        self.events = self.oldest_us = 0
+        """The result for the positions before `rest`."""
+        self.rest = range(0)
+        self.samples = 0
+        self.shares: list[float] = []
+        """For each sample so far, the share of its events that count."""
+
+
 class Backlog:
     """One count in a partition, as of the committed log index `bound`. Raises `Corrupt`."""
 
@@ -49,6 +62,21 @@ class Backlog:
 
     def count(self, position: int, last: int) -> BacklogCount:
         """Count the events from `position` to `last`, the newest. An estimate is never 0."""
+        estimate = pacer_of(self._log).recall(self._partition, ("backlog", position), _Estimate())
+        if not estimate.rest:
+            self._count_first(estimate, position, last)
+        events, rest, samples, shares = estimate.events, estimate.rest, estimate.samples, estimate.shares
+        if not rest:
+            return BacklogCount(events, self._knows_deletions or not events, estimate.oldest_us)
+        oldest_us = estimate.oldest_us if events else self._entry_of(rest.start).timestamp_us
+        for sample in range(len(shares), samples):
+            entry = self._entry_of(rest[len(rest) * (2 * sample + 1) // (2 * samples)])
+            shares.append(self._in_entry(entry, 0) / entry.count)
+        events += round((last + 1 - rest.start) * sum(shares) / samples)
+        return BacklogCount(max(1, events), False, oldest_us)
+
+    def _count_first(self, estimate: _Estimate, position: int, last: int) -> None:
+        """Count exactly, as far as the budget reaches."""
         log, events, entries, oldest_us = self._log, 0, 0, 0
         budget = min(PARTITION_WORK_BYTES, WORK_BYTES // log.partition_count)
         while position <= last and self._work < budget:
@@ -59,17 +87,11 @@ class Backlog:
                 position, entries = entry.next_position, entries + 1
                 if self._work >= budget:
                     break
-        rest = last + 1 - position
-        if rest <= 0:
-            return BacklogCount(events, self._knows_deletions or not events, oldest_us)
-        if not events:
-            oldest_us = log.entries_at(self._partition, [self._index_of(position)])[0].timestamp_us
-        samples, share = min(SAMPLES_MAX, max(2, entries)), 0.0
-        for sample in range(samples):
-            index = self._index_of(position + rest * (2 * sample + 1) // (2 * samples))
-            (entry,) = log.entries_at(self._partition, [index])
-            share += self._in_entry(entry, 0) / entry.count
-        return BacklogCount(max(1, events + round(rest * share / samples)), False, oldest_us)
+        estimate.events, estimate.oldest_us = events, oldest_us
+        estimate.rest, estimate.samples = range(position, last + 1), min(SAMPLES_MAX, max(2, entries))
+
+    def _entry_of(self, position: int) -> Entry:
+        return self._log.entries_at(self._partition, [self._index_of(position)])[0]
 
     def _index_of(self, position: int) -> int:
         index = self._log.index_of_position(self._partition, position)

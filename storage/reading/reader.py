@@ -34,7 +34,7 @@ from allsource.storage.model.reads.pages import (
 from allsource.storage.model.recent import Doorkeeper, Recent
 from allsource.storage.model.stream_names.prefixes import Prefix
 from allsource.storage.model.structs import NativeStruct
-from allsource.storage.pacing import pacer_of
+from allsource.storage.pacing import pacer_of, steady_middle
 from allsource.storage.reading.committed import info_of, is_until, last_of, newest_slice
 from allsource.storage.reading.continuation import Continuation
 from allsource.storage.reading.entries import RecentEntries
@@ -501,7 +501,7 @@ class Scan:
     def _first_at(self, time_us: int, low: int, high: int) -> int:
         """The first index in `range(low, high)` with a timestamp of `time_us` or later, or else `high`."""
         while low < high:
-            middle = (low + high) // 2
+            middle = steady_middle(low, high)
             entry = self._entry(middle)
             self._page.charge(entry)
             if entry.timestamp_us < time_us:

@@ -21,6 +21,7 @@ from allsource.storage.model.reads.matching import (
     matching_offsets,
     with_type_sets,
 )
+from allsource.storage.pacing import steady_middle
 from allsource.storage.reading.committed import last_of
 from allsource.storage.reading.entries import RecentEntries
 from allsource.storage.reading.runs import PageBuilder
@@ -153,7 +154,7 @@ class LabelSearch:
             return number
         low, high = (number, self._last + 1) if self._forward else (1, number + 1)
         while low < high:
-            middle = (low + high) // 2
+            middle = steady_middle(low, high)
             rows = self._log.label_slices(
                 self._partition, label, self._tag, middle, forward=True, slices_max=1
             )

@@ -15,7 +15,7 @@ import resource
 from collections import defaultdict, deque
 from collections.abc import Callable, Hashable, Sequence
 from time import monotonic, thread_time
-from typing import TypeAlias
+from typing import Any, TypeAlias, TypeVar
 from weakref import WeakSet
 
 from allsource.storage.model.log import StreamSlice, TagSlice
@@ -37,6 +37,7 @@ _LOOKUPS_NOTED = 16
 _THIS_THREAD = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)
 
 _Rows: TypeAlias = Sequence[StreamSlice | TagSlice]
+_T = TypeVar("_T")
 
 
 class WaitClock:
@@ -70,6 +71,8 @@ class _Progress:
         """By partition and index; empty if a thread could not read it."""
         self.lookups: set[Hashable] = set()
         """What earlier attempts have looked up on the loop. These lookups are not interrupted again."""
+        self.recalled: defaultdict[int, dict[Hashable, Any]] = defaultdict(dict)
+        """By partition and key, the results of `recall`."""
         self.fetch: Fetch | None = None
         self._changes: list[tuple[int, int, int]] = []
         """The arguments of `forget` since the fetch began."""
@@ -93,6 +96,8 @@ class _Progress:
             self.forget(*self._changes.pop())
 
     def forget(self, partition: int, first: int, last: int) -> None:
+        if last == keys.INDEX_MAX:
+            self.recalled.pop(partition, None)
         if self.fetch is not None and self.fetch.partition == partition:
             self._changes.append((partition, first, last))
         elif records := self.records.get(partition):
@@ -135,6 +140,11 @@ class RocksPacer(Pacer):
         if self.progress is not None:
             self.progress = None
             self._noted.clear()
+
+    def recall(self, partition: int, key: Hashable, value: _T) -> _T:
+        if self.progress is not None:
+            value = self.progress.recalled[partition].setdefault(key, value)
+        return value
 
     @property
     def has_grace(self) -> bool:

@@ -659,9 +659,11 @@ class RocksStorage:
         tail = self._tail(partition)
         if not 1 <= position < tail.next_position:
             return None
+        span, halve = self._last_read.get(partition), False
+        if span is None or not span[2] <= position < span[3]:  # an old span may narrow, but not answer
+            tail, span = self.pacer.recall(partition, ("position", position), (tail, span))
         low, low_position = 1, 1
         high, high_position = tail.last_index, tail.next_position
-        span, halve = self._last_read.get(partition), False
         while True:
             if span is not None:
                 first_index, index, first, end = span

@@ -6,6 +6,7 @@ import asyncio
 import shutil
 import threading
 import time
+from contextlib import closing
 from random import Random
 from types import SimpleNamespace
 from uuid import uuid4
@@ -39,7 +40,10 @@ from allsource.storage.model.deletion.deletions import erasure, truncation
 from allsource.storage.model.events import BINARY, NewEvent
 from allsource.storage.model.labels import Condition, Match
 from allsource.storage.model.queries import append_request
-from allsource.storage.rocksdb import fetching
+from allsource.storage.pacing import Interrupted
+from allsource.storage.reading import backlog
+from allsource.storage.reading.entries import RecentEntries
+from allsource.storage.rocksdb import fetching, pacer
 from allsource.storage.rocksdb.storage import claim_and_open
 from tests.node.requests.read_path import Core
 from tests.node.requests.write_path import P, WritePath
@@ -321,3 +325,50 @@ async def test_a_node_serves_more_cold_reads_than_it_has_places(tmp_path):
                 pages = await asyncio.gather(*[client.read_stream(OLD) for _ in range(ACTIVE_MAX + 4)])
     assert {len(page.events) for page in pages} == {30}
     disk.assert_short_steps()
+
+
+def interrupted_at_each_lookup(node, request, between=lambda: None):
+    """The answer as of the newest commit, and the number of attempts."""
+    pages, progress = Pages(node.storage, RecentEntries(node.storage, 0), node.limits), None
+    for attempts in range(1, 150):
+        pages.last_position(P, node.core.commit)  # the newest entry is always in memory
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(pacer.RocksPacer, "is_overdue", lambda self: True)
+            patch.setattr(pacer, "cached_record", lambda database, key: None)
+            pages.pacer.begin(progress, uses_threads=False)
+            try:
+                return pages.answer(request, P, node.core.commit), attempts
+            except Interrupted as interrupted:
+                progress = interrupted.progress
+            finally:
+                pages.pacer.end()
+        between()
+    pytest.fail("the read does not end")
+
+
+@pytest.mark.parametrize("name", ["position", "time", "label and time", "lag"])
+def test_appends_do_not_prolong_a_search(tmp_path, monkeypatch, name):
+    monkeypatch.setattr(backlog, "PARTITION_WORK_BYTES", 4 << 10)
+    node = Node(tmp_path / "n1")
+
+    def grow(entries=3, events=9):
+        for _ in range(entries):
+            later_us = node.core.log[-1].timestamp_us if node.core.log else 0
+            part = StreamAppend(OLD, [event() for _ in range(events)], labels=["l"])
+            node.store(append_request("appends", [part], compress=False)._replace(after_us=later_us))
+
+    with closing(node.storage):
+        grow(150, 7)
+        grow(150, 1)
+        wanted = node.core.log[140]
+        request = {
+            "position": ReadPartition(P, wanted.first_position, 1),
+            "time": ReadPartition(P, limit=1, since_us=wanted.timestamp_us),
+            "label and time": FindEvents(P, ("l",), limit=1, since_us=wanted.timestamp_us),
+            "lag": ReadLag(P, 0),
+        }[name]
+        _, when_idle = interrupted_at_each_lookup(node, request)
+        node.storage.index_of_position(P, 1)
+        answer, attempts = interrupted_at_each_lookup(node, request, grow)
+        assert answer == node.pages.answer(request, P, node.core.commit)
+        assert attempts <= 2 * when_idle

@@ -253,3 +253,16 @@ async def test_the_loop_reads_in_short_steps_if_no_thread_can_start(writer, monk
         patch.setattr(threading.Thread, "start", refuse)
         assert len(await paced(writer.storage, lambda: scattered(writer.storage))) == ENTRIES // 2
     disk.assert_short_steps(14)
+
+
+def test_a_reader_recalls_a_value_until_the_log_is_truncated(writer):
+    progress = fetching_for(writer.storage, whole_log)
+
+    def recalled(value):
+        return finished(writer.storage, lambda store: store.pacer.recall(P, "key", value), progress)
+
+    assert recalled(1) == 1
+    writer.write(writer.request(A))
+    assert recalled(2) == 1
+    writer.storage.write([PartitionWrite(P, None, ENTRIES, [])])
+    assert recalled(3) == 3
