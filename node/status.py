@@ -259,6 +259,7 @@ class NodeStatus:
             yield from member.activity.slowness.warnings()
             yield from pause_warnings(member.core)
             yield from member.damage.corruptions.warnings(self._node_id)
+            yield from member.scrub.warnings(self._node_id)
             yield from (_cordon_warning(node, member.core.outdated_peers) for node in self._map().cordoned)
         yield from self.reloads.warnings()
         running = self._running()

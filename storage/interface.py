@@ -361,6 +361,9 @@ class Suspect(Protocol):
         Raises `DiskFull`, or `Corrupt` with the partition whose replica must be dropped first.
         """
 
+    def repair_progress(self) -> tuple[int, int]:
+        """How many log entries the repair has read, and how many it reads in all."""
+
     def check_indexes(self, partition: int, start: bytes, bytes_max: int) -> tuple[int, bytes]:
         """Read some of a partition's index rows. Returns the bytes read and the next `start`, which is
         empty at the end. After `Corrupt`, `repair_step` rebuilds that index."""

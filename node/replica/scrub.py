@@ -19,12 +19,15 @@ from __future__ import annotations
 
 import time
 from asyncio import TimerHandle
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from math import ceil
 
 from structlog.typing import FilteringBoundLogger
 
+from allsource.cluster.membership.status import ClusterWarning
 from allsource.storage.interface import Storage, Suspect
 from allsource.storage.model.errors import AllsourceError, Corrupt
+from allsource.storage.model.printable import pluralize
 from allsource.storage.pacing import BACKGROUND_GRACE_S, background_scan, pacer_of
 
 STEP_BYTES = 128 << 10
@@ -75,6 +78,9 @@ class Scrub:
         self._cpu_s = cpu_s
         self._paused = (0.0, AGAIN_S)
         """The CPU time at the start of the last pause, and the length of that pause."""
+        self._is_repairing = False
+        self._repairs_since: tuple[float, int] | None = None
+        """Since when the repair has run without a fault, and how many entries were left then."""
         self._timer: TimerHandle | None = None
         self._partition, self._began_s, self.passed_s = _read(storage.get_meta(_PROGRESS_KEY))
         self._next = 1
@@ -99,6 +105,27 @@ class Scrub:
     def metrics(self) -> dict[str, int]:
         """The scrub's values for `/metrics`."""
         return {"scrub_bytes": self.bytes, "scrub_last_pass_timestamp_seconds": self.passed_s}
+
+    def warnings(self, node: str) -> Iterator[ClusterWarning]:
+        """The progress of a repair, if one is running."""
+        storage = self._storage
+        if self._is_repairing and isinstance(storage, Suspect):
+            done, total = storage.repair_progress()
+            yield ClusterWarning(
+                kind="repair",
+                message=f"{node} is replacing a damaged file: {100 * done // max(total, 1)}% done"
+                + self._time_left(total - done),
+                advice="The repair continues after a restart.",
+            )
+
+    def _time_left(self, entries: int) -> str:
+        if self._repairs_since is None:
+            return ", waiting for a damaged partition to be replaced"
+        since_s, before = self._repairs_since
+        if entries >= before:
+            return ""
+        left_s = entries * (self._now_s() - since_s) / (before - entries)
+        return f", about {pluralize(max(1, ceil(left_s / 60)), 'minute')} left"
 
     def _step(self) -> None:
         pause_s = 60 * AGAIN_S
@@ -125,9 +152,14 @@ class Scrub:
         cpu_s, pause_s = self._paused
         load = min(1.0, (self._cpu_s() - cpu_s) / max(pause_s, IDLE_PAUSE_S))
         try:
-            if storage.repair_step(STEP_BYTES):
+            self._is_repairing = storage.repair_step(STEP_BYTES)
+            if self._is_repairing:
+                if self._repairs_since is None:
+                    done, total = storage.repair_progress()
+                    self._repairs_since = self._now_s(), total - done
                 return max(IDLE_PAUSE_S, load * STEP_BYTES / REPAIR_BYTES_PER_S)
         except Corrupt as fault:
+            self._is_repairing, self._repairs_since = "partition" in fault.details, None
             if "partition" not in fault.details:
                 if not self.unrepairable:
                     self._log.error(
@@ -137,6 +169,7 @@ class Scrub:
                 return 0
             self._report(fault.details["partition"], fault)  # resumes once that replica is dropped
             return AGAIN_S
+        self._repairs_since = None
         self._log.info("all damaged blocks were replaced")
         return AGAIN_S
 

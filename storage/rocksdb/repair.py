@@ -19,7 +19,7 @@ from __future__ import annotations
 import logging
 import re
 import struct
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -109,6 +109,13 @@ class Damage:
         if not self.families:
             self._directory.clear()
         return bool(self.families)
+
+    def progress(self, last_indexes: Mapping[int, int]) -> tuple[int, int]:
+        """How many entries the repair has read, and how many it reads in all: each one once per family."""
+        partition, index = (0, 1) if self._copying is None else self._copying.place
+        done = sum(last for p, last in last_indexes.items() if p < partition)
+        done += min(index - 1, last_indexes.get(partition, 0))
+        return done, sum(last_indexes.values()) * len(set(self.families) - {keys.META})
 
     def _awaits_flush(self) -> bool:
         copy = self._database.copy

@@ -937,6 +937,11 @@ class RocksStorage:
         finally:
             self._checkpointing.release()
 
+    def repair_progress(self) -> tuple[int, int]:
+        """See `storage.interface.Suspect`."""
+        last_indexes = {partition: tail.last_index for partition, tail in self._tails.items()}
+        return (0, 0) if self._damage is None else self._damage.progress(last_indexes)
+
     def watch_files(self) -> FileWatch:
         """A watch for the loss of this store's files, to be used until the store closes."""
         return FileWatch(self._directory, self._database)

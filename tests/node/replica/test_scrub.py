@@ -12,6 +12,7 @@ import pytest
 import structlog
 
 from allsource.node.replica.scrub import (
+    IDLE_PAUSE_S,
     INDEX_STEP_BYTES,
     PASS_EVERY_S,
     REPAIR_BYTES_PER_S,
@@ -353,3 +354,20 @@ def test_the_scrub_continues_after_an_unexpected_error(monkeypatch):
         with pytest.raises(ZeroDivisionError):
             bench.turn()
     assert bench.pause_s > 0
+
+
+def test_a_repair_uses_the_idle_time_and_reports_its_progress(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("allsource.node.replica.scrub.BACKGROUND_GRACE_S", float("inf"))  # a fast disk
+    with_a_damaged_block(tmp_path)
+    with closing(open_rocks(tmp_path)) as storage:
+        storage.drop(*damaged_partitions(storage))
+        bench, shown = Bench(storage), []
+        for bench.load, pause_s in (0, IDLE_PAUSE_S), (1, STEP_BYTES / REPAIR_BYTES_PER_S):
+            bench.turn()
+            assert bench.pause_s == pytest.approx(pause_s)
+            [warning] = bench.scrub.warnings("n1")
+            shown += map(int, re.findall(r"(\d+)%", warning.message))
+        assert 0 <= shown[0] < shown[1] <= 100
+        assert "1 minute" in warning.message
+        bench.run_until(lambda: not storage.is_suspect)
+        assert not list(bench.scrub.warnings("n1"))
