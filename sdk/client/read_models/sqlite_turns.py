@@ -7,7 +7,8 @@ Only a call's own task is watched, and not the tasks that it starts.
 
 A call that is held midway may have what the transaction waits for, such as a semaphore. So the wait has a
 lock timeout: the transaction is cancelled, and fails with a conflict, which costs no attempt. Calls then
-run one at a time for a while. Such a call holds no other midway, so it may take any time.
+run one at a time for a while. Such a call holds no other midway, so it may take any time. If a
+long call keeps the repetition from running alone, the timeout grows instead.
 """
 
 from __future__ import annotations
@@ -97,6 +98,8 @@ class _Database:
         self._owner: _Call | None = None
         """The call that is suspended inside its transaction."""
         self._owned_at = self._last_duration_s = 0.0
+        self._cancelled_after_s = 0.0
+        """The longest transaction that has timed out since there were last no calls."""
         self._changed = asyncio.Event()
         self._serial_periods, self._serial_until = 0, -inf
         self._serial_queue = asyncio.Lock()
@@ -126,6 +129,8 @@ class _Database:
         finally:
             self._calls -= 1
             self._release(call)
+            if not self._calls:
+                self._cancelled_after_s = 0.0
             self._notify()
             with suppress(ValueError):  # the garbage collector closes a coroutine in any context
                 _CALL.reset(token)
@@ -176,7 +181,8 @@ class _Database:
 
     def _set_timeout(self, owner: _Call) -> None:
         if owner.timeout.when() is None:
-            hold_s = BRIEF_HOLD_S if self._is_serial() else HOLD_S + 2 * self._last_duration_s
+            expected_s = max(self._last_duration_s, self._cancelled_after_s)
+            hold_s = BRIEF_HOLD_S if self._is_serial() else HOLD_S + 2 * expected_s
             owner.timeout.reschedule(self.loop.time() + hold_s)
 
     def _release(self, call: _Call) -> None:
@@ -186,6 +192,7 @@ class _Database:
         if not (call.timeout.expired() and self._is_serial()):
             self._last_duration_s = now - self._owned_at
         if call.timeout.expired():
+            self._cancelled_after_s = max(self._cancelled_after_s, now - self._owned_at)
             self._run_serially(now)
 
     def _run_serially(self, now: float) -> None:

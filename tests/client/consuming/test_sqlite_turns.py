@@ -103,6 +103,27 @@ async def test_a_slow_transaction_that_holds_no_call_midway_is_not_repeated(clie
     assert (applied(db), calls) == (NUMBERS, Counter(NUMBERS))
 
 
+async def test_a_slow_transaction_ends_among_quick_ones_although_it_never_runs_alone(connect, monkeypatch):
+    monkeypatch.setattr(sqlite_turns, "HOLD_S", 0.02)
+    monkeypatch.setattr(sqlite_turns, "SERIAL_MOST_S", 0.01)
+    turns = sqlite_turns.Turns(db := connect())
+
+    async def insert(number, seconds):
+        with db:
+            db.execute("INSERT INTO applied VALUES (?)", [number])
+            await asyncio.sleep(seconds)
+
+    polling = asyncio.create_task(turns.run(until(lambda: 1 in applied(db)), writes=False))
+    for _ in range(6):
+        await asyncio.sleep(0)
+        await turns.run(insert(0, 0), writes=False)
+        with suppress(sqlite3.OperationalError):
+            await turns.run(insert(1, 0.5), writes=False)
+            break
+    assert applied(db).count(1) == 1
+    await polling
+
+
 async def test_calls_still_overlap_after_one_has_awaited_inside_its_transaction(client, connect):
     table, partitions = SqliteTable(db := connect()), set()
 
