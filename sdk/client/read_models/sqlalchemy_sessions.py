@@ -3,7 +3,8 @@
 A session joins the read model's transaction, and commits in two steps. The first belongs to the handler's
 call: it runs `before_commit`, releases open savepoints, and flushes until the session is clean. The second
 follows the real commit, and runs `after_commit`. SQLAlchemy has no public way to separate the steps, so
-this module uses `_prepare_impl` and `_connections` of a `SessionTransaction`.
+this module uses `_prepare_impl` and `_connections` of a `SessionTransaction`. It also wraps a session's
+`_autobegin_t`, because adding a listener would cost a tenth of a short call.
 
 A session can also choose another engine, such as a replica. That connection would miss the uncommitted rows
 of earlier events, so such an event gets its own transaction. The other connection commits first: a crash
@@ -172,8 +173,6 @@ class _JoinedSession:
     def __init__(
         self, session: Any, connection: Any, route: Callable[[Any], Any], note_other: Callable[[Any], None]
     ) -> None:
-        from sqlalchemy.event import listen
-
         self._session, self._connection, self._note_other = session, connection, note_other
         self._root: Any = None
         """The session's first transaction."""
@@ -181,7 +180,7 @@ class _JoinedSession:
         choose_bind = session.get_bind
         session.get_bind = lambda *arguments, **options: route(choose_bind(*arguments, **options))
         self._close_fully, session.close = session.close, self._close
-        listen(session, "after_transaction_create", self._note_transaction)
+        self._autobegin, session._autobegin_t = session._autobegin_t, self._transaction
 
     def _close(self) -> None:
         """A handler's `with session` keeps the transaction. If it discards changes, `prepare` raises."""
@@ -197,15 +196,18 @@ class _JoinedSession:
         else:
             session.expunge_all()
 
-    def _note_transaction(self, _session: Any, transaction: Any) -> None:
-        self._root = self._root or transaction
-        if transaction.parent is None and not self.is_closed:
+    def _transaction(self, begin: bool = False) -> Any:
+        """The session's current transaction. Every outermost one begins here."""
+        transaction = self._autobegin(begin)
+        if transaction is not self._root and transaction.parent is None and not self.is_closed:
+            self._root = self._root or transaction
             transaction.commit = _refuse_commit
+        return transaction
 
     def prepare(self) -> None:
         """The first step of the commit. Closes a session that has nothing to do in the second."""
         session, hooks = self._session, self._session.dispatch
-        root = self._root or session.begin()
+        root = self._root or self._transaction(begin=True)
         if session.get_transaction() is not root or not session.is_active:
             raise ended_by_handler()
         root._prepare_impl()
@@ -237,7 +239,8 @@ class _JoinedSession:
         with self._session:
             end()
         # Reference cycles would cost garbage collections.
-        del self._session.get_bind, self._session.close, self._close_fully
+        del self._session.get_bind, self._session.close, self._session._autobegin_t
+        del self._close_fully, self._autobegin
         self._session = self._root = None
 
 

@@ -287,6 +287,17 @@ async def test_a_session_writes_the_same_rows(app, habit, caplog):
     assert "hook has failed" not in caplog.text
 
 
+@pytest.mark.parametrize("kind", ENGINES[:1])
+async def test_a_session_does_not_pay_for_a_listener_of_its_own(app):
+    def handler(event, session):
+        hooks = session.dispatch
+        app.notes += [name for name in hooks._event_names if getattr(hooks, name)]
+        add(session, event.json())
+
+    outcome = await app.outcome("read_model", app.with_sessions(get_bind)[0], handler)
+    assert outcome == (list(range(EVENTS)), [], [])
+
+
 @pytest.mark.parametrize("kind", ENGINES[:2])
 async def test_a_handler_may_close_a_session_that_it_has_flushed(app):
     def handler(session, number):
