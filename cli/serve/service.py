@@ -14,6 +14,7 @@ from time import monotonic, time_ns
 from typing import Any, TypeVar
 
 from allsource.client.arguments import ReadAllTimers
+from allsource.client.calls import Call
 from allsource.client.errors import ClientClosed
 from allsource.client.inflight import InflightLimit
 from allsource.cluster.protocol.requests import (
@@ -156,15 +157,17 @@ class DatabaseService:
         try:
             partition = self._validated_partition(request, user)
             if isinstance(request, PageRead) and request.waits:
-                future = self._dispatcher.watch(request, partition, timeout_ms / 1000).future
+                call = self._dispatcher.watch(request, partition, timeout_ms / 1000)
                 if source is not None:
-                    self._track_long_poll(source, future)
+                    self._track_long_poll(source, call.future)
             else:
-                future = self._start(request, partition, timeout_ms / 1000)
+                call = self._start(request, partition, timeout_ms / 1000)
         except AllsourceError as error:
             self._instruments.refused(error)
             reply(error)
         else:
+            call.is_restricted = bool(user) and not self._accounts.may_read_all(user)
+            future = call.future
             if isinstance(request, PageRead) and request.history is not None:
                 future.add_done_callback(self._count_deleted)
             future.add_done_callback(lambda _: reply(self._outcome_of(request, future)))
@@ -194,7 +197,7 @@ class DatabaseService:
             raise NeedsNodes(f"user {user} has the limit `tag_bytes`, which only nodes can enforce")
         return partition
 
-    def _start(self, request: Request, partition: int, timeout_s: float) -> asyncio.Future[Any]:
+    def _start(self, request: Request, partition: int, timeout_s: float) -> Call:
         parts = request.parts if isinstance(request, AppendRequest) else ()
         size = sum(len(chunk.data) for part in parts for chunk in part.chunks)
         if not self._inflight.try_enter(REQUEST_OVERHEAD_BYTES + size):
@@ -205,7 +208,7 @@ class DatabaseService:
         if isinstance(request, AppendRequest):  # only the caller may give up a time that is too far ahead
             call.observed_us = request.after_us
         call.future.add_done_callback(partial(self._count, monotonic(), size))
-        return call.future
+        return call
 
     def _track_long_poll(self, source: RequestSource, future: asyncio.Future[Any]) -> None:
         """A long poll gives up its slot, or idle subscriptions would fill their user's window."""

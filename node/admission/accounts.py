@@ -61,6 +61,11 @@ class Accounts:
         user = self._user_of(name)
         return NO_LIMITS if user is None else user.limits
 
+    def may_read_all(self, name: str) -> bool:
+        """Whether the user may currently read every stream."""
+        user = self._user_of(name)
+        return user is not None and user.rights.read_streams.covers_all("")
+
     # -- connections
 
     def connected(self, connection: Hashable, name: str) -> Overloaded | None:

@@ -142,6 +142,8 @@ class Call(msgspec.Struct, eq=False):
     """The timestamp after which the caller has asked, with `observe`, to order this append."""
     takes_packed: bool = False
     """Whether the caller can unpack a `PackedStreamPage`."""
+    is_restricted: bool = False
+    """Whether `serve` makes it for a user who may read only some streams."""
 
     @property
     def writes(self) -> bool:

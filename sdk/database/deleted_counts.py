@@ -1,7 +1,8 @@
-"""Takes the events of other streams out of the `deleted` of a read by prefix.
+"""Takes the events of other streams out of the `deleted` of a restricted user's read by prefix.
 
 A page counts the positions that have no row. As on a node, their streams are known until the deduplication
 window has passed. A position of an unknown stream stays counted, so the count is never too low.
+The statement can cost as much as the page, so other readers go without it.
 """
 
 from __future__ import annotations

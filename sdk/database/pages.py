@@ -147,7 +147,7 @@ class _Scan(NamedTuple):
     reached_us: int
 
 
-async def _scan(store: Store, read: PageRead) -> _Scan:
+async def _scan(store: Store, read: PageRead, *, is_restricted: bool) -> _Scan:
     source, forward = store.source_of(read), read.forward
     prefixes, notices, since_us, until_us = [""], False, 0, getattr(read, "until_us", 0)
     if isinstance(read, ReadPartition):
@@ -166,7 +166,7 @@ async def _scan(store: Store, read: PageRead) -> _Scan:
 
     async def deleted_in(lowest: int, highest: int, present: int) -> int:
         missing = max(0, highest + 1 - lowest - present)
-        if missing and "" not in prefixes:
+        if missing and is_restricted and "" not in prefixes:
             return min(missing, await deleted_within(store, source.partition, lowest, highest, prefixes))
         return missing
 
@@ -186,7 +186,7 @@ async def _scan(store: Store, read: PageRead) -> _Scan:
     return _Scan(metadata, end, newest, events, next_from, deleted, reached_us)
 
 
-async def page_of(store: Store, read: PageRead) -> tuple[Page, int]:
+async def page_of(store: Store, read: PageRead, *, is_restricted: bool = False) -> tuple[Page, int]:
     """The page, and a position up to which it has seen its partition. Raises `NotFound`, `StreamDeleted`
     or `HistoryChanged`."""
     partition = store.source_of(read).partition
@@ -194,7 +194,7 @@ async def page_of(store: Store, read: PageRead) -> tuple[Page, int]:
         found = await store.search(read)
         scan = _Scan((), 0, found.last_number, found.events, found.next_from, 0, 0)
     else:
-        scan = await _scan(store, read)
+        scan = await _scan(store, read, is_restricted=is_restricted)
     if isinstance(read, ReadStream):
         if read.stream == POLICY_STREAM:  # a client that cannot store a suspension still reports it
             for at, event in enumerate(scan.events):

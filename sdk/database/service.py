@@ -216,4 +216,4 @@ class Service:
             if found := await pages.page_of_range(self._store, read, row):
                 return found
         queue = self._queues["subscriptions" if call.waits else "pages"]
-        return await queue.run(partial(pages.page_of, self._store, read))
+        return await queue.run(partial(pages.page_of, self._store, read, is_restricted=call.is_restricted))

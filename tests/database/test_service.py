@@ -122,7 +122,11 @@ async def test_the_store_and_the_applications_tables_stay_apart(postgres_server)
 
 async def test_an_event_ends_only_the_long_polls_that_select_it(client, monkeypatch):
     reads, page_of = [], pages.page_of
-    monkeypatch.setattr(pages, "page_of", lambda store, read: reads.append(read) or page_of(store, read))
+    monkeypatch.setattr(
+        pages,
+        "page_of",
+        lambda store, read, **options: reads.append(read) or page_of(store, read, **options),
+    )
     monkeypatch.setattr(long_polls, "PASSED_OVER_S", 600)
     waits = {"local": True, "waits": True}
     wanted, *others = [

@@ -44,7 +44,9 @@ async def test_a_long_poll_for_a_stream_of_nodes_fails_no_other(client):
 
 async def test_a_long_poll_gets_the_same_page_as_a_read(client, monkeypatch):
     draw, own, page_of = random.Random(draw_seed()), set(), pages.page_of
-    monkeypatch.setattr(pages, "page_of", lambda store, read: own.add(read) or page_of(store, read))
+    monkeypatch.setattr(
+        pages, "page_of", lambda store, read, **options: own.add(read) or page_of(store, read, **options)
+    )
     monkeypatch.setattr(long_polls, "PASSED_OVER_S", 0)
     first = 1
     for case in ("usual", "large", "erased", "usual"):

@@ -210,6 +210,15 @@ async def test_a_page_counts_only_the_deleted_events_that_the_user_may_read(shop
         assert await deleted(path, "orders", **query, direction="backward") == min(2, offset + 1)
 
 
+@pytest.mark.regression
+async def test_a_reader_of_all_streams_does_not_pay_for_a_count_by_prefix(shop: Shop, monkeypatch) -> None:
+    monkeypatch.delattr("allsource.database.pages.deleted_within")
+    end = await shop.client.append("order-{x}", [NewEvent.json("T") for _ in range(4)])
+    await shop.client.truncate("order-{x}", before=3)
+    assert (await shop.client.read_partition(end.partition, prefix="order-")).deleted == 2
+    assert (await shop.ask("/v1/log", user="ada", prefix="order-"))[1]["deleted"] == 2
+
+
 async def test_an_erasure_says_if_it_leaves_ended_timers(shop: Shop) -> None:
     body = {"labels": ["unused"]}
     assert (await shop.ask("/v1/erasures", body, "tagged"))[1]["skips_ended_timers"] is True
