@@ -565,6 +565,16 @@ class MultiRaft(Environment):
         led = [group.leadership for group in self.groups.values() if group.leadership is not None]
         return all(leadership.successor is None for leadership in led)
 
+    def resign(self, now: int) -> None:
+        """Transfer each leadership to any voter that is up, because the peers consider this node down (rule
+        25). It counts as lost and not as given, for rule 48."""
+        self._now = now
+        for partition, group in self.groups.items():
+            if group.leadership is not None:
+                successor = self._balance.fallback_successor(group.leadership, partition)
+                if successor is not None:
+                    group.transfer(successor, now)
+
     def yield_leadership(self, yields: bool, now: int) -> None:
         """While `yields` is set, lead only where no other healthy replica can (rule 24). Peers learn this
         from the next heartbeat, and the leaderships move to the new preferred leaders as usual."""

@@ -196,7 +196,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
     reconciler = _build_reconciler(context, local, driver, pages, damage)
     base = _Base(context, driver, service, reconciler, cluster_clock, Background(storage))
     disk = DiskWatch(storage, core, driver.yield_leadership, context.clocks.steady, log)
-    hung_disks = HungDisks(driver.replica, context.network.send_beat, log)
+    hung_disks = HungDisks(driver.replica, context.network.send_beat, driver.resign, log)
     clock = _build_clock_watch(base)
     controller = _build_controller(base, states)
     retention, timers, activity = _build_retention(base), _build_timers(base), _build_activity(base)

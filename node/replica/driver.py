@@ -214,6 +214,10 @@ class Driver:
         """With True, let other nodes lead, because this process is about to pause. False undoes that."""
         self._feed(self._core.expect_pause, expects, self._clock())
 
+    def resign(self) -> None:
+        """Transfer the leaderships of a node whose disk has stalled."""
+        self._feed(self._core.resign, self._clock())
+
     def hand_over(self) -> bool:
         """Transfer every leadership, for shutdown. Returns True when none is left to transfer."""
         return self._stopped or bool(self._feed(self._core.hand_over, self._clock()))

@@ -3,6 +3,9 @@
 A node sends no heartbeats while a sync exceeds the suspicion timeout (rule 25). Its peers would take the
 silence for a broken connection and dial again, and each handshake would make the node look alive. So it
 sends them *notices*: heartbeats with a `sync_wait_us`, which never reach consensus.
+
+Silence does not depose a busy leader: its followers commit without its disk, and each append renews their
+contact with it. But they forward no requests to a node that is down, so the leader resigns.
 """
 
 from __future__ import annotations
@@ -19,6 +22,8 @@ HUNG_US = 10_000_000
 """How long a sync must run for its disk to count as hung. It must also exceed the suspicion timeout."""
 _NOTICE_SUSPICIONS = 4
 """How long a notice is valid, in suspicion timeouts."""
+_DOWN_SUSPICIONS = 2
+"""When the peers declare this node down: its heartbeats end after one timeout, and they wait one more."""
 
 _ADVICE = "Check its disk or its database server. The node continues by itself when the sync returns."
 
@@ -27,11 +32,16 @@ class HungDisks:
     """Watches this node's running sync, and the notices of its peers."""
 
     def __init__(
-        self, replica: Replica, send_beat: Callable[[str, Heartbeat], None], log: FilteringBoundLogger
+        self,
+        replica: Replica,
+        send_beat: Callable[[str, Heartbeat], None],
+        resign: Callable[[], None],
+        log: FilteringBoundLogger,
     ) -> None:
         self._replica = replica
         self._core = replica.core
         self._send_beat = send_beat
+        self._resign = resign
         self._log = log
         self._polled_at = replica.now()
         self._waited_us = 0
@@ -61,6 +71,8 @@ class HungDisks:
         is_silent = running_us > suspicion_us
         if is_silent:
             self._send_notices()
+        if self._waited_us > _DOWN_SUSPICIONS * suspicion_us:
+            self._resign()
         hung, self._hangs = self._hangs, is_silent and self._waited_us >= HUNG_US
         if self._hangs and not hung:
             self._log.error(

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 import structlog
 from structlog.testing import LogCapture
@@ -13,7 +15,7 @@ from allsource.node.activity import stalls
 from allsource.node.replica import hung_disks
 from allsource.node.replica.member import ServingNode
 from tests.node.appends import append, events
-from tests.node.members import Cluster, Link, until
+from tests.node.members import Cluster, Link, streams_in, until
 
 
 class HungSync:
@@ -73,6 +75,34 @@ async def test_a_hung_disk_is_reported_once_until_its_sync_returns() -> None:
         await until(lambda: view.is_ready and not any(status.warnings for status in statuses(cluster)))
         await cluster.settled()
         assert [line["log_level"] for line in log.entries if "disk" in line["event"]] == ["error", "info"]
+
+
+async def test_a_busy_leader_with_a_hung_disk_gives_up_its_partition(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """On links of 10 ms, the leader's next append interrupts each election."""
+    loop, deliver = asyncio.get_running_loop(), Link._deliver
+    async with Cluster(3) as cluster:
+        monkeypatch.setattr(Link, "_deliver", lambda *args: loop.call_later(0.005, deliver, *args))
+        leader, (stream,) = cluster.leader(0), streams_in(0, 1)
+        HungSync(leader)
+        while leader.replica.is_leader(0):
+            assert not leader.hung_disks.hangs(leader.core.node_id), "it still leads"
+            request = append((stream, events()))
+            leader.submit(request, timeout_ms=5000, forwarded=False, reply=lambda _: None)
+            await asyncio.sleep(0.003)
+        await until(lambda: cluster.leaders(0))
+        assert cluster.leader(0) is not leader
+
+
+async def test_a_sync_that_ends_before_the_node_is_down_costs_no_leadership() -> None:
+    async with Cluster(3) as cluster:
+        leader = cluster.leader(0)
+        term, sync = leader.core.term_of(0), HungSync(leader)
+        await until(lambda: leader.replica.sync_running_us() > leader.core.config.suspicion_us * 3 // 2)
+        sync.finish()
+        await cluster.settled()
+        assert leader.core.term_of(0) == term
 
 
 async def test_a_single_node_with_a_hung_disk_accepts_no_writes() -> None:
