@@ -33,7 +33,7 @@ MEMTABLES_MAX = 8
 """Write buffers per column family; writes would stop when all are full."""
 BLOB_FILE_BYTES = 256 << 20
 COMPACTION_BYTES_MAX = 1600 << 20
-"""For `events`. `reclaim` lowers both temporarily."""
+"""`reclaim` and `purge` lower these two temporarily."""
 _NEVER = 1 << 20
 _NEVER_BYTES = 1 << 50
 _BLOOM_BITS = 10
@@ -124,7 +124,6 @@ def family_options(options: RocksOptions, cache: Cache | None = None) -> dict[st
     events.set_enable_blob_files(True)
     events.set_min_blob_size(BLOB_BYTES_MIN)
     events.set_blob_file_size(BLOB_FILE_BYTES)
-    events.set_max_compaction_bytes(COMPACTION_BYTES_MAX)
     events.set_blob_compression_type(DBCompressionType.lz4())
     # Almost every id lookup is a miss. A memtable Bloom filter avoids the search.
     families[IDS].set_memtable_whole_key_filtering(True)
@@ -160,6 +159,7 @@ def _family(cache: Cache, write_buffer_bytes: int, *, background_jobs: int) -> O
     # Each compaction of level 0 rewrites the whole next level, so keep that about as large as level 0.
     o.set_max_bytes_for_level_base(_LEVEL0_FILES * write_buffer_bytes)
     o.set_target_file_size_base(min(_LEVEL0_FILES * write_buffer_bytes, 64 << 20))
+    o.set_max_compaction_bytes(COMPACTION_BYTES_MAX)
     o.set_level_compaction_dynamic_level_bytes(True)
     o.set_max_subcompactions(background_jobs)
     # Never stall the writer, which is the event loop.

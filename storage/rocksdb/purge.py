@@ -163,18 +163,25 @@ class Purge:
         level0 = _LEVEL0_MIB.search(family.property_value("rocksdb.levelstats") or "")
         largest_job = (int(level0[1]) << 20 if level0 else 0) + _BASE_LEVEL_BYTES
         free = self._need(min(_table_bytes(family), largest_job))
-        is_short = role == keys.EVENTS and free // 4 < min(_table_bytes(family), COMPACTION_BYTES_MAX)
-        if is_short:  # a job frees its input only at its end
-            family.set_options({"max_compaction_bytes": str(max(_JOB_BYTES_MIN, free // 4))})
+        tables = [] if EVERYTHING in extent.prefixes else tables_of(family)
+        job_bytes = COMPACTION_BYTES_MAX
+        if self._complete and len(tables) > TABLES_BETWEEN_MIN:
+            # A new table spans all partitions. If that fits into one job, RocksDB moves it down whole, and
+            # then rewrites all tables below it. This limit makes RocksDB split it at their boundaries.
+            job_bytes = min(_JOB_BYTES_MIN, max(table.size for table in tables))
+        elif role == keys.EVENTS and free // 4 < _table_bytes(family):
+            job_bytes = max(_JOB_BYTES_MIN, free // 4)  # a job frees its input only at its end
+        if is_limited := job_bytes < COMPACTION_BYTES_MAX:
+            family.set_options({"max_compaction_bytes": str(job_bytes)})
         try:
             # A table that overlaps no other is only moved, with its tombstones, unless that is forced.
             if EVERYTHING in extent.prefixes:  # in `tags`, a tombstone's key can hold the digest of a label
                 self._compact(family, forced=role == keys.TAGS or self._are_many(role, extent.tombstones))
             else:
-                for begin, end in ranges_to_compact(extent.prefixes, tables_of(family)):
+                for begin, end in ranges_to_compact(extent.prefixes, tables):
                     self._compact(family, begin, end, forced=extent.tombstones > 0)
         finally:
-            if is_short:
+            if is_limited:
                 family.set_options({"max_compaction_bytes": str(COMPACTION_BYTES_MAX)})
 
     def _collect_blobs(self) -> None:

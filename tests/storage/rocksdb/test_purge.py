@@ -211,6 +211,28 @@ def test_a_purge_rewrites_no_more_files_in_a_larger_store(tmp_path, size):
     assert rewritten(24) == rewritten(6)
 
 
+@pytest.mark.parametrize("role", [keys.EVENTS, keys.TAGS])
+def test_new_rows_in_all_partitions_do_not_widen_a_purge(writer, role):
+    storage, database = writer.storage, writer.storage._database
+    family = database.families[role]
+    family.set_options({"max_bytes_for_level_base": "100000"})  # two levels, as in a large store
+    for partition in range(PARTITIONS):
+        for index in range(1, 11):
+            family[keys.entry_key(partition, index)] = writer.random.randbytes(3000)
+        family.compact_range(None, None)
+    for index in (1, 2):
+        for partition in range(PARTITIONS):
+            family[keys.entry_key(partition, 10 + index)] = b"new"
+        before, key = purge.table_names(family), keys.entry_key(P, index)
+        large = {name for name in before if (database.path / name).stat().st_size > LARGE}
+        sample, batch = family[key][100:116], superseded.NotingBatch(database, database.batch())
+        batch.delete(key, database.handles[role])
+        storage._superseded.commit(batch)
+        storage.purge()
+        assert not found(writer, [sample])
+        assert 1 <= len(large - purge.table_names(family)) <= 2
+
+
 def test_only_ranges_with_many_tables_between_them_are_compacted_apart():
     tables = [purge.Table(bytes([0, at]), bytes([0, at, 9]), 1) for at in range(100)]
     prefixes = [b"\0\x01\xff", b"\0\x03", b"\0\x03\x01", b"\0\x50\xff"]
