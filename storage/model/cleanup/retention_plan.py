@@ -2,7 +2,7 @@
 
 A *round* applies every policy once. It examines the streams that can have exceeded a limit since the last
 round (`retention_cursor`), and finds a stream's new first version by a binary search in its index. It takes
-their names from the log, or lists the heads under the prefix if those are fewer. All that the planner keeps
+their names from the log, or lists the heads under the prefix if that is cheaper. All that the planner keeps
 or stores is a cache, so a round can be abandoned at any step. Another can continue from its `Progress`.
 
 A round postpones a small excess (rule 108), unless it is `exact`.
@@ -32,7 +32,7 @@ from allsource.storage.model.cleanup.retention_sizes import PlannedLog, PrefixSi
 from allsource.storage.model.deletion.deletions import Deletion, expiry
 from allsource.storage.model.deletion.retention import Policies, RetentionPolicy, StoredPolicies, policy_for
 from allsource.storage.model.deletion.views import state_at
-from allsource.storage.model.entry import Mark
+from allsource.storage.model.entry import Entry, Mark
 from allsource.storage.model.log import MarkAt, StreamHead, StreamSlice
 from allsource.storage.model.partition import POLICY_STREAM, partition_of
 from allsource.storage.model.stream_names.groups import is_in_scope, mark_of_group, prefix_mark, scope_mark
@@ -47,6 +47,9 @@ PAUSE_MIN_US = 2_000_000
 _STREAMS_AT_ONCE = 128
 _PAGE_BYTES = 64 << 10
 _CACHED_TIMES = 4096
+_SAMPLES = 4
+_HEAD_BYTES = 2 << 10
+"""Reading this much of the log costs about as much as listing one head."""
 
 
 # -- what has expired, and what groups hold back
@@ -331,20 +334,20 @@ class RetentionPlanner:
         search = _Search(self._store, self._pace, self.policies, start, bound, limits, cursor, goal)
         if not resumes:
             yield from search.in_pending()
-        events = yield from self._read(self._events_in, partition, spans)
+        cost = yield from self._cost_of(partition, spans)
         # Only a listing can be resumed. One that follows an interruption therefore always gets further.
-        if resumes or (events and not (yield from search.has_more_streams_than(events))):
+        if resumes or (cost and not (yield from search.has_more_streams_than(cost))):
             above = 0 if resumes else spans[0].start - 1
             while after := (yield from search.in_heads(after, above, with_pending=resumes)):
                 self.progress = Progress(number, partition, after)
                 yield None
-        elif events:
+        elif cost:
             yield from search.in_log(spans)
         if not start.after:  # otherwise it has not seen all streams
             reached = search.next.result()
             self._cursors[number, partition] = bound, reached
             if reached != cursor:
-                yield from cache.update(partition, bound, reached, events + len(cursor.pending))
+                yield from cache.update(partition, bound, reached, cost + len(cursor.pending))
 
     def _goal(
         self, partition: int, cursor: Cursor, bound: int, limits: _Limits
@@ -375,9 +378,17 @@ class RetentionPlanner:
                 high = index - 1
         return low
 
-    def _events_in(self, partition: int, spans: list[range]) -> int:
-        ends = (self._store.entries_at(partition, sorted({span[0], span[-1]})) for span in spans)
-        return sum(entries[-1].next_position - entries[0].first_position for entries in ends)
+    def _cost_of(self, partition: int, spans: list[range]) -> Generator[None, None, int]:
+        """About how many heads can be listed for the cost of reading the spans; 0 if they have no events.
+        No index holds sizes, so a few entries stand for all."""
+        events = cost = 0
+        for span in spans:
+            sample: list[Entry] = []
+            for index in sorted({*span[:: 1 + len(span) // _SAMPLES], span[-1]}):
+                sample += yield from self._read(self._store.entries_at, partition, [index])
+            events += sample[-1].next_position - sample[0].first_position
+            cost += len(span) * sum(1 + len(each.record) // _HEAD_BYTES for each in sample) // len(sample)
+        return max(events, cost) if events else 0
 
 
 class _Search:

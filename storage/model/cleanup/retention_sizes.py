@@ -15,8 +15,9 @@ given as its first position, count and size.
 from __future__ import annotations
 
 from collections.abc import Generator, Iterator, Mapping
-from dataclasses import dataclass
 from typing import Protocol
+
+import msgspec
 
 from allsource.storage.model.chunks import unpack_chunk
 from allsource.storage.model.cleanup.pace import UNPACED, Pace
@@ -32,8 +33,9 @@ from allsource.storage.model.partition import DELETIONS
 _STEP_BYTES = 64 << 10
 _SEGMENTS = 32
 """The approximate number of segments of each partition, when the streams have reached their limit."""
-_SAVED_SEGMENTS_MAX = 32 * _SEGMENTS
-"""More segments exist only far above the limit, and are too large for the store's metadata."""
+_SAVED_SEGMENTS_MAX = 8 * _SEGMENTS
+"""For each partition of the store, because one can hold all the streams. More segments exist only far above
+the limit, and are too large for the store's metadata."""
 _EVENT_BYTES = 256
 """Reading this much of the log counts as the work for one event."""
 
@@ -61,8 +63,7 @@ class PlannedLog(RetentionLog, CacheStore, Protocol):
     """The part of `Storage` that a planner uses."""
 
 
-@dataclass(slots=True)
-class _Segment:
+class _Segment(msgspec.Struct, array_like=True):
     """Consecutive entries of one partition, and the `size` of the policy's live events in them."""
 
     partition: int
@@ -183,8 +184,9 @@ class PrefixSize:
             yield
 
     def _save(self, partition: int, read_bytes: int) -> Iterator[None]:
-        if len(segments := self._segments[partition]) <= _SAVED_SEGMENTS_MAX:
-            work = -(-read_bytes // _EVENT_BYTES)
+        segments = self._segments[partition]
+        if len(segments) <= _SAVED_SEGMENTS_MAX * self._store.partition_count:
+            work = -(-read_bytes // max(_EVENT_BYTES, len(segments)))  # a large value is stored less often
             yield from self._cache.update(partition, self._measured[partition], segments, work)
 
     def _reach_of_deletions(self, entries: list[Entry]) -> Generator[None, None, int]:

@@ -4,6 +4,7 @@ from random import Random
 
 import pytest
 
+from allsource import InMemoryEventStreamRepository, NewEvent
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.cleanup import retention_cache, retention_cursor, retention_plan
 from allsource.storage.model.cleanup.retention_plan import GroupPosition, RetentionPlanner
@@ -142,3 +143,46 @@ def test_a_round_continues_if_its_cursor_cannot_be_stored(monkeypatch):
     writer.write(writer.request(A, 5))
     monkeypatch.setattr(writer.storage, "stage_meta", refuse)
     assert expired_events(writer) == 3
+
+
+def count_read_entries(monkeypatch, storage):
+    """A list that receives the length of each page that is read from the log."""
+    lengths, entries = [], storage.entries
+
+    def counted(*arguments):
+        page = entries(*arguments)
+        lengths.append(len(page))
+        return page
+
+    monkeypatch.setattr(storage, "entries", counted)
+    return lengths
+
+
+async def filled(repository, streams, size):
+    """Appends an incompressible event to each stream. Returns the storage and its bounds."""
+    for stream in streams:
+        await repository.append(stream, NewEvent("E", Random(0).randbytes(size), encoding=1))
+    storage = repository._storage
+    return storage, {p: storage.load(p).last_index for p in range(storage.partition_count)}
+
+
+async def test_the_size_of_a_single_stream_at_its_limit_outlasts_a_restart(monkeypatch):
+    async with InMemoryEventStreamRepository() as repository:
+        storage, bounds = await filled(repository, ["log"] * 1800, 520)
+        policies = (RetentionPolicy("log", max_bytes=1 << 20),)
+        assert not any(RetentionPlanner(storage, policies).round(1, bounds))
+        lengths = count_read_entries(monkeypatch, storage)
+        assert not any(RetentionPlanner(storage, policies).round(1, bounds))
+        assert sum(lengths) <= len(bounds)  # one entry identifies each log
+
+
+async def test_a_round_lists_the_heads_instead_of_reading_large_events(monkeypatch):
+    async with InMemoryEventStreamRepository() as repository:
+        names = [f"scan-{{a}}{number}" for number in range(60)]
+        storage, bounds = await filled(repository, names, 10)
+        planner = RetentionPlanner(storage, (RetentionPolicy("scan-", max_count=1),))
+        assert not any(planner.round(1, bounds))
+        _, bounds = await filled(repository, names[:40], 50_000)
+        lengths = count_read_entries(monkeypatch, storage)
+        assert sum(each.events for each in planner.round(1, bounds) if each) == 40
+        assert sum(lengths) < 10
