@@ -8,7 +8,6 @@ Modules
     event_loop   uvloop where it is installed, and restarts of background tasks
     tasks        runs many requests with a bounded number in flight
     processes    runs a generator function in worker processes
-    paced        reads a storage from a coroutine, while the loop keeps running
     exiting      pauses the threads just before the interpreter finalizes
 
 Constraints

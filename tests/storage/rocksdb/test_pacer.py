@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
 
-from allsource.storage.concurrency.paced import paced
 from allsource.storage.model.appends.append import AppendRequest, append_part
 from allsource.storage.model.deletion import deletions
 from allsource.storage.model.errors import Corrupt, StorageFault
@@ -29,6 +30,22 @@ DEADLINE_S = 30
 
 def opened(path):
     return claim_and_open(path, cluster_id="c", node_id="n1", partitions=PARTITIONS, durability="os")
+
+
+async def paced(store, attempt):
+    """Repeat `attempt` until it is not interrupted."""
+    progress = None
+    while True:
+        store.pacer.begin(progress)
+        try:
+            return attempt()
+        except Interrupted as interrupted:
+            progress = interrupted.progress
+        finally:
+            store.pacer.end()
+        ready = asyncio.Event()
+        progress.when_ready(partial(asyncio.get_running_loop().call_soon_threadsafe, ready.set))
+        await ready.wait()
 
 
 def reopen(writer):
