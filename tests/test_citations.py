@@ -56,7 +56,7 @@ def rules(page: Path) -> list[tuple[int, str]]:
 
 
 def test_every_rule_has_its_own_number() -> None:
-    assert sorted(number for number, _ in rules(RULES)) == list(range(1, 49))
+    assert sorted(number for number, _ in rules(RULES)) == list(range(1, 52))
     assert [number for number, _ in rules(STORAGE_RULES)] == list(range(101, 141))
 
 
