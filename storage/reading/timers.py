@@ -31,7 +31,7 @@ from allsource.storage.model.timer_state.timer_records import (
     stream_mark_of,
     timers_in,
 )
-from allsource.storage.pacing import Interrupted
+from allsource.storage.pacing import Interrupted, pacer_of
 
 NEVER = INDEX_MAX
 STALE_MAX = 256
@@ -251,23 +251,49 @@ def timer_page(
     if not log.has_format_4:
         return [], ""
     prefix = QUEUE_MARKS if by_time else STREAM_MARKS
-    start = max(_queue_start(log, partition, point.bound) if by_time else prefix, prefix + after)
-    names = [stream_mark(stream)] if stream else log.mark_names(partition, prefix, start, _PAGE_MARKS)
     if stream or by_time:
         ahead = None
-    decoded = DecodedRecords(log, partition, ahead=ahead)
-    streams, size, records = [], 0, _Records(log, partition, point, decoded)
-    for name in names:
-        if (found := records.pending(name, None if by_time else changed_after)) is not None:
-            streams.append((timers_in(found[0]), *found[1:]))
-            size += len(found[0])
-            if (size >= _PAGE_BYTES or records.decoded.has_read_much) and not stream:
-                return streams, name.removeprefix(prefix)
-    if len(names) == _PAGE_MARKS:
-        return streams, names[-1].removeprefix(prefix)
+
+    def fill(page: _PageSoFar) -> None:
+        if not page.names:
+            start = max(_queue_start(log, partition, point.bound) if by_time else prefix, prefix + after)
+            page.names = (
+                [stream_mark(stream)] if stream else log.mark_names(partition, prefix, start, _PAGE_MARKS)
+            )
+        page.extend(_Records(log, partition, point, page.decoded), None if by_time else changed_after)
+
+    new = _PageSoFar(point, DecodedRecords(log, partition, ahead=ahead))
+    page = pacer_of(log).recall(partition, ("timers", after, stream), new)
+    fill(page)
+    if page.point != point:  # that page mixes several commits, but it has brought the records into memory
+        fill(page := new)
+    if (page.is_full and not stream) or page.examined == _PAGE_MARKS:
+        return page.streams, page.names[page.examined - 1].removeprefix(prefix)
     if ahead is not None:
         ahead.release(partition)
-    return streams, ""
+    return page.streams, ""
+
+
+class _PageSoFar:
+    """The work on a `timer_page` that began at `point`. It outlasts an interruption (`storage.pacing`)."""
+
+    def __init__(self, point: TimersAsOf, decoded: DecodedRecords) -> None:
+        self.point, self.decoded = point, decoded
+        self.names: list[str] = []
+        self.streams: list[tuple[StreamTimers, int, int]] = []
+        self.examined = self._bytes = 0
+
+    @property
+    def is_full(self) -> bool:
+        return self._bytes >= _PAGE_BYTES or self.decoded.has_read_much
+
+    def extend(self, records: _Records, changed_after: int | None) -> None:
+        """Examine the remaining `names`, until the page is full."""
+        while self.examined < len(self.names) and not self.is_full:
+            if (found := records.pending(self.names[self.examined], changed_after)) is not None:
+                self.streams.append((timers_in(found[0]), *found[1:]))
+                self._bytes += len(found[0])
+            self.examined += 1
 
 
 def _queue_start(log: Storage, partition: int, bound: int) -> str:

@@ -1,7 +1,8 @@
 """Decides when RocksDB's readers are interrupted, and what threads fetch for them (`storage.pacing`).
 
 A first attempt reads as it would without a pacer, and only watches the clock. So nothing is repeated while
-memory or the operating system's cache serves the reads.
+memory or the operating system's cache serves the reads. On a fast disk, threads save less time than a
+repetition costs, so only a long first attempt is interrupted.
 
 A repeated attempt leaves the records that are not in memory to threads, and keeps them in its progress,
 because RocksDB does not cache blobs. The threads read ahead, the further the more the reader has used, so
@@ -29,6 +30,10 @@ WAIT_S_MAX = 0.005
 """Within these limits, an attempt may wait for as long as it has computed, since that work is repeated."""
 _STRAY_WAITS_S = 0.025
 """The limit of a first attempt that waits only now and then, as it does for the GIL on a busy machine."""
+_FAST_READ_S = 0.00025
+"""A disk is fast if the average wait is shorter."""
+_FAST_WAITS_S = 0.04
+"""The limit of a request's first attempt there. A page may compute for as long (`runs.WORK_BYTES_MAX`)."""
 _FETCH_BYTES_MIN = 256 << 10
 _FETCH_BYTES_MAX = 4 << 20
 _ROWS_AHEAD_MAX = 512
@@ -48,6 +53,12 @@ class WaitClock:
         """How many of the last readings have each found a wait. The time before the first counts as one."""
         self._waited_s = 0.0
         self._idle_s, self._blocks = self._sample()
+        self._blocks_before = self._blocks
+
+    @property
+    def has_short_waits(self) -> bool:
+        """Whether the waits up to the last reading were those of a fast disk."""
+        return self._waited_s < _FAST_READ_S * (self._blocks - self._blocks_before)
 
     def waited_s(self) -> float:
         """The total since the clock was created."""
@@ -117,6 +128,7 @@ class RocksPacer(Pacer):
         self._threads = FetchThreads(database)
         self._unfinished: WeakSet[_Progress] = WeakSet()
         self._uses_threads = self._has_advanced = False
+        self._is_disk_fast = self._are_threads_idle = False
         self._began = self._measure_at = self._grace_s = 0.0
         self._waits = WaitClock()
         self._clock: WaitClock | None = None
@@ -162,6 +174,7 @@ class RocksPacer(Pacer):
         if not self._measure_at:
             self._began, self._clock = now, None
         elif self._clock is None:
+            self._are_threads_idle = all(progress.is_ready for progress in self._unfinished)
             self._clock = WaitClock()
         elif self._has_waited_enough(self._clock, now):
             return True
@@ -170,6 +183,11 @@ class RocksPacer(Pacer):
 
     def _has_waited_enough(self, clock: WaitClock, now: float) -> bool:
         waited_s = clock.waited_s()
+        if self.progress is None and not self._grace_s and waited_s > 0:
+            if self._are_threads_idle:  # waits for the GIL are short too
+                self._is_disk_fast = clock.has_short_waits
+            if self._is_disk_fast and clock.has_short_waits:
+                return waited_s >= _FAST_WAITS_S
         if self.progress is None and clock.waits_in_a_row < 2:
             return waited_s >= _STRAY_WAITS_S
         return waited_s >= min(max(WAIT_S, (now - self._began) / 2), WAIT_S_MAX)
@@ -216,12 +234,12 @@ class RocksPacer(Pacer):
         return record
 
     def _fetch(self, progress: _Progress, partition: int, wanted: Sequence[int], size: int) -> None:
-        """Interrupt the attempt for a fetch, unless repeating it costs more than reading on the loop."""
+        """Interrupt the attempt for a fetch, unless there is nothing to read side by side."""
         held = progress.records[partition]
         indexes = self._with_read_ahead(wanted, len(held))
         if not isinstance(indexes, range):
             indexes = [index for index in dict.fromkeys(indexes) if index not in held]
-        if len(indexes) == 1 and monotonic() - self._began > WAIT_S:
+        if len(indexes) == 1:
             return
         size = min(max(size, sum(map(len, held.values())), _FETCH_BYTES_MIN), _FETCH_BYTES_MAX)
         if self._threads.start(fetch := Fetch(partition, indexes, size)):

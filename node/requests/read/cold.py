@@ -2,18 +2,22 @@
 
 Such a read leaves its caller's queue, so the reads behind it go on. It holds the records that it has
 fetched, so only a few are in progress at once. The others hold nothing, and start round-robin by user.
+One connection gets only some of the places, so its backlog does not delay the others.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 
 from allsource.cluster.budgets.time_slices import FairQueue, Scheduler
-from allsource.node.requests.context import RequestContext
+from allsource.node.requests.context import RequestContext, RequestSource
 
 ACTIVE_MAX = 16
 """Each holds the entries of one step (`runs.WORK_BYTES_MAX`), and what was read ahead."""
+CONNECTION_MAX = 4
+"""How many reads of one connection compete for places. They can keep all fetching threads busy."""
 
 CallSoon = Callable[[Callable[[], None]], object]
 
@@ -31,14 +35,22 @@ class ColdReads:
         self._call_soon = call_soon
         self._active: dict[_ColdRead, None] = {}
         self._waiting: FairQueue[_ColdRead] = FairQueue()
+        self._by_source: dict[RequestSource, deque[_ColdRead]] = {}
+        """Only the first `CONNECTION_MAX` of each are active or waiting."""
 
     def add(self, context: RequestContext, bound: int) -> None:
         """Take over a read that was interrupted."""
         self.count += 1
-        if len(self._active) >= ACTIVE_MAX:
+        read, competes = _ColdRead(context, bound, self._serve), True
+        if context.source is not None:
+            reads = self._by_source.setdefault(context.source, deque())
+            reads.append(read)
+            competes = len(reads) <= CONNECTION_MAX
+        if len(self._active) >= ACTIVE_MAX or not competes:
             context.restart_read()
-        self._waiting.add(_ColdRead(context, bound, self._serve), context.user)
-        self._start_waiting()
+        if competes:
+            self._waiting.add(read, context.user)
+            self._start_waiting()
 
     def forget_finished(self) -> None:
         """Free the places of the reads whose deadline has passed, even if their fetches never end."""
@@ -68,6 +80,14 @@ class ColdReads:
         if read in self._active:
             del self._active[read]
             self.count -= 1
+            if (source := read.context.source) is not None:
+                reads = self._by_source[source]
+                reads.remove(read)
+                if len(reads) >= CONNECTION_MAX:
+                    following = reads[CONNECTION_MAX - 1]
+                    self._waiting.add(following, following.context.user)
+                elif not reads:
+                    del self._by_source[source]
             self._start_waiting()
 
 

@@ -6,9 +6,11 @@ import asyncio
 import shutil
 import threading
 import time
-from contextlib import closing
+from contextlib import closing, nullcontext
+from itertools import count
 from random import Random
 from types import SimpleNamespace
+from unittest.mock import Mock
 from uuid import uuid4
 
 import pytest
@@ -30,7 +32,7 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.node.observe.instruments import Instruments
 from allsource.node.requests.context import RequestContext
-from allsource.node.requests.read.cold import ACTIVE_MAX, ColdReads
+from allsource.node.requests.read.cold import ACTIVE_MAX, CONNECTION_MAX, ColdReads
 from allsource.node.requests.read.pages import Pages
 from allsource.node.requests.read.reads import Reads
 from allsource.storage.model.answers import StreamAppend
@@ -330,7 +332,7 @@ async def test_a_node_serves_more_cold_reads_than_it_has_places(tmp_path):
 def interrupted_at_each_lookup(node, request, between=lambda: None):
     """The answer as of the newest commit, and the number of attempts."""
     pages, progress = Pages(node.storage, RecentEntries(node.storage, 0), node.limits), None
-    for attempts in range(1, 150):
+    for attempts in range(1, 250):
         pages.last_position(P, node.core.commit)  # the newest entry is always in memory
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(pacer.RocksPacer, "is_overdue", lambda self: True)
@@ -372,3 +374,68 @@ def test_appends_do_not_prolong_a_search(tmp_path, monkeypatch, name):
         answer, attempts = interrupted_at_each_lookup(node, request, grow)
         assert answer == node.pages.answer(request, P, node.core.commit)
         assert attempts <= 2 * when_idle
+
+
+def test_a_read_passes_the_backlog_of_another_connection():
+    served, callbacks = [], []
+    cold = ColdReads(lambda context, bound: served.append(context.source), Scheduler(), callbacks.append)
+    for source in ["busy"] * 3 * ACTIVE_MAX + ["other"]:
+        cold.add(RequestContext(ReadStream(OLD), P, 0, 0, False, [].append, 0, source), 1)
+    while callbacks:
+        callbacks.pop(0)()
+    assert served.index("other") == CONNECTION_MAX
+    assert (len(served), cold.count) == (3 * ACTIVE_MAX + 1, 0)
+
+
+@pytest.mark.parametrize("by_time", [False, True])
+async def test_a_page_of_timers_continues_where_it_was_interrupted(cold, by_time):
+    node, request = cold(), ReadTimers(P, by_time=by_time)
+    node.storage.mark = Mock(wraps=node.storage.mark)
+    answer, attempts = interrupted_at_each_lookup(node, request)
+    assert node.storage.mark.call_count <= 2 * attempts + len(STREAMS)
+    assert answer == node.pages.answer(request, P, node.core.commit)
+
+
+async def test_an_interrupted_page_of_timers_shows_one_commit(cold):
+    node, request = cold(), ReadTimers(P, fired_after=0)
+    _, attempts = interrupted_at_each_lookup(node, request)
+    left = count(attempts - 10, -1)
+
+    def cancel_near_the_end():
+        if next(left) == 0:
+            node.store(append(STREAMS[1:], cancel_timers=["t"]))
+
+    answer, _ = interrupted_at_each_lookup(node, request, cancel_near_the_end)
+    assert len(answer.streams) == 1
+    assert answer == node.pages.answer(request, P, node.core.commit)
+
+
+@pytest.mark.parametrize(
+    ("read_s", "scans", "is_interrupted"), [(0.0001, 1, False), (0.0001, 20, True), (0.0004, 1, True)]
+)
+async def test_only_a_long_read_is_repeated_on_a_fast_disk(
+    cold, monkeypatch, read_s, scans, is_interrupted
+):
+    node = cold()
+    with slow_disk(0) as disk, pytest.raises(Interrupted) if is_interrupted else nullcontext():
+        monkeypatch.setattr(pacer, "monotonic", lambda: disk.reads * read_s)
+        monkeypatch.setattr(pacer.WaitClock, "_sample", lambda self: (disk.reads * read_s, disk.reads))
+        node.storage.pacer.begin()
+        for _ in range(scans):
+            node.storage.entries_at(P, range(1, 100))
+    assert disk.reads * read_s > 2 * pacer.WAIT_S
+
+
+async def test_short_waits_beside_a_fetch_do_not_make_the_disk_look_fast(cold, stuck, monkeypatch):
+    node = cold()
+    page = await stuck_read(node, stuck)
+    with slow_disk(0) as disk, monkeypatch.context() as patch:
+        patch.setattr(pacer, "monotonic", lambda: disk.loop_reads / 1000)
+        patch.setattr(
+            pacer.WaitClock, "_sample", lambda self: (disk.loop_reads / 1000, 9 * disk.loop_reads)
+        )
+        with pytest.raises(Interrupted):
+            node.pages.committed(P, 1, node.core.commit)
+    assert disk.loop_reads < 10
+    stuck.release.set()
+    await page
