@@ -21,22 +21,24 @@ _Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
 _RESULT, _DONE, _FAILED = range(3)
 _PROGRAM = f"import sys; sys.path[:] = sys.argv[1:]; from {__name__} import serve; serve()"
+_READY = b"allsource worker ready\n"
 
 
 def in_processes(
     work: Callable[[_Item], Iterable[_Result]], items: Sequence[_Item], processes: int
 ) -> Generator[_Result, None, None]:
     """Yield the results of `work` for all items; those of one item in order. A worker is at most one result
-    ahead of the caller. With one process, the work runs in this one. Otherwise `work` is pickled, once for
-    each worker. Raises what `work` raises, or `OSError` if a worker dies. Closing it ends the workers."""
-    if min(processes, len(items)) <= 1:
-        for item in items:
-            yield from work(item)
-        return
+    ahead of the caller. With one process, or if no worker can start, the work runs in this one. Otherwise
+    `work` is pickled, once for each worker. Raises what `work` raises, or `OSError` if a worker dies.
+    Closing it ends the workers."""
     waiting = deque(items)
     with ExitStack() as undo:
+        if not (workers := _start_workers(min(processes, len(items)), undo)):
+            for item in items:
+                yield from work(item)
+            return
         busy = undo.enter_context(selectors.DefaultSelector())
-        for worker in [_Worker(undo) for _ in items[:processes]]:
+        for worker in workers:
             worker.send((work, waiting.popleft()))
             busy.register(worker.output, selectors.EVENT_READ, worker)
         while busy.get_map():
@@ -53,6 +55,18 @@ def in_processes(
                     busy.unregister(ready.fileobj)
 
 
+def _start_workers(count: int, undo: ExitStack) -> list[_Worker]:
+    """Start all workers or none: at a limit on processes, the work could not start its threads."""
+    if count <= 1 or not sys.executable or getattr(sys, "frozen", False):  # that would run the application
+        return []
+    with suppress(OSError), ExitStack() as attempt:
+        workers = [_Worker(attempt) for _ in range(count)]
+        if all(worker.wait_until_ready() for worker in workers):
+            undo.push(attempt.pop_all())
+            return workers
+    return []
+
+
 class _Worker:
     """A process that runs `serve`. The two sides take turns, so a pipe never holds two messages."""
 
@@ -63,8 +77,12 @@ class _Worker:
         assert self._process.stdin is not None
         assert self._process.stdout is not None
         self._input, self.output = self._process.stdin, self._process.stdout
-        self._is_busy = False
+        self._is_busy = True
         undo.callback(self._end)
+
+    def wait_until_ready(self) -> bool:
+        """Skip what the interpreter prints while it starts. Returns False if it ends instead."""
+        return any(line.endswith(_READY) for line in self.output)
 
     def send(self, message: object) -> None:
         self._is_busy = True
@@ -105,6 +123,8 @@ def serve() -> None:
     """The main function of a worker. It exits when the parent closes the pipes."""
     with suppress(BrokenPipeError), open(os.dup(1), "wb") as output:
         os.dup2(2, 1)  # what a library prints must not enter the pipe
+        output.write(_READY)
+        output.flush()
         try:
             work, item = _receive()
             while True:

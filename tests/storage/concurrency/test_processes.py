@@ -1,6 +1,7 @@
 """Worker processes return every result in order, report their failures, and do not outlive their use."""
 
 import os
+import sys
 
 import pytest
 
@@ -26,3 +27,21 @@ def test_closing_ends_the_workers():
     results.close()
     with pytest.raises(ProcessLookupError):
         os.kill(worker, 0)
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("executable", os.devnull), ("executable", "false"), ("executable", None), ("frozen", True)],
+)
+def test_the_work_runs_in_this_process_if_no_worker_can_start(monkeypatch, name, value):
+    monkeypatch.setattr(sys, name, value, raising=False)
+    assert next(in_processes(iter, [iter(os.getpid, 0)] * 2, 2)) == os.getpid()
+    assert list(in_processes(iter, ["ab", "c"], 2)) == list("abc")
+
+
+def test_what_an_interpreter_prints_at_its_start_is_no_result(monkeypatch, tmp_path):
+    (tmp_path / "sitecustomize.py").write_text("print('Instrumented\\nby an agent', end='', flush=True)")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    results = in_processes(iter, [iter(os.getpid, 0)] * 2, 2)
+    assert next(results) != os.getpid()
+    results.close()
