@@ -75,7 +75,8 @@ class DamagedPartitions:
 
     A large partition with a corrupt block would delay the start for too long. The store's repair decides
     instead, which reads the whole log in the background, and cannot end while a block of it is corrupt. The
-    replica rejoins at the first start after that repair.
+    replica rejoins at the first start after that repair. A sole replica is still verified if the disk has
+    no space for the repair, because nothing else would bring it back.
     """
 
     def __init__(self, store: Storage, partitions: Sequence[int]) -> None:
@@ -124,7 +125,9 @@ class DamagedPartitions:
                 state = store.load(partition)
             except StorageFault:
                 return False
-            if state.last_index + state.next_position > VERIFIED_AT_START_MAX // len(self.found):
+            is_large = state.last_index + state.next_position > VERIFIED_AT_START_MAX // len(self.found)
+            has_peers = any(len(at.configuration.voters) > 1 for at in state.configurations[-1:])
+            if is_large and (has_peers or store.has_space_to_repair()):
                 return not store.is_suspect
         return next(iter(store.verify(partition)), None) is None
 

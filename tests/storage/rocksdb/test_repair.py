@@ -382,3 +382,23 @@ def test_a_start_leaves_the_check_of_a_large_partition_to_the_repair(tmp_path: P
         while storage.repair_step(1 << 20):
             pass
         assert damage.verify_again() == [0]
+
+
+def test_a_start_verifies_a_sole_replica_if_the_repair_has_no_space(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(local_replicas, "VERIFIED_AT_START_MAX", 10)
+    with closing(open_rocks(tmp_path)) as storage:
+        log = LogModel(0)
+        entries = [log.events(("s", 1), data=Random(i).randbytes(2000)) for i in range(40)]
+        storage.write([log.write(*entries)])
+    table = biggest_table(tmp_path)
+    intact = table.read_bytes()
+    flip(table, len(intact) // 2)
+    monkeypatch.setattr("allsource.storage.rocksdb.storage.free_bytes", lambda _: len(intact) // 2)
+    with closing(open_rocks(tmp_path)) as storage:
+        with pytest.raises(Corrupt) as fault:
+            storage.check(0, 1, 1 << 30)
+        damage = local_replicas.DamagedPartitions(storage, [0])
+        damage.add(0, fault.value.message)
+        assert damage.verify_again() == []
+        table.write_bytes(intact)
+        assert damage.verify_again() == [0]
