@@ -394,7 +394,8 @@ def test_a_larger_embedded_store(tmp_path, wait, monkeypatch):
 
 def is_serving_a_request():
     """A node also scrubs and scavenges its log, at any time."""
-    return any("/node/requests/" in frame.f_code.co_filename for frame, _ in traceback.walk_stack(None))
+    files = (frame.f_code.co_filename for frame, _ in traceback.walk_stack(None))
+    return any("/node/requests/" in file and not file.endswith("/background.py") for file in files)
 
 
 def work_on_a_node(wait, size, secret_file):
