@@ -361,9 +361,6 @@ class Suspect(Protocol):
         Raises `DiskFull`, or `Corrupt` with the partition whose replica must be dropped first.
         """
 
-    def has_space_to_repair(self) -> bool:
-        """Whether the disk has space for what the repair must still copy."""
-
     def repair_progress(self) -> tuple[int, int]:
         """How many log entries the repair has read, and how many it reads in all."""
 

@@ -14,6 +14,7 @@ from allsource.storage.interface import Storage, Suspect, is_block_fault
 from allsource.storage.model.errors import Corrupt, StorageFault
 from allsource.storage.model.log import PartitionState
 
+_CHECKED_AT_ONCE_BYTES = 4 << 20
 VERIFIED_AT_START_MAX = 50_000
 """The most entries and events that a start verifies in partitions that a repair also reads."""
 _COPY = "copy/"
@@ -75,8 +76,8 @@ class DamagedPartitions:
 
     A large partition with a corrupt block would delay the start for too long. The store's repair decides
     instead, which reads the whole log in the background, and cannot end while a block of it is corrupt. The
-    replica rejoins at the first start after that repair. A sole replica is still verified if the disk has
-    no space for the repair, because nothing else would bring it back.
+    replica rejoins at the first start after that repair. A sole replica cannot wait for that, so its
+    checksums are read first, and it is verified only if they hold.
     """
 
     def __init__(self, store: Storage, partitions: Sequence[int]) -> None:
@@ -125,11 +126,21 @@ class DamagedPartitions:
                 state = store.load(partition)
             except StorageFault:
                 return False
-            is_large = state.last_index + state.next_position > VERIFIED_AT_START_MAX // len(self.found)
-            has_peers = any(len(at.configuration.voters) > 1 for at in state.configurations[-1:])
-            if is_large and (has_peers or store.has_space_to_repair()):
-                return not store.is_suspect
+            if state.last_index + state.next_position > VERIFIED_AT_START_MAX // len(self.found):
+                if any(len(at.configuration.voters) > 1 for at in state.configurations[-1:]):
+                    return not store.is_suspect
+                if not self._is_readable(partition):
+                    return False
         return next(iter(store.verify(partition)), None) is None
+
+    def _is_readable(self, partition: int) -> bool:
+        index = 1
+        try:
+            while count := self._store.check(partition, index, _CHECKED_AT_ONCE_BYTES).entries:
+                index += count
+        except StorageFault:
+            return False
+        return True
 
 
 def recorded_damage(store: Storage, partition: int) -> str:

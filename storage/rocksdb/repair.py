@@ -117,12 +117,6 @@ class Damage:
         done += min(index - 1, last_indexes.get(partition, 0))
         return done, sum(last_indexes.values()) * len(set(self.families) - {keys.META})
 
-    def bytes_needed(self) -> int:
-        """About how much more disk space the largest copy takes."""
-        database = self._database
-        largest = max((_file_bytes(database.families[name]) for name in self.families), default=0)
-        return largest if database.copy is None else max(1, largest - _file_bytes(database.copy))
-
     def _awaits_flush(self) -> bool:
         copy = self._database.copy
         if copy is None:
@@ -133,11 +127,6 @@ class Damage:
         for family in families:
             with suppress(Exception):  # a compaction may have failed on the block already
                 self._database.families[family].set_options({"disable_auto_compactions": disabled})
-
-
-def _file_bytes(family: Rdict) -> int:
-    sizes = ("rocksdb.live-sst-files-size", "rocksdb.live-blob-file-size")
-    return sum(family.property_int_value(size) or 0 for size in sizes)
 
 
 def indexes_to_rebuild(path: Path, options: RocksOptions, fault: Corrupt) -> list[str]:

@@ -937,11 +937,6 @@ class RocksStorage:
         finally:
             self._checkpointing.release()
 
-    def has_space_to_repair(self) -> bool:
-        """See `storage.interface.Suspect`."""
-        needed = 0 if self._damage is None else self._damage.bytes_needed()
-        return not needed or needed + self._disk_free_bytes_min <= free_bytes(self.path)
-
     def repair_progress(self) -> tuple[int, int]:
         """See `storage.interface.Suspect`."""
         last_indexes = {partition: tail.last_index for partition, tail in self._tails.items()}

@@ -360,17 +360,20 @@ def test_a_corrupt_copy_is_not_continued(path: Path) -> None:
         assert_repaired(storage, logs)
 
 
-def test_a_start_leaves_the_check_of_a_large_partition_to_the_repair(tmp_path: Path, monkeypatch) -> None:
+@pytest.mark.parametrize("voters", [("a",), ("a", "b", "c")])
+def test_a_start_verifies_no_large_partition_with_a_bad_block(tmp_path: Path, monkeypatch, voters) -> None:
+    """Once the block is readable, a sole replica returns at once, and any other after the repair."""
     monkeypatch.setattr(local_replicas, "VERIFIED_AT_START_MAX", 10)
-    monkeypatch.setattr(RocksStorage, "verify", lambda *_: pytest.fail("the log was verified"))
     with closing(open_rocks(tmp_path)) as storage:
         log = LogModel(0)
-        entries = [log.events(("s", 1), data=Random(i).randbytes(2000)) for i in range(40)]
+        entries = [log.configuration(*voters)]
+        entries += [log.events(("s", 1), data=Random(i).randbytes(2000)) for i in range(40)]
         storage.write([log.write(*entries)])
     table = biggest_table(tmp_path)
     intact = table.read_bytes()
     flip(table, len(intact) // 2)
-    with closing(open_rocks(tmp_path)) as storage:
+    with closing(open_rocks(tmp_path)) as storage, monkeypatch.context() as patches:
+        patches.setattr(RocksStorage, "verify", lambda *_: pytest.fail("the log was verified"))
         with pytest.raises(Corrupt) as fault:
             storage.check(0, 1, 1 << 30)
         damage = local_replicas.DamagedPartitions(storage, [0])
@@ -379,26 +382,9 @@ def test_a_start_leaves_the_check_of_a_large_partition_to_the_repair(tmp_path: P
             storage.repair_step(1 << 20)
         assert damage.verify_again() == []
         table.write_bytes(intact)  # the cause was a cable
-        while storage.repair_step(1 << 20):
-            pass
-        assert damage.verify_again() == [0]
-
-
-def test_a_start_verifies_a_sole_replica_if_the_repair_has_no_space(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr(local_replicas, "VERIFIED_AT_START_MAX", 10)
-    with closing(open_rocks(tmp_path)) as storage:
-        log = LogModel(0)
-        entries = [log.events(("s", 1), data=Random(i).randbytes(2000)) for i in range(40)]
-        storage.write([log.write(*entries)])
-    table = biggest_table(tmp_path)
-    intact = table.read_bytes()
-    flip(table, len(intact) // 2)
-    monkeypatch.setattr("allsource.storage.rocksdb.storage.free_bytes", lambda _: len(intact) // 2)
-    with closing(open_rocks(tmp_path)) as storage:
-        with pytest.raises(Corrupt) as fault:
-            storage.check(0, 1, 1 << 30)
-        damage = local_replicas.DamagedPartitions(storage, [0])
-        damage.add(0, fault.value.message)
-        assert damage.verify_again() == []
-        table.write_bytes(intact)
+        if len(voters) == 1:
+            patches.undo()
+        else:
+            while storage.repair_step(1 << 20):
+                pass
         assert damage.verify_again() == [0]
