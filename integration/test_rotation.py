@@ -47,11 +47,11 @@ LATER = (
         f"VERSION_MAX = {VERSION_MAX}",
         f"VERSION_MAX = {VERSION_MAX + 1}",
     ),
-    ("cluster/protocol/message_codec.py", "False, 0, False))", 'False, 0, False, "unknown"))'),
+    ("cluster/protocol/message_codec.py", "0, False, None))", '0, False, None, "unknown"))'),
     (
         "cluster/consensus/messages.py",
-        "outage: bool = False",
-        'outage: bool = False\n    mood: str = "good"',
+        "sync_wait_us: Natural | None = None",
+        'sync_wait_us: Natural | None = None\n    mood: str = "good"',
     ),
     ("node/http/about.py", '"version": 1', '"version": 2'),
 )
