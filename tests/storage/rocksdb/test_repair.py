@@ -18,6 +18,7 @@ from allsource.storage.files.directory import claim_existing
 from allsource.storage.model.errors import Corrupt, DiskFull
 from allsource.storage.rocksdb import keys, purge
 from allsource.storage.rocksdb.pressure import FreeSpace, Pressure
+from allsource.storage.rocksdb.small_files import table_names
 from allsource.storage.rocksdb.storage import RocksStorage
 from tests.storage.contract import LABELS, check_equal
 from tests.storage.logs import LogModel
@@ -351,7 +352,7 @@ def test_a_corrupt_copy_is_not_continued(path: Path) -> None:
         logs = dropped(storage)
         assert storage.repair_step(150_000)
         storage._database.copy.flush(wait=True)
-        table = max((path / "db").glob("*.sst"))
+        table = path / "db" / max(table_names(storage._database.copy))
         flip(table, 100)
         storage.note_damage(Corrupt(f"block checksum mismatch in {table}"))
     with closing(open_rocks(path)) as storage:
