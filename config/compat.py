@@ -283,7 +283,7 @@ MODULES: dict[str, str] = {
     "node.ingest": "node.requests.write.batcher",
     "node.keeping.keeper": "node.reconcile.reconciler",
     "node.keeping.steward": "node.reconcile.controller",
-    "node.loopback_watch": "node.daemon",
+    "node.loopback_watch": "node.observe.loopback_watch",
     "node.measures": "node.observe.instruments",
     "node.member.damage": "node.reconcile.local_replicas",
     "node.member.ending": "node.replica.exit",

@@ -3,7 +3,9 @@
 This package connects the lower layers into a running node. Logic without I/O belongs below it: placement,
 routing and consensus in `cluster`, formats and indexes in `storage`.
 
-    daemon             startup, graceful shutdown, and the exit statuses
+    daemon             the process: its signals and exit statuses
+    tuning             the settings of the interpreter and the allocator
+    running            starts and stops the components, in order
     assembly           builds a node from its components
     participation      whether the node has joined its cluster, and the events of the peer links
     status             the node's view of the cluster, its readiness, and the data for its metrics

@@ -291,11 +291,7 @@ class Parts:
                 seed=int.from_bytes(os.urandom(8), "big"),
                 has_many_users=self._shares.compete,
                 tag_bytes_of=lambda user: self._accounts.limits_of(user).tag_bytes,
-                deletion_refusal=self._formats.deletion_refusal,
-                format_4_refusal=self._formats.format_4_refusal,
-                archive_refusal=self._formats.archive_refusal,
-                ordering_refusal=self._formats.ordering_refusal,
-                resize_refusal=self._formats.resize_refusal,
+                upgrades=self._formats,
             )
         )
 
@@ -432,7 +428,7 @@ class Parts:
 
     def _log_ends(self) -> Sequence[LogEnd]:
         if (member := self._member()) is not None:
-            return member.log_ends
+            return member.durability.log_ends
         kept = LocalReplicas(self.storage, self._settings.partitions + 1).kept
         return log_ends_of(DamagedPartitions(self.storage, sorted(kept)).states())
 

@@ -26,7 +26,7 @@ from allsource.node.admission.accounts import Accounts
 from allsource.node.admission.pipeline import Admission
 from allsource.node.admission.watcher import UsersWatcher
 from allsource.node.assembly import clock_us
-from allsource.node.daemon import LEAVE_TIMEOUT_S, Signals, raise_descriptors, tune_memory
+from allsource.node.daemon import LEAVE_TIMEOUT_S, Signals
 from allsource.node.http.app import Administration, Health, make_app
 from allsource.node.http.bodies import MSGPACK_VALUES
 from allsource.node.http.database import explaining_outages, refusing_changes
@@ -39,6 +39,7 @@ from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.metrics import LockFreeMetrics
 from allsource.node.observe.prometheus import render
 from allsource.node.service_manager import notify_ready
+from allsource.node.tuning import raise_descriptors, tune_memory
 from allsource.storage.concurrency.event_loop import keep_running, new_event_loop
 from allsource.storage.process_log import node_log
 

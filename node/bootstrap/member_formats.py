@@ -51,7 +51,7 @@ _FEATURES = {
 
 
 class MemberFormats:
-    """A node's implementation of `cluster.protocol.log_formats.FormatCheck`."""
+    """A node's implementation of `UpgradeGate`, and of `cluster.protocol.log_formats.FormatCheck`."""
 
     def __init__(self, bootstrap: Bootstrap, store: Storage, log: FilteringBoundLogger) -> None:
         self._bootstrap = bootstrap

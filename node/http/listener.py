@@ -28,7 +28,7 @@ PACKET_BYTES = 64 << 10
 INLINE_BYTES = 16 << 10
 """Larger bodies are parsed or rendered in the listener's thread: ten thousand events take a tenth of a
 second, and the loop must keep sending heartbeats. There is only one such thread, so only one large body
-uses memory and the GIL at a time; it releases the GIL every `daemon.SWITCH_INTERVAL_S`. The hand-over costs
+uses memory and the GIL at a time; it releases the GIL every `tuning.SWITCH_INTERVAL_S`. The hand-over costs
 about 100 us, roughly the cost of this many bytes. Cheaper work, such as a usual append, counts as fewer
 bytes."""
 

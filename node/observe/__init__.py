@@ -6,6 +6,8 @@
 * `insecure_callers`: counts plain and anonymous callers while a cluster moves to TLS and users.
 * `certificate_watch`: announces the expiry of certificates.
 * `connection_limits`: reports the connections that were refused at a limit.
+* `startup_log`: what a starting node logs about its store and its addresses.
+* `loopback_watch`: warns about host names that resolve to a loopback address.
 * `pause_watch`: reports the node's own pauses and slow syncs.
 * `reloads`: reports failed reloads, and users that differ between nodes.
 * `log_backoff`: limits how often a lasting condition or a repeated event is logged.

@@ -12,7 +12,7 @@ depends only on the map and the Raft groups, so a new leader continues where the
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from dataclasses import replace
 
@@ -43,6 +43,7 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.node.reconcile.reconciler import NEWEST, Reconciler, map_in
 from allsource.node.requests.internal import SubmitSystem, call
+from allsource.node.requests.upgrade_gate import UpgradeGate
 from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.errors import (
     AllsourceError,
@@ -96,15 +97,14 @@ class Controller:
         highest_generation: int = 0,
         *,
         read_bytes_per_s: int,
+        upgrades: UpgradeGate,
         locate: Callable[[Member], Endpoint] = Endpoint.of,
-        resize_refusal: Callable[[Sequence[Member]], AllsourceError | None] = lambda members: None,
     ) -> None:
         """`living` returns the members that are up. `highest_generation` is the highest replica number in
         this node's data partitions at startup. `read_bytes_per_s` limits the reads of the `Eraser`.
-        `locate` returns where a member listens. `resize_refusal` returns why the cluster may not grow or
-        drain to those members."""
+        `locate` returns where a member listens."""
         self._locate = locate
-        self._resize_refusal = resize_refusal
+        self._upgrades = upgrades
         self._highest_generation = highest_generation
         self._submit = submit
         self._reconciler = reconciler
@@ -152,7 +152,7 @@ class Controller:
                 return newest
             self._check_addresses(base, changed)
             self._check_cordons(base, changed)
-            if _resizes(base, changed) and (refusal := self._resize_refusal(changed.members)) is not None:
+            if _resizes(base, changed) and (refusal := self._upgrades.resize_refusal(changed.members)):
                 raise refusal
             with suppress(WrongExpectedVersion):
                 await self._append(changed, newest.version)

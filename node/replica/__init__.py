@@ -2,6 +2,8 @@
 
     assembly     builds a `ServingNode`
     member       `ServingNode`: acts on the outcomes of consensus
+    components   its collaborators, grouped by their job
+    reporter     logs leadership changes, corrupt replicas and a full disk
     driver       runs consensus on the event loop, and stops it on any exception
     monitors     periodic checks of the peers, the disk and the wall clocks
     hung_disks   finds the disks, here and on peers, whose sync does not return

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple, Protocol
 
 from structlog.typing import FilteringBoundLogger
@@ -14,7 +14,6 @@ from allsource.cluster.consumer_groups.host import GroupHost
 from allsource.cluster.membership.addresses import Endpoint
 from allsource.cluster.membership.clocks import ClusterClock
 from allsource.cluster.membership.cluster_map import ClusterMap, Member
-from allsource.cluster.membership.cluster_map import Member as MapMember
 from allsource.cluster.membership.domains import FailureDomains
 from allsource.cluster.membership.founding import founding_id
 from allsource.cluster.membership.pauses import MEMORY_US
@@ -32,12 +31,14 @@ from allsource.node.reconcile.controller import Controller
 from allsource.node.reconcile.local_replicas import DamagedPartitions, LocalReplicas
 from allsource.node.reconcile.reconciler import Reconciler
 from allsource.node.replica.clock_marks import ClockMarks
+from allsource.node.replica.components import BackgroundTasks, Durability, Monitors, Placement, RequestPaths
 from allsource.node.replica.driver import Driver
 from allsource.node.replica.exit import end_for_failed_sync
 from allsource.node.replica.hung_disks import HungDisks
 from allsource.node.replica.last_backup import LastBackup
 from allsource.node.replica.member import ServingNode
 from allsource.node.replica.monitors import ClockWatch, DiskWatch, PeerWatch, Poller
+from allsource.node.replica.reporter import Reporter
 from allsource.node.replica.scavenger import Scavenger
 from allsource.node.replica.scrub import Scrub
 from allsource.node.replica.timers import Timers
@@ -50,11 +51,11 @@ from allsource.node.requests.read.reads import Reads
 from allsource.node.requests.routing.forwarding import Forwarding, Peers
 from allsource.node.requests.routing.wait_queue import WaitQueue
 from allsource.node.requests.service import Service
+from allsource.node.requests.upgrade_gate import UpgradeGate
 from allsource.node.requests.write.batcher import Batcher
 from allsource.node.retention.service import Retention
 from allsource.node.retention.stored_errors import StoredErrors
 from allsource.storage.interface import IndexesInSteps, Remote, Storage
-from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.history import ORIGIN, history_id
 from allsource.storage.model.identity import FOUNDING_ID
 from allsource.storage.model.log import PartitionState
@@ -101,7 +102,7 @@ class MapStore(NamedTuple):
     """Called with the reason when this node is no longer a member."""
     poll: Callable[[Pages, int], None] = lambda pages, commit: None
     """Called regularly, with the commit index of the cluster map's partition."""
-    locate: Callable[[MapMember], Endpoint] = Endpoint.of
+    locate: Callable[[Member], Endpoint] = Endpoint.of
     """Where a member listens, which may differ from its address in the map."""
 
 
@@ -122,20 +123,11 @@ class ReplicaContext(NamedTuple):
     clocks: Clocks
     seed: int
     """The seed for the core's randomized timeouts."""
+    upgrades: UpgradeGate
     has_many_users: Callable[[], bool] = lambda: False
     """Whether several users are active."""
     tag_bytes_of: Callable[[str], int | None] = lambda user: None
     """How many bytes a user may store under one tag."""
-    deletion_refusal: Callable[[], AllsourceError | None] = lambda: None
-    """Why no record of log format 3 may be written now (`MemberFormats.deletion_refusal`)."""
-    format_4_refusal: Callable[[str], AllsourceError | None] = lambda feature: None
-    """The same for a feature of log format 4 (`MemberFormats.format_4_refusal`)."""
-    archive_refusal: Callable[[], AllsourceError | None] = lambda: None
-    """The same for log format 5."""
-    ordering_refusal: Callable[[], AllsourceError | None] = lambda: None
-    """Why no ordered read may be served now (`MemberFormats.ordering_refusal`)."""
-    resize_refusal: Callable[[Sequence[Member]], AllsourceError | None] = lambda members: None
-    """Why the cluster may not grow or drain to these members now (`MemberFormats.resize_refusal`)."""
 
     def time_slices(self, budget_us: int) -> TimeSlices:
         """A new time budget for each loop iteration."""
@@ -184,15 +176,9 @@ def build_member(context: ReplicaContext) -> ServingNode:
     core.cordon(present.cordoned)
     core.has_time_to_read = Background(storage).may_read  # its own turns, because a quorum may need them
     driver = _build_driver(context, core, states)
-    cluster_clock, entries = ClusterClock(), RecentEntries(storage)
-    clocks, window_us = context.clocks, settings.scavenge.deduplication_window_ms * 1000
-    pages = Pages(
-        storage,
-        entries,
-        settings.limits,
-        lambda: cluster_clock.time(clocks.wall(), clocks.steady()) - window_us,
-    )
-    service, batcher = _build_requests(context, driver, entries, pages, cluster_clock)
+    clocks, cluster_clock = context.clocks, ClusterClock()
+    requests = _build_requests(context, driver, cluster_clock)
+    service, pages = requests.service, requests.pages
     reconciler = _build_reconciler(context, local, driver, pages, damage)
     base = _Base(context, driver, service, reconciler, cluster_clock, Background(storage))
     disk = DiskWatch(storage, core, driver.yield_leadership, context.clocks.steady, log)
@@ -227,30 +213,24 @@ def build_member(context: ReplicaContext) -> ServingNode:
         activity.tick,
         lambda: map_store.poll(pages, driver.replica.commit_index(present.control)),
     )
+    peers = PeerWatch(core, hung_disks, context.network.renew, context.instruments, log)
+    tasks = BackgroundTasks(
+        Poller(polls, settings.heartbeat_interval_ms / 1000, context.loop),
+        _build_scrub(context, driver, damage),
+        retention,
+        stored_errors,
+        timers,
+        _build_scavenger(base, local, retention, stored_errors, last_backup),
+    )
     return ServingNode(
         driver,
-        service,
-        batcher,
-        pages,
-        damage,
-        reconciler,
-        controller,
-        log_ends=log_ends_of(states),
-        promises_last=settings.durability == "fsync",
-        peers=PeerWatch(core, hung_disks, context.network.renew, context.instruments, log),
-        poller=Poller(polls, settings.heartbeat_interval_ms / 1000, context.loop),
-        scrub=_build_scrub(context, driver, damage),
-        scavenger=_build_scavenger(base, local, retention, stored_errors, last_backup),
-        retention=retention,
-        stored_errors=stored_errors,
-        timers=timers,
-        leadership_log=LeadershipLog(log.info, context.loop.call_later),
-        activity=activity,
-        cluster_clock=cluster_clock,
-        clock_watch=clock,
-        clock=context.clocks.steady,
-        instruments=context.instruments,
-        log=log,
+        requests,
+        Placement(reconciler, controller, damage),
+        tasks,
+        Monitors(peers, activity, clock, cluster_clock, clocks.steady),
+        Durability(log_ends_of(states), survives_power_cut=settings.durability == "fsync"),
+        Reporter(log, context.instruments, LeadershipLog(log.info, context.loop.call_later), clocks.steady),
+        log,
     )
 
 
@@ -317,7 +297,7 @@ def _build_controller(base: _Base, states: Mapping[int, PartitionState]) -> Cont
         highest_generation(state for partition, state in states.items() if partition != control),
         read_bytes_per_s=context.settings.storage.catch_up_bytes_per_s,
         locate=context.map_store.locate,
-        resize_refusal=context.resize_refusal,
+        upgrades=context.upgrades,
     )
 
 
@@ -329,7 +309,7 @@ def _build_retention(base: _Base) -> Retention:
         replica.core.groups,
         base.service.submit,
         background=base.background,
-        refusal=context.deletion_refusal,
+        upgrades=context.upgrades,
         steady_us=context.clocks.steady,
         earliest_us=base.earliest_us,
         timestamp_us=base.timestamp_us,
@@ -345,7 +325,7 @@ def _build_stored_errors(base: _Base) -> StoredErrors:
         replica.core.groups,
         base.service.submit,
         background=base.background,
-        refusal=context.archive_refusal,
+        upgrades=context.upgrades,
         steady_us=context.clocks.steady,
         log=context.log,
     )
@@ -407,7 +387,7 @@ def _build_scavenger(
         background=base.background,
         submit=base.service.submit,
         quarantine=base.driver.quarantine,
-        refusal=context.deletion_refusal,
+        upgrades=context.upgrades,
         preparations={
             "the retention policies were not applied": retention.apply_now,
             "stored errors of consumer groups were not removed": errors.remove_now,
@@ -433,7 +413,7 @@ def _founding_history(context: ReplicaContext) -> int:
     """The history of this cluster's new logs. There is none while a member runs release 0.2, which
     would reject the tokens that name it."""
     founded = context.storage.get_meta(FOUNDING_ID)
-    return history_id(founded) if founded and context.deletion_refusal() is None else ORIGIN
+    return history_id(founded) if founded and context.upgrades.deletion_refusal() is None else ORIGIN
 
 
 def _build_core(
@@ -469,16 +449,16 @@ def _build_core(
     )
 
 
-def _build_requests(
-    context: ReplicaContext,
-    driver: Driver,
-    entries: RecentEntries,
-    pages: Pages,
-    cluster_clock: ClusterClock,
-) -> tuple[Service, Batcher]:
+def _build_requests(context: ReplicaContext, driver: Driver, cluster_clock: ClusterClock) -> RequestPaths:
     """Build the request paths: routing, writes and reads."""
     settings, instruments, clocks = context.settings, context.instruments, context.clocks
     replica, core = driver.replica, driver.replica.core
+
+    def timestamp_us() -> int:
+        return cluster_clock.time(clocks.wall(), clocks.steady())
+
+    entries, window_us = RecentEntries(context.storage), settings.scavenge.deduplication_window_ms * 1000
+    pages = Pages(context.storage, entries, settings.limits, lambda: timestamp_us() - window_us)
     faults = FaultLog(context.log, instruments, clocks.steady)
     router = RequestRouter(
         core.registry,
@@ -504,14 +484,14 @@ def _build_requests(
         instruments,
         retry=wait_queue.retry,
         now_us=clocks.steady,
-        wall_us=lambda: cluster_clock.time(clocks.wall(), clocks.steady()),
+        wall_us=timestamp_us,
         clock_lag_us=lambda: cluster_clock.lag(clocks.wall(), clocks.steady()),
         scheduler=context.time_slices(ANSWERS_US),
         on_fault=faults.report,
         control=settings.partitions,
         tag_bytes_of=context.tag_bytes_of,
-        archive_refusal=context.archive_refusal,
-        deduplication_window_us=settings.scavenge.deduplication_window_ms * 1000,
+        upgrades=context.upgrades,
+        deduplication_window_us=window_us,
     )
     reads = Reads(
         driver,
@@ -541,11 +521,9 @@ def _build_requests(
         scheduler=context.time_slices(RETRIES_US),
         in_flight_max=max(settings.limits.queue_capacity, IN_FLIGHT_MAX),
         held_bytes_max=settings.limits.held_bytes_max,
-        deletion_refusal=context.deletion_refusal,
-        ordering_refusal=context.ordering_refusal,
-        format_4_refusal=context.format_4_refusal,
+        upgrades=context.upgrades,
     )
-    return service, batcher
+    return RequestPaths(service, batcher, pages)
 
 
 def log_ends_of(states: Mapping[int, PartitionState]) -> list[LogEnd]:

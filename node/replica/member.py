@@ -7,116 +7,76 @@ and last to the metrics and the log (rule 31). `assembly` builds the object.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 
 from structlog.typing import FilteringBoundLogger
 
-from allsource.cluster.consensus.messages import Heartbeat, Role, RoleChange
-from allsource.cluster.membership.clocks import ClusterClock
+from allsource.cluster.consensus.messages import Heartbeat
 from allsource.cluster.protocol.incarnations import LogEnd
 from allsource.cluster.shell.replica import Outcome
-from allsource.node.activity.recorder import ActivityRecorder
-from allsource.node.observe.instruments import Instruments
-from allsource.node.observe.leadership import LeadershipLog
-from allsource.node.observe.log_backoff import LogBackoff
-from allsource.node.reconcile.controller import Controller
-from allsource.node.reconcile.local_replicas import DamagedPartitions
-from allsource.node.reconcile.reconciler import Reconciler
+from allsource.node.replica.components import BackgroundTasks, Durability, Monitors, Placement, RequestPaths
 from allsource.node.replica.driver import Driver
 from allsource.node.replica.exit import end_for_broken_state, end_for_failed_sync
-from allsource.node.replica.monitors import ClockWatch, PeerWatch, Poller
-from allsource.node.replica.scavenger import Scavenger
-from allsource.node.replica.scrub import Scrub
-from allsource.node.replica.timers import Timers
-from allsource.node.requests.read.pages import Pages
-from allsource.node.requests.service import Service
-from allsource.node.requests.write.batcher import Batcher
-from allsource.node.retention.service import Retention
-from allsource.node.retention.stored_errors import StoredErrors
+from allsource.node.replica.reporter import Reporter
 from allsource.storage.model.errors import DiskFull, Unavailable
 
 _LEAVING_STEP_S = 0.005
-_DAMAGED = (
-    "a partition is damaged:"
-    " this node has stopped serving it, and its peers serve it. The node fetches a new replica once all"
-    " other replicas are up and have a quorum. Keep the node running, and check whether its disk fails."
-    " With only two replicas, the partition is unavailable until you run allsource unsafe-recover for it"
-    " on the other node. The damaged replica stays on the disk until an intact one is known to exist; if"
-    " it is the only replica, restore a backup"
-)
-"""The log message about a corrupt replica."""
 
 
 class ServingNode:
     """Connects the driver, the request paths and the background tasks. It is the driver's `Work`."""
 
-    def __init__(  # noqa: PLR0913
+    def __init__(
         self,
         driver: Driver,
-        service: Service,
-        batcher: Batcher,
-        pages: Pages,
-        damage: DamagedPartitions,
-        reconciler: Reconciler,
-        controller: Controller,
-        *,
-        log_ends: Sequence[LogEnd],
-        promises_last: bool,
-        peers: PeerWatch,
-        poller: Poller,
-        scrub: Scrub,
-        retention: Retention,
-        stored_errors: StoredErrors,
-        timers: Timers,
-        scavenger: Scavenger,
-        leadership_log: LeadershipLog,
-        activity: ActivityRecorder,
-        cluster_clock: ClusterClock,
-        clock_watch: ClockWatch,
-        clock: Callable[[], int],
-        instruments: Instruments,
+        requests: RequestPaths,
+        placement: Placement,
+        tasks: BackgroundTasks,
+        monitors: Monitors,
+        durability: Durability,
+        reporter: Reporter,
         log: FilteringBoundLogger,
     ) -> None:
-        """`log_ends`: where the durable logs ended when they were opened. `promises_last`: acknowledged
-        writes survive a power cut (`durability: fsync`). `clock`: microseconds of CLOCK_BOOTTIME."""
         self.driver = driver
         self.replica = driver.replica
         self.core = driver.replica.core
-        self.service = service
-        self.batcher = batcher
-        self.pages = pages
-        self.damage = damage
-        self.reconciler = reconciler
-        self.controller = controller
-        self._control = reconciler.map.control
-        self.log_ends = log_ends
-        self._promises_last = promises_last
-        self._peers = peers
-        self.hung_disks = peers.hung_disks
-        self._poller = poller
-        self.scrub = scrub
-        self.retention = retention
-        self.stored_errors = stored_errors
-        self.timers = timers
-        self.scavenger = scavenger
-        self._leadership_log = leadership_log
-        self.activity = activity
-        self._cluster_clock = cluster_clock
-        self.clock_watch = clock_watch
-        self._clock = clock
-        self._instruments = instruments
+
+        self.service = requests.service
+        self.batcher = requests.batcher
+        self.pages = requests.pages
+        self.submit = requests.service.submit
+        self.propose_queued = requests.batcher.propose_queued
+
+        self.reconciler = placement.reconciler
+        self.controller = placement.controller
+        self.damage = placement.damage
+        self._control = placement.reconciler.map.control
+
+        self._tasks = tasks
+        self.scrub = tasks.scrub
+        self.retention = tasks.retention
+        self.stored_errors = tasks.stored_errors
+        self.timers = tasks.timers
+        self.scavenger = tasks.scavenger
+
+        self._peers = monitors.peers
+        self.hung_disks = monitors.peers.hung_disks
+        self.activity = monitors.activity
+        self.clock_watch = monitors.clock_watch
+        self._cluster_clock = monitors.cluster_clock
+        self._clock = monitors.steady_us
+
         self._log = log
-        self._stuck = LogBackoff(clock)
-        self._logged_stuck = False
+        self._reporter = reporter
+        self._instruments = reporter.instruments
+        self.synced = reporter.instruments.synced
+
+        self.durability = durability
         self.write_failures = 0
         """How often the disk was too full for a write of the log."""
-        self._led: set[int] = set()
         self.users_digests: dict[str, int] = {}
         """By peer, the `users_digest` of its latest heartbeat."""
-        self.submit = service.submit
-        self.propose_queued = batcher.propose_queued
-        self.synced = instruments.synced
         driver.work = self
 
     # -- lifecycle
@@ -124,11 +84,9 @@ class ServingNode:
     def start(self) -> None:
         """Start serving."""
         for partition, reason in self.damage.found.items():
-            self._log.error(_DAMAGED, partition=partition, found=reason)
+            self._reporter.damaged(partition, reason)
         self.driver.start()
-        self._poller.start()
-        self.scrub.start()
-        self.scavenger.start()
+        self._tasks.start()
 
     async def leave(self, timeout_s: float) -> None:
         """Reject new requests, finish those in flight, and transfer every leadership, as far as that is
@@ -146,21 +104,16 @@ class ServingNode:
 
     def stop(self) -> None:
         """Fail the remaining requests, stop the background tasks, and wait for the sync thread."""
-        self._poller.stop()
-        self.scrub.stop()
-        self.retention.stop()
-        self.stored_errors.stop()
-        self.timers.stop()
-        self.scavenger.stop()
+        self._tasks.stop()
         self.controller.stop()
         self.service.close()
         self.driver.stop()
-        self._leadership_log.tell()
+        self._reporter.flush()
 
     def acknowledged_by(self, peer: str) -> Sequence[LogEnd]:
         """What the peer has acknowledged, and so must still have. Empty with `durability: os`, where the
         operator has accepted that a power cut can shorten a log."""
-        ends = self.core.acknowledged_by(peer) if self._promises_last else ()
+        ends = self.core.acknowledged_by(peer) if self.durability.survives_power_cut else ()
         return [LogEnd(end.partition, end.term, end.last_index) for end in ends]
 
     # -- events from the transport (consensus messages go directly to the driver)
@@ -226,7 +179,7 @@ class ServingNode:
                 self.reconciler.committed(commit)
         for change in changes:
             if change.partition != self._control:  # only data partitions are reported
-                self._report_leadership(change)
+                self._reporter.role_changed(change)
         if outcome.beats:
             self._instruments.beats_sent(outcome.beats)
             self._peers.poll()
@@ -239,31 +192,13 @@ class ServingNode:
     def _remember_damage(self, partition: int, reason: str) -> None:
         with suppress(Unavailable):  # the next start may then have to find the corruption again
             self.damage.add(partition, reason)
-        self._log.error(_DAMAGED, partition=partition, found=reason)
-
-    def _report_leadership(self, change: RoleChange) -> None:
-        if change.role == Role.LEADER:
-            self._led.add(change.partition)
-            self._instruments.leadership("gained")
-            self._leadership_log.changed(change.partition, change.term, gained=True)
-        elif change.partition in self._led:
-            self._led.discard(change.partition)
-            self._instruments.leadership("lost")
-            self._leadership_log.changed(change.partition, change.term, gained=False)
-        elif change.role == Role.FOLLOWER and change.leader is not None:
-            self._log.debug("follows", partition=change.partition, term=change.term, leader=change.leader)
+        self._reporter.damaged(partition, reason)
 
     def stuck(self, error: DiskFull | None) -> None:
-        """Log that the disk is full, or (None) that it no longer is."""
-        if error is None:
-            if self._logged_stuck:
-                self._logged_stuck = False
-                self._log.info("the log can be written again")
-            return
-        self.write_failures += 1
-        if self._stuck.holds():
-            self._logged_stuck = True
-            self._log.error("the log cannot be written; waiting for free disk space", reason=error.message)
+        """Report that the disk is full, or (None) that it no longer is."""
+        if error is not None:
+            self.write_failures += 1
+        self._reporter.stuck(error)
 
     def sync_failed(self, error: BaseException) -> None:
         """Exit, because a failed sync is never retried (RULES.md rule 16)."""

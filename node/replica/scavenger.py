@@ -35,6 +35,7 @@ from allsource.config.schema import ScavengeSettings
 from allsource.node.replica.last_backup import LastBackup
 from allsource.node.requests.background import Background
 from allsource.node.requests.internal import SubmitSystem, call
+from allsource.node.requests.upgrade_gate import UpgradeGate
 from allsource.storage.interface import INDEX_MAX, Storage
 from allsource.storage.model.appends.priority import Priority
 from allsource.storage.model.cleanup.scavenge import (
@@ -191,7 +192,7 @@ class Scavenger:
         background: Background,
         submit: SubmitSystem,
         quarantine: Callable[[int, Corrupt], None],
-        refusal: Callable[[], AllsourceError | None],
+        upgrades: UpgradeGate,
         preparations: Mapping[str, Callable[[], Awaitable[None]]],
         last_backup: LastBackup,
         map_version: Callable[[], int],
@@ -199,9 +200,8 @@ class Scavenger:
         wall_us: Callable[[], int],
         log: FilteringBoundLogger,
     ) -> None:
-        """`kept` has the number of each replica on disk, in service or not. `refusal` returns why some
-        member cannot read a scavenged log. `preparations` are the deletions that a request makes first,
-        each under the problem to report if it fails."""
+        """`kept` has the number of each replica on disk, in service or not. `preparations` are the
+        deletions that a request makes first, each under the problem to report if it fails."""
         self._storage = storage
         self._replica = replica
         self._kept = kept
@@ -209,7 +209,7 @@ class Scavenger:
         self.background = background
         self._submit = submit
         self._quarantine = quarantine
-        self._refusal = refusal
+        self._refusal = upgrades.deletion_refusal
         self._preparations = preparations
         self.last_backup = last_backup
         self._examined: dict[int, int] = {}

@@ -56,6 +56,7 @@ from allsource.node.requests.read.long_polls import TICK_US, LongPolls
 from allsource.node.requests.read.reads import Reads
 from allsource.node.requests.routing.forwarding import Forwarding
 from allsource.node.requests.routing.wait_queue import RetryQueue, WaitQueue, leaving
+from allsource.node.requests.upgrade_gate import UpgradeGate
 from allsource.node.requests.write.batcher import Batcher
 from allsource.storage.model.appends.append import partition_of_append
 from allsource.storage.model.appends.append_fields import NO_OPTIONS, options_in, options_of
@@ -106,17 +107,12 @@ class Service:
         scheduler: Scheduler,
         in_flight_max: int,
         held_bytes_max: int,
-        deletion_refusal: Callable[[], AllsourceError | None] = lambda: None,
-        format_4_refusal: Callable[[str], AllsourceError | None] = lambda feature: None,
-        ordering_refusal: Callable[[], AllsourceError | None] = lambda: None,
+        upgrades: UpgradeGate,
     ) -> None:
         """`describe` builds the response to `GET /v1/cluster`. `scheduler` limits how many retries start in
         one loop iteration. At most `in_flight_max` requests, of `held_bytes_max` bytes in total, may be in
-        flight. `deletion_refusal` returns why deletions are not allowed now, and `format_4_refusal` why a
-        feature of log format 4 is not. `ordering_refusal` does so for ordered reads."""
-        self.format_4_refusal = format_4_refusal
-        self.deletion_refusal = deletion_refusal
-        self._ordering_refusal = ordering_refusal
+        flight."""
+        self._upgrades = upgrades
         self._router = router
         self._batcher = batcher
         self._reads = reads
@@ -192,7 +188,11 @@ class Service:
                 partition = partition_of_read(request, self._partition_count)
                 if token := request.token:
                     min_index = parse_token(token, partition)
-                if type(request) is ReadPartition and request.ordered and (old := self._ordering_refusal()):
+                if (
+                    type(request) is ReadPartition
+                    and request.ordered
+                    and (old := self._upgrades.ordering_refusal())
+                ):
                     raise old
             self._check_capacity(is_append)
         except AllsourceError as error:
@@ -224,7 +224,7 @@ class Service:
         partition = partition_of_append(request, self._partition_count)
         if options_of(request) != NO_OPTIONS:
             for field in options_in(request):
-                if field.format_4 and (too_early := self.format_4_refusal(field.format_4)) is not None:
+                if field.format_4 and (too_early := self._upgrades.format_4_refusal(field.format_4)):
                     raise too_early
         if request.firing is not None and not is_trusted:
             raise InvalidRequest("only a node can fire timers")
@@ -232,7 +232,7 @@ class Service:
             if partition == self._partition_count and not is_trusted:
                 check_own_stream(stream)
             deletes = stream.startswith(DELETIONS) or stream == POLICY_STREAM
-            if deletes and (refusal := self.deletion_refusal()) is not None:
+            if deletes and (refusal := self._upgrades.deletion_refusal()) is not None:
                 raise refusal
         return partition
 

@@ -36,6 +36,7 @@ from allsource.cluster.shell.replica import Replica
 from allsource.node.observe.log_backoff import LogBackoff
 from allsource.node.requests.background import Background
 from allsource.node.requests.internal import SubmitSystem, call, gather_all
+from allsource.node.requests.upgrade_gate import UpgradeGate
 from allsource.node.retention.policies import read_policies
 from allsource.storage.groups.group_records import apply_link, parked_event
 from allsource.storage.interface import Storage
@@ -243,21 +244,21 @@ class Retention:
         submit: SubmitSystem,
         *,
         background: Background,
-        refusal: Callable[[], AllsourceError | None],
+        upgrades: UpgradeGate,
         steady_us: Callable[[], int],
         earliest_us: Callable[[], int],
         timestamp_us: Callable[[], int],
         log: FilteringBoundLogger,
     ) -> None:
-        """`hosted` is a live view of the Raft groups on this node. `refusal` returns why deletion is
-        not allowed now. Rounds use `earliest_us`, a time that has certainly passed, or 0. A preview uses
-        `timestamp_us`, the time of a new event, so that a slow clock hides nothing."""
+        """`hosted` is a live view of the Raft groups on this node. Rounds use `earliest_us`, a time that
+        has certainly passed, or 0. A preview uses `timestamp_us`, the time of a new event, so that a slow
+        clock hides nothing."""
         self._storage = storage
         self._replica = replica
         self._hosted = hosted
         self._submit = submit
         self._background = background
-        self.refusal = refusal
+        self.refusal = upgrades.deletion_refusal
         self._steady_us = steady_us
         self._earliest_us = earliest_us
         self._timestamp_us = timestamp_us

@@ -35,6 +35,7 @@ from allsource.cluster.shell.replica import Replica
 from allsource.node.observe.log_backoff import LogBackoff
 from allsource.node.requests.background import Background
 from allsource.node.requests.internal import SubmitSystem, call, gather_all
+from allsource.node.requests.upgrade_gate import UpgradeGate
 from allsource.storage.groups.resolved_errors import ResolvedErrors
 from allsource.storage.model.appends.append import deletion_request
 from allsource.storage.model.arguments import NUMBER_MAX
@@ -76,18 +77,17 @@ class StoredErrors:
         submit: SubmitSystem,
         *,
         background: Background,
-        refusal: Callable[[], AllsourceError | None],
+        upgrades: UpgradeGate,
         steady_us: Callable[[], int],
         log: FilteringBoundLogger,
     ) -> None:
-        """`hosted` is a live view of the Raft groups on this node. `refusal` returns why log format 5 is
-        not allowed now."""
+        """`hosted` is a live view of the Raft groups on this node."""
         self._storage = storage
         self._replica = replica
         self._hosted = hosted
         self._submit = submit
         self._background = background
-        self._refusal = refusal
+        self._refusal = upgrades.archive_refusal
         self._steady_us = steady_us
         self._log = log
         self._failures = LogBackoff(steady_us)

@@ -25,10 +25,10 @@ from statistics import median
 from typing import Any
 
 from allsource.cli.output import echo_json
-from allsource.node.daemon import SWITCH_INTERVAL_S
 from allsource.node.observe import metrics as names
 from allsource.node.observe.metrics import LockFreeMetrics
 from allsource.node.requests.queue import LockFreeEventQueue
+from allsource.node.tuning import SWITCH_INTERVAL_S
 
 THREADS = (1, 2, 8)
 BATCHES = (16, 100, 1000)

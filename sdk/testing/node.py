@@ -34,7 +34,7 @@ from allsource.testing.freezing import check_clock, monotonic_clock_running
 from allsource.testing.working import TIMEOUT_MAX_S, Application, Working, working
 
 if TYPE_CHECKING:
-    from allsource.node.daemon import RunningNode
+    from allsource.node.running import RunningNode
 
 _ID = "test"
 _DELAY_S_MAX = 60.0
@@ -171,7 +171,7 @@ class MemoryNode:
         self._thread.wait(acted())
 
     async def _start(self) -> None:
-        from allsource.node.daemon import start_node  # cannot be imported on Windows
+        from allsource.node.running import start_node  # cannot be imported on Windows
 
         for attempt in range(1, _ATTEMPTS + 1):
             settings = self._settings()

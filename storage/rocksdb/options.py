@@ -41,7 +41,7 @@ _LEVEL0_FILES = 4
 BLOB_BYTES_MIN = 4 << 10
 _ARENA_BLOCK_BYTES = 256 << 10
 """The step by which a write buffer grows. RocksDB's default of 1 MiB would be mapped and faulted in each
-time (`node.daemon.LARGE_BYTES`); smaller blocks reuse the previous buffer's memory."""
+time (`node.tuning.LARGE_BYTES`); smaller blocks reuse the previous buffer's memory."""
 _SYNCED_AT_ONCE_BYTES = 2 << 20
 """How much of a new table is synced at a time. A flush writes no more than that per sync: 200 MB/s with
 syncs of 10 ms. But a log sync may wait for that much: 12 ms at 180 MB/s."""

@@ -19,7 +19,7 @@ from allsource.cli.nodes.member_views import ask_members
 from allsource.cli.nodes.status import RECENT_S, NodeSecurity, next_steps
 from allsource.cli.web import PLAIN, trust_of, web_of
 from allsource.config.load import ConfigFault, load_settings
-from allsource.node.daemon import start_node
+from allsource.node.running import start_node
 from tests.cluster.certificates import CLUSTER, CertificateAuthorities
 from tests.waiting import until
 

@@ -24,7 +24,8 @@ import structlog
 from allsource.cli import app
 from allsource.cli.control.processes import NodeProcess, kill_all
 from allsource.config.load import load_settings
-from allsource.node import assembly, daemon
+from allsource.node import assembly
+from allsource.node.running import start_node
 
 SHORT_TIMERS = {
     "cli.backup.copying.PAUSE_S": 0.02,
@@ -147,7 +148,7 @@ class InProcess:
     async def start(self, config: Path, node: str) -> Kill:
         log = self.log_to(config.with_name(f"{node}.log"))
         with patch.object(assembly, "wall_us", lambda: self.clocks.now_us(node)):
-            return (await daemon.start_node(load_settings(config), node, log)).stop
+            return (await start_node(load_settings(config), node, log)).stop
 
     async def command(self, *arguments: str) -> Output:
         with redirect_stdout(io.StringIO()) as stdout, redirect_stderr(io.StringIO()) as stderr:

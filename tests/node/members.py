@@ -40,6 +40,7 @@ from allsource.node.status import NodeStatus
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, NoOwner, OutcomeUnknown
 from allsource.storage.model.partition import partition_of
+from tests.support.upgrade_gate import AllUpgraded
 
 DEADLINE_S = 60.0
 
@@ -236,6 +237,7 @@ class Cluster:
                 loop,
                 clocks,
                 seed=sum(node_id.encode()),
+                upgrades=AllUpgraded(),
             )
         )
         others = list(self.members.items())

@@ -15,9 +15,9 @@ import structlog
 from allsource.config.fields import all_settings, fields_of
 from allsource.config.schema import AuthSettings, NodeSettings
 from allsource.config.values import GIB, KIB, MIB
-from allsource.node.daemon import start_node
 from allsource.node.peer_requests import PeerRequests
 from allsource.node.replica.member import ServingNode
+from allsource.node.running import start_node
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.events import NewEvent
 from tests.node.members import streams_in, until

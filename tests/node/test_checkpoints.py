@@ -19,7 +19,7 @@ from allsource.cli.admin import AdminError
 from allsource.cli.recovery import checkpoint as command
 from allsource.config.schema import Limits, StorageSettings
 from allsource.node.checkpoints import Checkpoints
-from allsource.node.daemon import start_node
+from allsource.node.running import start_node
 from allsource.storage.files import checkpoint
 from allsource.storage.files.directory import CHECKPOINTS, take_lock
 from allsource.storage.memory import MemoryStorage

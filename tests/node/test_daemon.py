@@ -30,15 +30,10 @@ from allsource.cluster.membership.changes import apply, founding_map, members_of
 from allsource.config.load import load_settings
 from allsource.config.schema import NodeSettings, Settings
 from allsource.node.bootstrap.join_state import Bootstrap
-from allsource.node.daemon import (
-    EXIT_OK,
-    EXIT_SETTINGS,
-    SWITCH_INTERVAL_S,
-    Signals,
-    run_node,
-    start_node,
-)
+from allsource.node.daemon import EXIT_OK, EXIT_SETTINGS, Signals, run_node
 from allsource.node.replica.exit import EXIT_LEFT, EXIT_STORAGE, EXIT_UNAVAILABLE
+from allsource.node.running import start_node
+from allsource.node.tuning import SWITCH_INTERVAL_S
 from allsource.storage.model.errors import AllsourceError, NoOwner, StorageFault
 from allsource.storage.model.events import NewEvent
 from tests.cluster.certificates import CLUSTER, CertificateAuthorities
@@ -476,10 +471,10 @@ async def test_sighup_does_not_stop_a_node_started_with_nohup() -> None:
 
 HANGS_UP_EARLY = """
 import os, signal
-from allsource.node import daemon
+from allsource.node import running
 from allsource.cli import main
-look = daemon._recheck_quarantined
-daemon._recheck_quarantined = lambda *found: (os.kill(os.getpid(), signal.SIGHUP), look(*found))
+look = running._recheck_quarantined
+running._recheck_quarantined = lambda *found: (os.kill(os.getpid(), signal.SIGHUP), look(*found))
 main()
 """
 

@@ -31,7 +31,7 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.cluster.protocol.session import ClientSession, Results
 from allsource.config.schema import Settings
-from allsource.node.daemon import start_node
+from allsource.node.running import start_node
 from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.errors import OutcomeUnknown
 from allsource.storage.model.events import BINARY, NewEvent

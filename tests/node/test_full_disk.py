@@ -183,7 +183,7 @@ async def test_a_follower_with_a_full_disk_waits_quietly_and_grows_no_buffers() 
         leader_id = cluster.leader(0).core.node_id
         node = next(one for one in cluster.members if one != leader_id)
         member, heard, stream = cluster.members[node], LogCapture(), streams_in(0, 1)[0]
-        member._log = structlog.wrap_logger(
+        member._reporter._log = structlog.wrap_logger(
             None, processors=[heard], wrapper_class=structlog.make_filtering_bound_logger(0)
         )
         tries = fill(cluster, node)

@@ -10,7 +10,7 @@ import aiohttp
 import pytest
 
 from allsource.config.schema import Limits, StorageSettings
-from allsource.node.daemon import RunningNode
+from allsource.node.running import RunningNode
 from allsource.storage.model.events import BINARY, NewEvent
 from tests.support.nodes import Nodes, settings_in
 

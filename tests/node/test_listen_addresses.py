@@ -15,8 +15,8 @@ from structlog.testing import capture_logs
 from allsource.cli.control.ports import free_ports
 from allsource.client import Client, NewEvent
 from allsource.cluster.membership.changes import founding_map
-from allsource.node import daemon
-from allsource.node.daemon import loopback_hosts, warn_about_loopback
+from allsource.node.observe import loopback_watch
+from allsource.node.observe.loopback_watch import loopback_hosts, warn_about_loopback
 from tests.addresses import names
 from tests.node.members import until
 from tests.support.nodes import Nodes, _quiet, settings_in
@@ -174,7 +174,7 @@ def test_loopback_is_reported_only_where_it_separates_nodes(tmp_path, listen, fo
 
 
 async def test_the_warning_waits_for_late_names_and_is_logged_once(tmp_path, names, monkeypatch):
-    monkeypatch.setattr(daemon, "LOOKUP_RETRY_S", 0.02)
+    monkeypatch.setattr(loopback_watch, "LOOKUP_RETRY_S", 0.02)
     names.addresses = {"n1.test": LOCAL}
     with capture_logs() as lines:
         watch = warn_about_loopback(named(settings_in(tmp_path, 3)), "n1", structlog.get_logger())
@@ -193,7 +193,7 @@ async def test_a_starting_node_warns_about_its_own_name(tmp_path, names, monkeyp
         async def resolve(self, host):
             return names.addresses.get(host, REMOTE)
 
-    monkeypatch.setattr(daemon, "Resolver", RemotePeers)
+    monkeypatch.setattr(loopback_watch, "Resolver", RemotePeers)
     names.addresses = {"n1.test": LOCAL}
     with capture_logs() as lines:
         async with running(named(settings_in(tmp_path, 3)), "n1"):

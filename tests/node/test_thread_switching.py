@@ -8,15 +8,15 @@ from pathlib import Path
 
 import pytest
 
-from allsource.node.daemon import TIMER_SLACK_NS
+from allsource.node.tuning import TIMER_SLACK_NS
 from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.process
 
 PROGRAM = """
 from threading import Thread, get_native_id
-from allsource.node.daemon import _shorten_switch_interval
-_shorten_switch_interval()
+from allsource.node.tuning import shorten_switch_interval
+shorten_switch_interval()
 Thread(target=lambda: print(open(f"/proc/{get_native_id()}/timerslack_ns").read())).start()
 """
 

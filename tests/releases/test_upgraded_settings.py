@@ -20,7 +20,7 @@ from allsource.config import compat
 from allsource.config.load import ConfigFault, load_settings
 from allsource.config.rules import contradictions
 from allsource.config.schema import derived_client_secret
-from allsource.node.daemon import SettingsRefused, start_node
+from allsource.node.running import SettingsRefused, start_node
 from tests.releases.builds import FORMAT_1, FORMAT_2, ROOT
 from tests.releases.stores import SETTINGS, unpack
 

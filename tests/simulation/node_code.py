@@ -86,6 +86,7 @@ from tests.simulation.network import ServiceMessage
 from tests.simulation.node_log import NodeLog
 from tests.simulation.service import Answer, IdsInUse, Lost, ReadOutcome, Redirect, Reply, RequestHandler
 from tests.simulation.shell import Loop
+from tests.support.upgrade_gate import AllUpgraded
 
 if TYPE_CHECKING:
     from tests.simulation.node import SimNode
@@ -129,6 +130,7 @@ class NodeCode(RequestHandler):
             now_us=node.clock,
             wall_us=self._wall_us if node.plan.load.deletions or node.plan.wall_errors_us else node.clock,
             scheduler=Scheduler(),
+            upgrades=AllUpgraded(),
         )
         pages, loop = Pages(log, entries, limits), Loop(node)
         reads = Reads(
@@ -153,6 +155,7 @@ class NodeCode(RequestHandler):
             describe=dict,
             instruments=instruments,
             scheduler=Scheduler(),
+            upgrades=AllUpgraded(),
             in_flight_max=limits.queue_capacity,
             held_bytes_max=limits.held_bytes_max,
         )

@@ -18,7 +18,7 @@ from allsource.cli.control.ports import free_ports
 from allsource.cli.members.api import ClusterApi
 from allsource.client import Client
 from allsource.config.schema import NodeSettings, Settings, StorageSettings
-from allsource.node.daemon import (
+from allsource.node.running import (
     RunningNode,
     start_node,
 )

@@ -22,6 +22,7 @@ from allsource.node.observe.instruments import Instruments
 from allsource.node.requests.context import Consensus, RequestContext
 from allsource.node.requests.faults import OnFault, not_expected
 from allsource.node.requests.queue import LockFreeEventQueue, ServiceRate
+from allsource.node.requests.upgrade_gate import UpgradeGate
 from allsource.node.requests.write.oversized import (
     HIGHEST_LIMITS,
     first_id_of,
@@ -124,12 +125,12 @@ class Batcher:
         tag_bytes_of: Callable[[str], int | None] = lambda user: None,
         deduplication_window_us: int = NUMBER_MAX,
         clock_lag_us: Callable[[], int] = lambda: 0,
-        archive_refusal: Callable[[], AllsourceError | None] = lambda: None,
+        upgrades: UpgradeGate,
     ) -> None:
         """`control` is the partition of the system streams, to which only nodes append. `tag_bytes_of`
         returns how many bytes a user may store under one tag, or None for no limit. `clock_lag_us` is
-        `ClusterClock.lag`. `archive_refusal` returns why log format 5 is not allowed now."""
-        self._archive_refusal = archive_refusal
+        `ClusterClock.lag`."""
+        self._upgrades = upgrades
         self._clock_lag_us = clock_lag_us
         self._control = control
         self._deduplication_window_us = deduplication_window_us
@@ -508,7 +509,7 @@ class Batcher:
         if isinstance(decision, ExpectationFailed) and isinstance(decision.error, WrongExpectedVersion):
             if view.began_with_kept_ids(decision.error.details["stream"]):
                 decision.error.details["keeps_ids"] = True
-        elif type(decision) is NewAppend and (too_early := self._archive_refusal()) is not None:
+        elif type(decision) is NewAppend and (too_early := self._upgrades.archive_refusal()) is not None:
             message = "ids can be kept only after every member is upgraded; nothing was written"
             return ExpectationFailed(UpgradeRequired(message, **too_early.details), 0)
         return decision
@@ -561,7 +562,11 @@ class Batcher:
     def _join(self, backlog: PendingAppends, new: NewAppend, context: RequestContext) -> None:
         """Add an accepted append to its partition's batch, if the partition can take appends now."""
         replica, partition = self._replica, context.partition
-        if new.append.marks and archives(new.append.marks) and (too_early := self._archive_refusal()):
+        if (
+            new.append.marks
+            and archives(new.append.marks)
+            and (too_early := self._upgrades.archive_refusal())
+        ):
             self._responder.refuse(context, too_early)
             return
         size = size_in_record(new)

@@ -19,8 +19,8 @@ from allsource.cluster.membership.changes import founding_map, is_awaited, lose,
 from allsource.cluster.membership.cluster_map import CONTROL_STREAM
 from allsource.cluster.membership.recovery import MISSED_VERSIONS_MAX
 from allsource.config.load import load_settings
-from allsource.node import daemon
 from allsource.node.assembly import open_node_storage
+from allsource.node.observe.startup_log import log_forced_recoveries
 from allsource.node.reconcile.local_replicas import LocalReplicas, founding_replicas
 from allsource.storage.interface import Storage
 from allsource.storage.model.entry import CONFIG
@@ -120,7 +120,7 @@ def test_the_node_becomes_sole_voter_of_the_named_partitions_and_logs_it(
     assert list(storage.verify(2)) == []
     with structlog.testing.capture_logs() as lines:
         for _ in range(2):
-            daemon._log_forced_recoveries(storage, load_settings(file), structlog.get_logger())
+            log_forced_recoveries(storage, load_settings(file), structlog.get_logger())
     assert [(line["partition"], line["log_level"]) for line in lines] == [
         (2, "warning"),
         (CONTROL, "warning"),

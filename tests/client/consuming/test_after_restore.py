@@ -26,7 +26,7 @@ from allsource.client import (
 from allsource.client.consuming import consumer
 from allsource.cluster.consumer_groups import coordinator
 from allsource.config.load import load_settings
-from allsource.node.daemon import start_node
+from allsource.node.running import start_node
 from allsource.storage.model.cleanup import scavenge
 from allsource.storage.model.recovery import restore_point
 from allsource.storage.model.stream_names.groups import claim_mark, mark_of_group

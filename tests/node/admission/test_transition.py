@@ -18,8 +18,8 @@ from allsource.client import AccessDenied, Client, ConnectionRefused, NewEvent, 
 from allsource.cluster.protocol.certificate_names import CertificateSubject
 from allsource.config.admin_key import SIGNATURE_HEADER
 from allsource.config.schema import AuthSettings, TlsSettings
-from allsource.node.daemon import RunningNode
 from allsource.node.observe.insecure_callers import SOURCES_MAX, InsecureCallers
+from allsource.node.running import RunningNode
 from tests.cluster.certificates import CLUSTER, CertificateAuthorities
 from tests.node.users import grant, listed, token_of, write_users
 from tests.support.http_servers import Servers

@@ -20,7 +20,7 @@ from allsource.cluster.protocol.origin import FOUNDING_HEADER
 from allsource.config.load import load_settings
 from allsource.node.assembly import open_node_storage
 from allsource.node.bootstrap.origins import Origins
-from allsource.node.daemon import start_node
+from allsource.node.running import start_node
 from allsource.repository.cluster import ClusterRepository
 from allsource.storage.model.errors import ForeignDirectory, Unavailable
 from allsource.storage.model.identity import FOUNDING_ID

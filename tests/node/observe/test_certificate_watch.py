@@ -21,8 +21,8 @@ from allsource.cli.nodes.member_views import ask_members, with_warnings_of_membe
 from allsource.cli.web import web_of
 from allsource.cluster.transport.certificates import BadCertificates, read_contexts
 from allsource.config.schema import TlsSettings
-from allsource.node.daemon import start_node
 from allsource.node.observe.certificate_watch import CertificateWatch
+from allsource.node.running import start_node
 from tests.cluster.certificates import CLUSTER, CertificateAuthorities
 from tests.support.nodes import Nodes, _quiet, settings_in
 from tests.support.tls import certificates

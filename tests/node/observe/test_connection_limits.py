@@ -12,8 +12,8 @@ from allsource.cli.nodes.status import _status
 from allsource.cli.targets import _target_of
 from allsource.cluster.budgets.descriptors import Caps
 from allsource.node import assembly
-from allsource.node.daemon import start_node
 from allsource.node.observe.connection_limits import QUIET_S, RECENT_S, ConnectionLimits
+from allsource.node.running import start_node
 from tests.support.nodes import Nodes, _quiet, settings_in
 from tests.waiting import until
 

@@ -8,8 +8,8 @@ from structlog.testing import LogCapture
 from allsource.config.schema import AuthSettings
 from allsource.node.admission.grants import Grant
 from allsource.node.admission.users import User, UserLimits, Users
-from allsource.node.daemon import start_node
 from allsource.node.observe.reloads import ROLLOUT_S, Reloads
+from allsource.node.running import start_node
 from tests.node.users import grant, listed, write_users
 from tests.support.nodes import Nodes, _quiet, settings_in
 from tests.waiting import until

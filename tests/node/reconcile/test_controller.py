@@ -69,10 +69,11 @@ class Case:
             structlog.wrap_logger(None, processors=[lambda *_: ""]),
             highest_generation,
             read_bytes_per_s=1 << 30,
-            resize_refusal=lambda members: (
-                UpgradeRequired("old") if len(members) > self.members_max else None
-            ),
+            upgrades=self,
         )
+
+    def resize_refusal(self, members: Any) -> UpgradeRequired | None:
+        return UpgradeRequired("old") if len(members) > self.members_max else None
 
     def ask(self, request: AppendRequest | ReadRequest, *, reply: Any, is_system: bool, **_: Any) -> None:
         assert is_system

@@ -24,6 +24,7 @@ from allsource.storage.model.log import PartitionWrite
 from allsource.storage.reading.entries import RecentEntries
 from tests.node.appends import events
 from tests.storage.logs import new_append
+from tests.support.upgrade_gate import AllUpgraded
 
 P = 0
 
@@ -131,6 +132,7 @@ class WritePath:
             now_us=lambda: self.now,
             wall_us=lambda: self.wall_us,
             scheduler=self.scheduler,
+            upgrades=AllUpgraded(),
             tag_bytes_of=lambda user: tag_bytes,
         )
 

@@ -37,6 +37,7 @@ from allsource.storage.model.stream_names.groups import (
     scope_of,
 )
 from tests.node.members import DEADLINE_S, Cluster, streams_in, until
+from tests.support.upgrade_gate import AllUpgraded
 
 PARTITIONS = 8
 STREAMS = [streams_in(partition, 1, prefix="m")[0] for partition in range(PARTITIONS)]
@@ -287,9 +288,9 @@ async def test_a_preview_leaves_out_a_replica_that_lags(monkeypatch):
         assert (await node.retention.preview(policies, ("m",)))[2] == [Effect("m", 1, 9)]
 
 
-async def test_a_policy_is_refused_until_all_members_support_deletion():
+async def test_a_policy_is_refused_until_all_members_support_deletion(monkeypatch):
     async with Cluster(1) as cluster:
-        cluster.members["n1"].service.deletion_refusal = lambda: UpgradeRequired("old", nodes=["n2"])
+        monkeypatch.setattr(AllUpgraded, "deletion_refusal", lambda _: UpgradeRequired("old", nodes=["n2"]))
         request = policy_request((RetentionPolicy("m", max_count=1),), new_event_id(), 0)
         assert isinstance(await cluster.ask("n1", request), UpgradeRequired)
         assert cluster.storages["n1"].head(partition_of(POLICY_STREAM, PARTITIONS), POLICY_STREAM) is None

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from allsource.node.daemon import LARGE_BYTES
+from allsource.node.tuning import LARGE_BYTES
 from allsource.storage.model.log import PartitionWrite
 from allsource.storage.rocksdb.database import Database
 from allsource.storage.rocksdb.keys import BY_PARTITION, EVENTS, IDS, STREAMS, partition_prefix, stream_key

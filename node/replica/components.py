@@ -1,0 +1,89 @@
+"""The collaborators of a `ServingNode`, grouped by their job."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from allsource.cluster.membership.clocks import ClusterClock
+from allsource.cluster.protocol.incarnations import LogEnd
+from allsource.node.activity.recorder import ActivityRecorder
+from allsource.node.reconcile.controller import Controller
+from allsource.node.reconcile.local_replicas import DamagedPartitions
+from allsource.node.reconcile.reconciler import Reconciler
+from allsource.node.replica.monitors import ClockWatch, PeerWatch, Poller
+from allsource.node.replica.scavenger import Scavenger
+from allsource.node.replica.scrub import Scrub
+from allsource.node.replica.timers import Timers
+from allsource.node.requests.read.pages import Pages
+from allsource.node.requests.service import Service
+from allsource.node.requests.write.batcher import Batcher
+from allsource.node.retention.service import Retention
+from allsource.node.retention.stored_errors import StoredErrors
+
+
+@dataclass(frozen=True)
+class RequestPaths:
+    """The entry point of requests, and the ends of the write path and the read path."""
+
+    service: Service
+    batcher: Batcher
+    pages: Pages
+
+
+@dataclass(frozen=True)
+class Placement:
+    """The components that determine which replicas this node hosts."""
+
+    reconciler: Reconciler
+    controller: Controller
+    damage: DamagedPartitions
+
+
+@dataclass(frozen=True)
+class Monitors:
+    """The components that follow the peers' heartbeats and clocks."""
+
+    peers: PeerWatch
+    activity: ActivityRecorder
+    clock_watch: ClockWatch
+    cluster_clock: ClusterClock
+    steady_us: Callable[[], int]
+    """The monotonic clock that dates a heartbeat's arrival."""
+
+
+@dataclass(frozen=True)
+class Durability:
+    """What the handshakes need to detect a log that has lost entries."""
+
+    log_ends: Sequence[LogEnd]
+    """Where the durable logs ended when they were opened."""
+    survives_power_cut: bool
+    """Whether acknowledged writes do (`durability: fsync`)."""
+
+
+@dataclass(frozen=True)
+class BackgroundTasks:
+    """The work that no request starts."""
+
+    poller: Poller
+    scrub: Scrub
+    retention: Retention
+    stored_errors: StoredErrors
+    timers: Timers
+    scavenger: Scavenger
+
+    def start(self) -> None:
+        """Start the tasks that schedule themselves. The poller runs the others."""
+        self.poller.start()
+        self.scrub.start()
+        self.scavenger.start()
+
+    def stop(self) -> None:
+        """Stop all tasks."""
+        self.poller.stop()
+        self.scrub.stop()
+        self.retention.stop()
+        self.stored_errors.stop()
+        self.timers.stop()
+        self.scavenger.stop()
