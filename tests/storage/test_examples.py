@@ -94,5 +94,6 @@ async def test_the_postgres_docstring_example_runs(shop: str, capsys: pytest.Cap
 async def test_the_page_of_building_blocks_runs(tmp_path: Path, shop: str) -> None:
     """The examples assert their own results."""
     program = "".join(fenced(page("guides/building-blocks"), "python"))
-    await run(replaced(program, {'"orders"': f'"{tmp_path}/orders"', POSTGRES: shop}))
+    for _ in range(2):  # the second run finds the stores of the first
+        await run(replaced(program, {'"orders"': f'"{tmp_path}/orders"', POSTGRES: shop}))
     assert (tmp_path / "orders" / "FORMAT").exists()

@@ -66,9 +66,9 @@ class PageClient:
         _, (result,) = decoded(self.exchange(framed(msgpack.packb([32, [[1, 30_000, *request]]]))))
         return result[1:]
 
-    def append(self, stream: str, kind: str, data: bytes, encoding: int = 0) -> Any:
+    def append(self, stream: str, kind: str, data: bytes, encoding: int = 0, expected: int = -1) -> Any:
         events = msgpack.packb([[uuid.uuid4().bytes, kind, data, b"", encoding]])
-        return self.call(1, [[stream, -1, [[1, len(events), 0, events]]]], -1, [], -1)
+        return self.call(1, [[stream, expected, [[1, len(events), 0, events]]]], -1, [], -1)
 
     def read(self, stream: str) -> Any:
         """The data of the stream's events, or the error's code."""
@@ -158,3 +158,15 @@ def test_only_empty_json_data_reads_as_erased(node: MemoryNode, client: PageClie
         client.append("order-1", "Noted", data, encoding)
     with node.blocking_client() as reader:
         assert [event.erased for event in reader.stream("order-1")] == [True, False, False]
+
+
+def test_conflicts_and_names_follow_the_page(client: PageClient) -> None:
+    client.append("order-1", "Noted", b"1")
+    for stream, expected in (("order-1", 0), ("order-2", -2)):
+        details = client.append(stream, "Noted", b"1", expected=expected)[3]
+        assert f'`"{details["expected"]}"` for {expected}' in PAGE
+    limits = dict(re.findall(r"(name|`type`) has 1 to (\d+) bytes", PAGE))
+    name, kind = "x" * int(limits["name"]), "x" * int(limits["`type`"])
+    assert client.append(name, kind, b"1")[0] == 1
+    for invalid in ((name + "x", kind), (name, kind + "x"), (" x", kind), ("x\nx", kind)):
+        assert client.append(*invalid, b"1")[1] == "invalid"
