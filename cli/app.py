@@ -40,6 +40,7 @@ _SECTIONS = {
         "launch": ("launch.command:launch", "Run every node of FILE on this machine until Ctrl-C."),
         "node": ("nodes.node:node", "Run one node of FILE in the foreground."),
         "status": ("nodes.status:status", "Show nodes, partitions and consumer group lag."),
+        "top": ("nodes.top:top", "Show who causes the load, and which node is slow."),
         "cluster": ("members.command:cluster", "Found a cluster, and add, remove and replace its members."),
     },
     "Write and read events": {

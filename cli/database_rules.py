@@ -19,7 +19,7 @@ ONLY_READ = frozenset(
     }
 )
 """These commands, and all with `--dry-run`, get read-only sessions."""
-_ONLY_READ_NODES = frozenset({"backup", "backup create", "backup status", "checkpoint list"})
+_ONLY_READ_NODES = frozenset({"backup", "backup create", "backup status", "checkpoint list", "top"})
 
 _NO_PROCESS = "A database needs no node: pass its address to `Client`, or to `allsource serve`"
 _DUMP = "Back up a database with pg_dump"
@@ -29,6 +29,7 @@ NEED_NODES = {
     "node": _NO_PROCESS,
     "compile": _NO_PROCESS,
     "cluster": "`allsource status` shows a database, and `allsource move` takes it to a cluster",
+    "top": "For the load of a database, see pg_stat_activity and pg_stat_statements",
     "config": "A database takes its settings in the connection string",
     "certs": "For TLS to a database, add sslmode=verify-full to the connection string",
     "users": "Use CREATE ROLE and GRANT, or pass only the --config of `allsource serve`",

@@ -25,6 +25,7 @@ routing and consensus in `cluster`, formats and indexes in `storage`.
     http/, native/     the two listeners
     console/           the web console
     activity/          the last minutes of the whole cluster: traffic, failovers and replica lag
+    load/              who has caused the load of the last minute, and what is slow
     observe/           logs and metrics
     compiled/          builds and loads the hot paths as machine code
 

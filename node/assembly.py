@@ -55,6 +55,7 @@ from allsource.node.http.error_log import ClientErrorLog
 from allsource.node.http.listener import ListenerLimits
 from allsource.node.http.server import HttpServer
 from allsource.node.http_access import access_of, insecure_callers, log_new_certificates, report_reloads
+from allsource.node.load.recorder import LoadRecorder
 from allsource.node.native.handler import NativeHandler, end_revoked, refusal_of
 from allsource.node.observe.audit import Audit
 from allsource.node.observe.certificate_watch import CertificateWatch
@@ -198,8 +199,16 @@ class Parts:
         descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         members = max(len(settings.nodes), len(bootstrap.map.members))
         caps = caps_for(descriptors, with_growth(members, descriptors))
+        self.load = LoadRecorder(
+            settings.partitions, self._instruments, self._member, self.participation.view.describe, clock_us
+        )
         admission = Admission(
-            self._shares, self._accounts, clock_us, self._instruments.refused, self._audit
+            self._shares,
+            self._accounts,
+            clock_us,
+            self._instruments.refused,
+            self._audit,
+            self.load.sampler,
         )
         self.server = self._build_server(admission, caps)
         self.server.on_limit = self._connection_limits.reached
@@ -390,6 +399,7 @@ class Parts:
                 is_cut_off=participation.view.is_cut_off,
                 answered=self._instruments.http_answered,
                 batched=self._instruments.http_batched,
+                load=self.load,
                 activity=lambda: member.activity if (member := self._member()) else None,
             ),
             access=access_of(

@@ -110,6 +110,10 @@ class RequestInbox:
         """The user to authorize the requests for; empty if they need no authorization here."""
         self.origin = ""
         """The address of a client."""
+        self.name = ""
+        """The name that a client has given itself."""
+        self.host = ""
+        """Its whole IP address. For IPv6, `origin` has only the network."""
         self._frames: deque[_Frame] = deque()
         self._waiting = 0
         """The decoded requests in `_frames`."""

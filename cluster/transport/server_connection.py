@@ -361,6 +361,8 @@ class ServerConnection(Connection[ServerEvent]):
             assert self._transport is not None
             set_options(self._transport.get_extra_info("socket"), int(STALLED_S * 1000))
             self.caller.user, self.caller.origin = hello.user, self.origin
+            peername = self._transport.get_extra_info("peername")
+            self.caller.name, self.caller.host = hello.node_id, str(peername[0]) if peername else ""
             self.caller.share = self._server.shares.of(hello.user)
             self._heard = self._loop.time()
             self._idle_timer = self._loop.call_later(self._server.client_idle_s, self._look_idle)

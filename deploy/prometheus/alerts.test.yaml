@@ -3,6 +3,43 @@ rule_files: [alerts.yaml]
 evaluation_interval: 1m
 
 tests:
+  - name: an overloaded node raises alerts, unlike rate limits, conflicts and one failover
+    interval: 1m
+    input_series:
+      - series: 'allsource_commit_seconds_bucket{job="allsource", instance="n1", le="0.1"}'
+        values: 0+900x30
+      - series: 'allsource_commit_seconds_bucket{job="allsource", instance="n1", le="1.0"}'
+        values: 0+1000x30
+      - series: 'allsource_commit_seconds_bucket{job="allsource", instance="n1", le="+Inf"}'
+        values: 0+1000x30
+      - series: 'allsource_commit_seconds_bucket{job="allsource", instance="n2", le="0.1"}'
+        values: 0+999x30
+      - series: 'allsource_commit_seconds_bucket{job="allsource", instance="n2", le="1.0"}'
+        values: 0+1000x30
+      - series: 'allsource_commit_seconds_bucket{job="allsource", instance="n2", le="+Inf"}'
+        values: 0+1000x30
+      - series: 'allsource_rejections_total{job="allsource", instance="n1", reason="queue_full"}'
+        values: 0+60x30
+      - series: 'allsource_limited_total{job="allsource", instance="n1", limit="events_per_s"}'
+        values: 0+0x30
+      - series: 'allsource_unknown_outcomes_total{job="allsource", instance="n1"}'
+        values: 0+1x30
+      - series: 'allsource_rejections_total{job="allsource", instance="n2", reason="overloaded"}'
+        values: 0+600x30
+      - series: 'allsource_limited_total{job="allsource", instance="n2", limit="events_per_s"}'
+        values: 0+600x30
+      - series: 'allsource_rejections_total{job="allsource", instance="n2", reason="wrong_expected_version"}'
+        values: 0+600x30
+      - series: 'allsource_unknown_outcomes_total{job="allsource", instance="n2"}'
+        values: 0+0x16 50+0x13
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing", instance=~"n1|n2"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="AllsourceCommitsSlow", instance="n1"}', value: 1}
+          - {labels: '{alertname="AllsourceAppendsRejected", instance="n1"}', value: 1}
+          - {labels: '{alertname="AllsourceOutcomesUnknown", instance="n1"}', value: 1}
+
   - name: a fault that ends between two scrapes raises its alert
     interval: 1m
     input_series:

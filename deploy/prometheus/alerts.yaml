@@ -249,6 +249,32 @@ groups:
         annotations:
           summary: "The link from {{ $labels.instance }} to {{ $labels.peer }} is slow."
           description: "Check the network. If the distance explains it, raise suspicion_timeout to three round trips."
+      - alert: AllsourceCommitsSlow
+        expr: >-
+          histogram_quantile(0.99, sum by (job, instance, le) (rate(allsource_commit_seconds_bucket[5m]))) > 0.5
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Over 1% of the appends on {{ $labels.instance }} take over 500 ms."
+          description: "Run allsource top. See The cluster is slow in docs/operating/troubleshooting.md."
+      - alert: AllsourceAppendsRejected
+        # A user's rate limit also rejects with `overloaded`, and is intended. Conflicts are normal.
+        expr: >-
+          sum by (job, instance) (rate(allsource_rejections_total{reason=~"queue_full|overloaded|disk_full"}[5m]))
+          - sum by (job, instance) (rate(allsource_limited_total{limit=~"bytes_per_s|events_per_s"}[5m])) > 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} lacks capacity, and rejects appends or reads."
+          description: "Run allsource top. See The cluster is slow in docs/operating/troubleshooting.md."
+      - alert: AllsourceOutcomesUnknown
+        # One failover does not last long enough.
+        expr: increase(allsource_unknown_outcomes_total[5m]) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Appends on {{ $labels.instance }} keep ending with an unknown outcome."
+          description: "Run allsource top. See The cluster is slow in docs/operating/troubleshooting.md."
       - alert: AllsourceLeadersChanging
         expr: >-
           max by (job, cluster)

@@ -10,7 +10,7 @@ from playwright.sync_api import Page, expect
 
 from integration.console.nodes import Nodes
 
-SECTIONS = ["Overview", "Timeline", "Streams", "Events", "Groups", "Operations"]
+SECTIONS = ["Overview", "Timeline", "Top", "Streams", "Events", "Groups", "Operations"]
 
 FOLLOW = """async (stream) => {
     const api = await import("./lib/api.js");

@@ -129,3 +129,16 @@ def test_a_session_over_tls_continues_through_another_member(
         for language in ("curl", "Python"):
             assert run(page, page, language, token).count("Noted") == 3
         page.close()
+
+
+def test_top_names_a_stream_only_to_an_admin(page: Page, secured: Nodes, sign_in: SignIn) -> None:
+    def is_sampled() -> bool:
+        secured.append("<b>hot", *[{"type": "Booked", "data": {}}] * 200)
+        return "<b>hot" in str(secured.call("GET", "/v1/cluster/top")[1]["streams"])
+
+    assert any(is_sampled() for _ in range(200))
+    for role, shown in (("ops", "Needs the role admin"), ("admin", "<b>hot")):
+        sign_in(secured.add_user(f"top-{role}", {"roles": [role]}), "/top")
+        expect(page.get_by_role("region", name="Streams")).to_contain_text(shown)
+        expect(page.get_by_role("region", name="Nodes")).to_contain_text("n1")
+        page.get_by_role("button", name="Sign out").click()

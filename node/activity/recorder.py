@@ -182,12 +182,13 @@ class ActivityRecorder:
             list(accumulate(map(sub, self._totals.syncs, before.syncs))),
             self.slowness.warnings(),
         )
-        self.slowness.measure(quantile_us(syncs, 0.5), self._round_trips_us(), now)
+        self.slowness.measure(quantile_us(syncs, 0.5), self.round_trips_us(), now)
         for warning in self.slowness.warnings():
             if warning not in known:
                 self._log.warning(warning.message, advice=warning.advice)
 
-    def _round_trips_us(self) -> dict[str, int]:
+    def round_trips_us(self) -> dict[str, int]:
+        """The recent round trip to each peer that is not down; 0 if it is unknown."""
         core = self._replica.core
         return {
             peer: core.round_trip_us(peer)

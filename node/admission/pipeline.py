@@ -23,6 +23,7 @@ from allsource.node.admission.accounts import Accounts
 from allsource.node.admission.authorization import refusal, scoped
 from allsource.node.admission.redaction import Reply, redacting
 from allsource.node.admission.users import User
+from allsource.node.load.sampler import RequestSampler
 from allsource.node.observe.audit import Audit
 from allsource.node.requests.context import RequestSource
 from allsource.node.requests.internal import Submit
@@ -60,10 +61,12 @@ class Admission:
         now_us: Callable[[], int] = int,
         refused: Callable[[AllsourceError], None] = lambda error: None,
         audit: Audit | None = None,
+        sampler: RequestSampler | None = None,
     ) -> None:
         self.accounts = accounts or Accounts(lambda name: None, now_us, lambda limit: None)
         self.refused = refused
         self.audit = audit
+        self.sampler = sampler or RequestSampler()
         self._shares = shares or FairShares(now_us, now_us)
         self._now_us = now_us
         self._queues: WeakValueDictionary[str, _Queue] = WeakValueDictionary()
@@ -122,13 +125,16 @@ class Admission:
 
 
 class UserAdmission:
-    """Submits the requests of one caller that waits in a task."""
+    """Submits the requests of one caller that waits in a task. `client` names its program."""
 
-    def __init__(self, admission: Admission, service: PortService, user: User, origin: str = "") -> None:
+    def __init__(
+        self, admission: Admission, service: PortService, user: User, origin: str = "", client: str = ""
+    ) -> None:
         self._admission = admission
         self._service = service
         self._user = user
         self._origin = origin
+        self._client = client
         self._queue = admission.queue_of(user)
 
     @property
@@ -152,6 +158,9 @@ class UserAdmission:
         `check_again` raises `Rejected` if the caller's credential was revoked in the meantime."""
         admission, user, origin = self._admission, self._user, self._origin
         slots = 0
+        admission.sampler.skips -= 1
+        if admission.sampler.skips < 0:
+            reply = admission.sampler.sampled(user.name, self._client, origin, request, reply)
 
         def release() -> None:
             nonlocal slots

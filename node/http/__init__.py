@@ -39,6 +39,7 @@ Routes::
     timers               pending timers
     about                the caller's grants, the probes, the metrics and the API's index
     cluster              the cluster's recent activity, its map and membership changes
+    top                  who causes the load, and which node is slow
     checkpoints          checkpoints and consistent cuts
     retention            reading and replacing the retention policies
     scavenge             starting and following a scavenge

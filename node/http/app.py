@@ -66,7 +66,9 @@ from allsource.node.http.subscriptions.feed import FeedService
 from allsource.node.http.subscriptions.subscribe import Subscriptions
 from allsource.node.http.subscriptions.transports import EVENT_STREAM
 from allsource.node.http.timers import TimerRoutes
+from allsource.node.http.top import TopRoutes
 from allsource.node.http.writes import WriteRoutes
+from allsource.node.load.recorder import LoadRecorder
 from allsource.node.observe.audit import Audit, default_audit
 from allsource.node.observe.insecure_callers import InsecureCallers
 from allsource.node.peer_requests import PeerRequests
@@ -113,6 +115,8 @@ class Health(NamedTuple):
     """Is called with the status of each append of a batch."""
     is_cut_off: Callable[[], bool] = bool
     """Returns whether the node knows no live leader of any partition."""
+    load: LoadRecorder | None = None
+    """Records the load of the last minute. The application starts and stops it."""
 
 
 @dataclass(frozen=True)
@@ -198,6 +202,8 @@ def make_app(
     app.on_shutdown.append(workers.close)
     if callers is not None:
         callers.users.on_change.append(workers.end_revoked)
+    top = TopRoutes(health.load, peers, limits)
+    app.cleanup_ctx.append(top.recording)
     routes: list[object] = [
         WriteRoutes(*shared),
         BatchRoutes(*shared, health.batched),
@@ -210,7 +216,7 @@ def make_app(
         GroupRoutes(*shared),
         workers,
         RetentionRoutes(*shared, audit, administration.retention, peers, is_database=bool(database)),
-        DatabaseRoutes(database, limits) if database else ActivityRoutes(health.activity),
+        *([DatabaseRoutes(database, limits)] if database else [ActivityRoutes(health.activity), top]),
         *administration.routes(partitions, audit),
         NodeRoutes(
             callers,

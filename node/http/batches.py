@@ -23,11 +23,10 @@ from aiohttp import web
 from msgspec import Meta, Raw
 
 from allsource.cluster.protocol.requests import AppendRequest, AppendResult, Result
-from allsource.node.admission.pipeline import UserAdmission
 from allsource.node.http import json_bodies, msgpack_bodies, rawjson, responses, schemas, shapes
 from allsource.node.http.appends import AppendDraft, as_format_1_stored, request_of, too_many
 from allsource.node.http.bodies import COMPACT_RETRIES, MSGPACK_VALUES, Body, body_bytes_max, read_body
-from allsource.node.http.callers import caller_of
+from allsource.node.http.callers import admission_of, caller_of
 from allsource.node.http.clock import advance_clock, clock_in
 from allsource.node.http.cloudevents.incoming import EFFORT
 from allsource.node.http.connection_context import connection_context_of
@@ -243,9 +242,7 @@ class _Batch:
         self._request = request
         self._caller, self._seen_us = caller_of(request), clock_in(request)
         self._context = connection_context_of(request)
-        self._admission = UserAdmission(
-            routes.admission, routes.service, self._caller.user, request.remote or ""
-        )
+        self._admission = admission_of(request, routes.admission, routes.service)
         self._read: Callable[[bytes, int], AppendDraft] = json_bodies.one_stream
         if body.is_msgpack:
             value_bytes_max = 3 * routes.limits.event_bytes_max if request.app.get(MSGPACK_VALUES) else 0

@@ -29,6 +29,7 @@ from allsource.config.admin_key import SIGNATURE_HEADER, fault_of
 from allsource.node.admission.accounts import Accounts
 from allsource.node.admission.authorization import MissingGrant, denied
 from allsource.node.admission.grants import Grant
+from allsource.node.admission.pipeline import Admission, PortService, UserAdmission
 from allsource.node.admission.users import WITH_CLIENT_SECRET, WITH_CLUSTER_SECRET, User, Users
 from allsource.node.admission.watcher import UsersWatcher
 from allsource.node.http.bodies import read_ahead
@@ -80,6 +81,12 @@ def caller_of(request: web.BaseRequest) -> Caller:
     """The caller of a request."""
     caller: Caller = request.get(_CALLER, _ANYBODY)
     return caller
+
+
+def admission_of(request: web.BaseRequest, admission: Admission, service: PortService) -> UserAdmission:
+    """What submits requests for the caller. The first product in `User-Agent` names its program."""
+    client = request.headers.get("User-Agent", "").partition(" ")[0]
+    return UserAdmission(admission, service, caller_of(request).user, request.remote or "", client)
 
 
 def administrator(

@@ -12,9 +12,8 @@ from msgspec import Meta
 
 from allsource.cluster.protocol.requests import PartitionPage, ReadPartition, until_of
 from allsource.cluster.protocol.subscriptions import read_of, span_of
-from allsource.node.admission.pipeline import UserAdmission
 from allsource.node.http import responses, shapes
-from allsource.node.http.callers import caller_of
+from allsource.node.http.callers import admission_of, caller_of
 from allsource.node.http.clock import advance_clock, clock_in
 from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.operations import NEEDS_LEADER, Operation, Parameter, Returns
@@ -116,7 +115,7 @@ class LogRoutes(ServiceRoutes):
         """A page is the beginning of an ordered subscription."""
         caller, selection = caller_of(request), selection._replace(ordered=True)
         self.admission.check(caller.user, read_of(selection.sources(self.partitions)[0], 1, selection, 1))
-        admission = UserAdmission(self.admission, self.service, caller.user, request.remote or "")
+        admission = admission_of(request, self.admission, self.service)
         feed = ServiceFeed(
             self.service, self.partitions, connection_context_of(request), admission, selection
         )

@@ -24,8 +24,8 @@ from allsource.cluster.protocol.requests import (
     TimersPage,
 )
 from allsource.config.schema import Limits
-from allsource.node.admission.pipeline import Admission, PortService, UserAdmission
-from allsource.node.http.callers import caller_of
+from allsource.node.admission.pipeline import Admission, PortService
+from allsource.node.http.callers import admission_of, caller_of
 from allsource.node.http.clock import advance_clock, clock_in
 from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.queries import Query
@@ -80,7 +80,7 @@ class ServiceRoutes:
             pending.reply(outcome)
 
         timeout_ms = within_ms or Query(request).timeout_ms(self.limits)
-        admission = UserAdmission(self.admission, self.service, caller.user, request.remote or "")
+        admission = admission_of(request, self.admission, self.service)
         await admission.submit(asked, timeout_ms, reply, check_again=caller.check_again)
         await pending.future
         if not isinstance(asked, AppendRequest):  # an append has taken effect, so report its outcome

@@ -50,15 +50,29 @@ class NativeHandler:
         owner: object = None if caller.user or member is None else getattr(member.submit, "__self__", None)
         service = owner if isinstance(owner, Service) else None
         now = 0 if service is None else service.now_us()
+        sampler = self._admission.sampler
         for request_id, timeout_ms, request in batch:
             left_ms = timeout_ms - waited_ms
             try:
+                sampled: Reply | None = None
+                if not forwarded:
+                    sampler.skips -= 1
+                    if sampler.skips < 0:
+                        sampled = self._sampled(caller, request_id, request)
                 if service is None or (type(request) is AppendRequest and system_stream_of(request)):
-                    self._admit(caller, partial(caller.reply, request_id), left_ms, request, forwarded)
+                    reply: Reply = partial(caller.reply, request_id) if sampled is None else sampled
+                    self._admit(caller, reply, left_ms, request, forwarded)
+                elif sampled is not None:
+                    service.accept(request, now, left_ms, False, sampled, 0, caller, False, "")
                 else:
                     service.accept(request, now, left_ms, forwarded, caller, request_id, caller, False, "")
             except Exception as error:
                 caller.reply(request_id, self._on_fault(error))
+
+    def _sampled(self, caller: RequestInbox, request_id: int, request: Request) -> Reply:
+        user = caller.user or WITH_CLIENT_SECRET.name
+        reply: Reply = partial(caller.reply, request_id)
+        return self._admission.sampler.sampled(user, caller.name, caller.host, request, reply)
 
     def _admit(
         self, caller: RequestInbox, reply: Reply, timeout_ms: int, request: Request, forwarded: bool

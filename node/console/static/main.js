@@ -14,10 +14,11 @@ import * as overview from "./views/overview.js";
 import { renderSignIn } from "./views/sign-in.js";
 import * as streams from "./views/streams.js";
 import * as timeline from "./views/timeline.js";
+import * as top from "./views/top.js";
 
 const RETRY_MS = 2000;
 const routesOf = (...views) => new Map(views.flatMap((view) => Object.entries(view.routes)));
-const CLUSTER_ROUTES = routesOf(overview, timeline, streams, events, groups, operations);
+const CLUSTER_ROUTES = routesOf(overview, timeline, top, streams, events, groups, operations);
 const DATABASE_ROUTES = routesOf(database, streams, events, groups, operations);
 
 const main = document.getElementById("main");

@@ -21,11 +21,10 @@ from allsource.client.consuming.waiting import Appended, Wait
 from allsource.client.errors import EventNotHandled, WaitTimeout
 from allsource.cluster.protocol.listing import MergedStreams
 from allsource.cluster.protocol.requests import AppendPart, AppendRequest, ListStreams, StreamsPage
-from allsource.node.admission.pipeline import UserAdmission
 from allsource.node.admission.users import User
 from allsource.node.http import schemas
 from allsource.node.http.bodies import read_bytes, read_object
-from allsource.node.http.callers import caller_of
+from allsource.node.http.callers import admission_of, caller_of
 from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.groups import shapes
 from allsource.node.http.groups.control import KeyedControl
@@ -400,7 +399,7 @@ class GroupRoutes(ServiceRoutes):
 
     def _store(self, request: web.Request, wait_ms: int = 0) -> ServiceStore:
         query, caller, context = Query(request), caller_of(request), connection_context_of(request)
-        admission = UserAdmission(self.admission, self.service, caller.user, request.remote or "")
+        admission = admission_of(request, self.admission, self.service)
         timeout_ms = query.timeout_ms(self.limits) + wait_ms
         return ServiceStore(caller, context, admission, self.partitions, timeout_ms, local=query.is_local())
 

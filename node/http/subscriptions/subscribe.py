@@ -10,10 +10,10 @@ from functools import partial
 from aiohttp import web
 
 from allsource.cluster.protocol.subscriptions import read_of
-from allsource.node.admission.pipeline import Admission, UserAdmission
+from allsource.node.admission.pipeline import Admission
 from allsource.node.admission.users import Users
 from allsource.node.http import schemas
-from allsource.node.http.callers import Caller, Callers, caller_of
+from allsource.node.http.callers import Caller, Callers, admission_of, caller_of
 from allsource.node.http.connection_context import ConnectionContext, connection_context_of
 from allsource.node.http.errors import error_body
 from allsource.node.http.operations import NEEDS_LEADER, Operation, Parameter, Returns
@@ -132,7 +132,7 @@ class Subscriptions:
         context, caller = connection_context_of(request), caller_of(request)
         selection = _selection_in(query)
         first, *_ = selection.sources(self._partitions)
-        user_admission = UserAdmission(self._admission, self._service, caller.user)
+        user_admission = admission_of(request, self._admission, self._service)
         self._admission.check(caller.user, read_of(first, 1, selection, PAGE_EVENTS))
         after = request.headers.get("Last-Event-ID") or query.text("after")
         feed = ServiceFeed(

@@ -66,7 +66,7 @@ async def test_the_status_and_the_metrics_name_each_once_and_no_check_fails(monk
     async with Cluster(3) as cluster:
         for node, far in (("n1", "n2"), ("n2", "n1")):
             trips = {far: 900_000, "n3": 100}
-            monkeypatch.setattr(cluster.members[node].activity, "_round_trips_us", trips.copy)
+            monkeypatch.setattr(cluster.members[node].activity, "round_trips_us", trips.copy)
 
         def slow() -> set[tuple]:
             for _ in range(100):

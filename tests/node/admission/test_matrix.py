@@ -45,7 +45,7 @@ OF_OPERATORS = (
         f"/v1/cluster/{change}"
         for change in ("apply", "remove", "replace", "cordon", "uncordon", "join", "found")
     ),
-    *("/v1/backup", "/v1/cut", "/v1/checkpoints", "/v1/scavenge", "/metrics"),
+    *("/v1/backup", "/v1/cut", "/v1/checkpoints", "/v1/scavenge", "/metrics", "/v1/cluster/top"),
 )
 """The prefixes of the paths that require the role `admin` or `ops`."""
 NEED_NODES = ("/v1/cluster/", "/v1/backup", "/v1/cut", "/v1/checkpoints", "/v1/scavenge")

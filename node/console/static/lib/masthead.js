@@ -14,6 +14,7 @@ const prefersDark = matchMedia("(prefers-color-scheme: dark)");
 const SECTIONS = [
   { label: "Overview", paths: ["/"] },
   { label: "Timeline", paths: ["/timeline"], needsNodes: true },
+  { label: "Top", paths: ["/top"], needsNodes: true, roles: ["ops", "admin"] },
   { label: "Streams", paths: ["/streams", "/stream", "/tag", "/partition", "/live"], roles: ["read", "append", "delete", "ops"] },
   { label: "Events", paths: ["/events", "/find", "/id", "/timers"], roles: ["read", "ops"] },
   { label: "Groups", paths: ["/groups", "/group"], roles: ["consume", "ops"] },

@@ -1,0 +1,155 @@
+"""`allsource top`: shows `GET /v1/cluster/top`, once or until Ctrl-C."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import time
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
+from http import HTTPStatus
+from typing import Any
+
+import click
+
+from allsource.cli.admin import AdminClient, AdminError
+from allsource.cli.loop import run_loop
+from allsource.cli.numbers import show_rate
+from allsource.cli.options import json_option
+from allsource.cli.output import echo, echo_json, plain_table
+from allsource.cli.targets import Target, target_options
+from allsource.storage.model.printable import printable
+
+REFRESH_S = 2.0
+_PEERS_SHOWN = 3
+_LISTS = {
+    "users": ("user",),
+    "clients": ("client", "address", "user"),
+    "streams": ("stream", "partition"),
+    "partitions": ("partition", "leader"),
+}
+_RATES = ("share", "req/s", "appended/s", "read/s", "KiB/s", "errors/s")
+_TIMES = {
+    "loop_delay_ms": "delay",
+    "sync_now_ms": "sync now",
+    "sync_p50_ms": "sync p50",
+    "sync_p99_ms": "sync p99",
+    "commit_p99_ms": "commit p99",
+}
+
+
+class _NoReport(click.ClickException):
+    """No node gave a report, but one may later."""
+
+
+@click.command()
+@target_options
+@json_option()
+@click.option("--once", is_flag=True, help="Print once, as in a pipe.")
+@click.option(
+    "--limit", type=click.IntRange(1, 100), default=5, show_default=True, metavar="N", help="Rows per list."
+)
+def top(target: Target, as_json: bool, once: bool, limit: int) -> None:
+    """Show who causes the load, and which node is slow.
+
+    It uses the HTTP API. In a terminal, it refreshes until Ctrl-C.
+    """
+
+    async def show() -> None:
+        addresses = deque(target.http_addresses or await _http_addresses(target))
+        async with AdminClient(target.web, target.timeout_s) as admin:
+            path = f"/v1/cluster/top?limit={limit}&timeout={round(1000 * target.timeout_s)}ms"
+            ask = partial(_ask, admin, addresses, path)
+            load = await ask()
+            if as_json:
+                echo_json(load)
+            elif once or not sys.stdout.isatty():
+                echo("\n".join(lines_of(load, limit)))
+            else:
+                await _refresh(load, ask, limit)
+
+    run_loop(show())
+
+
+async def _http_addresses(target: Target) -> list[str]:
+    async with target.connect() as client:
+        view = await client.cluster()
+    return [node["http_address"] for node in sorted(view["nodes"], key=lambda n: n["id"] != view["node"])]
+
+
+async def _ask(admin: AdminClient, addresses: deque[str], path: str) -> dict[str, Any]:
+    """The report of the first node that gives one. That node stays first in `addresses`."""
+    reasons = []
+    for address in list(addresses):
+        try:
+            return await admin.request_json("GET", address, path)
+        except AdminError as error:
+            if error.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
+                raise
+            is_old = error.status == HTTPStatus.NOT_FOUND
+            reasons.append(f"{address}: {'it runs a release before 0.10' if is_old else error.message}")
+        addresses.rotate(-1)
+    raise _NoReport(f"no node reports the load ({'; '.join(reasons)})")
+
+
+async def _refresh(load: dict[str, Any], ask: Callable[[], Awaitable[dict[str, Any]]], limit: int) -> None:
+    from rich.live import Live
+    from rich.text import Text
+
+    updated, failure = time.strftime("%X"), ""
+    with Live(auto_refresh=False, vertical_overflow="crop") as live:
+        while True:
+            for rows in range(limit, 0, -1):  # as many as fit
+                lines = [f"Updated at {updated}{failure}", *lines_of(load, rows)]
+                wrapped = Text("\n".join(lines)).wrap(live.console, live.console.width)
+                if len(wrapped) < live.console.height:
+                    break
+            live.update(Text("\n").join(wrapped), refresh=True)
+            await asyncio.sleep(REFRESH_S)
+            try:
+                load, updated, failure = await ask(), time.strftime("%X"), ""
+            except _NoReport as error:
+                failure = f". STALE: {printable(error.message)}"
+
+
+def lines_of(load: dict[str, Any], limit: int) -> Iterator[str]:
+    """A report as printable lines, with at most `limit` rows in each list."""
+    requests, appended, read, *_ = _rates(load["per_s"])
+    yield f"Last minute, per second: {requests} requests, {appended} events appended, {read} read"
+    yield from (f"* {printable(finding)}" for finding in load["findings"])
+    yield ""
+    yield from plain_table(
+        ("node", "loop", *_TIMES.values(), "round trips"), [*map(_node_row, load["nodes"])]
+    )
+    for name, fields in _LISTS.items():
+        rows = [
+            [f"{row['share']:.0%}", *_rates(row["per_s"]), *(_cell(row, field) for field in fields)]
+            for row in load[name][:limit]
+        ]
+        if rows:
+            yield ""
+            yield from plain_table((*_RATES, *fields), rows)
+
+
+def _cell(row: dict[str, Any], field: str) -> str:
+    return printable(str(row.get(field, "(needs the role admin)" if field == "stream" else ""))) or "-"
+
+
+def _rates(per_s: dict[str, float]) -> list[str]:
+    counts = per_s["requests"], per_s["events_appended"], per_s["events_read"]
+    return list(map(_number, (*counts, per_s["bytes"] / 1024, per_s["errors"])))
+
+
+def _node_row(node: dict[str, Any]) -> list[str]:
+    slowest = sorted(node["round_trips_ms"].items(), key=lambda trip: -trip[1])[:_PEERS_SHOWN]
+    return [
+        node["id"],
+        "-" if node["loop_load"] is None else f"{node['loop_load']:.0%}",
+        *("-" if node[field] is None else f"{_number(node[field])}ms" for field in _TIMES),
+        ", ".join(f"{peer} {_number(ms)}ms" for peer, ms in slowest) or "-",
+    ]
+
+
+def _number(value: float) -> str:
+    return show_rate(value) if value >= 10 else f"{round(value, 2):.2g}"

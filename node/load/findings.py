@@ -1,0 +1,69 @@
+"""States what stands out in a report, so that the command and the console say the same.
+
+The limits are lower than those of `activity.slowness`, because the reader is already looking for a cause.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from allsource.node.load.report import ClusterLoad, NodeLoad
+from allsource.storage.model.printable import printable
+
+_BUSY_LOOP = 0.8
+_LATE_LOOP_MS = 50
+_SLOW_SYNC_MS = 20
+_SLOW_LINK_MS = 50
+_WAITS_FOR_LOOP = 4
+"""A late event loop also sees late syncs and echoes, so this multiple of its delay is deducted."""
+_IDLE_WORK = 20
+"""Below this `LoadRates.work`, a large share means nothing."""
+_MOST = 0.5
+
+
+def findings_in(load: ClusterLoad) -> list[str]:
+    """The findings about the nodes, and then those about their callers."""
+    found = [finding for node in load.nodes for finding in _of_node(node)]
+    return list(map(printable, [*found, *_of_links(load.nodes), *_of_callers(load)]))
+
+
+def _of_node(node: NodeLoad) -> Iterator[str]:
+    if node.error:
+        yield f"{node.id} and its clients are not counted: {node.error}."
+    delay_ms, sync_ms = node.loop_delay_ms or 0, node.sync_now_ms or node.sync_p50_ms or 0
+    if sync_ms >= _SLOW_SYNC_MS + _WAITS_FOR_LOOP * delay_ms:
+        yield f"{node.id} has a slow disk: a sync takes {sync_ms:,.0f} ms."
+    if (node.loop_load or 0) >= _BUSY_LOOP:
+        yield f"{node.id} is busy: its event loop uses {node.loop_load:.0%} of a core."
+    elif delay_ms >= _LATE_LOOP_MS:
+        yield f"{node.id} pauses or lacks CPU time: its event loop runs {delay_ms:,.0f} ms late."
+
+
+def _of_links(nodes: list[NodeLoad]) -> Iterator[str]:
+    """Only the slowest link, because one distant node has a slow link to every other."""
+    delays = {node.id: node.loop_delay_ms or 0 for node in nodes}
+    slow = [
+        (ms, *sorted((node.id, peer)))
+        for node in nodes
+        for peer, ms in node.round_trips_ms.items()
+        if ms >= _SLOW_LINK_MS + _WAITS_FOR_LOOP * (delays[node.id] + delays.get(peer, 0))
+    ]
+    if slow:
+        ms, one, other = max(slow)
+        yield f"{one} and {other} have a slow link: a round trip takes {ms:,.0f} ms."
+
+
+def _of_callers(load: ClusterLoad) -> Iterator[str]:
+    if load.per_s.work < _IDLE_WORK:
+        return
+    for row in load.users:
+        if row.share > _MOST and not (row.user or "(").startswith("("):  # else it is not in the users file
+            yield f"User {row.user} causes {row.share:.0%} of the load."
+    for row in load.clients:
+        if row.share > _MOST:
+            who = f"Client {row.client} at {row.address}" if row.client else f"The address {row.address}"
+            yield f"{who} causes {row.share:.0%} of the load."
+    for row in load.streams:
+        if row.share > _MOST:
+            what = f"Stream {row.stream}" if row.stream else "One stream"
+            yield f"{what} in partition {row.partition} gets {row.share:.0%} of the load."
