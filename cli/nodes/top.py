@@ -22,6 +22,8 @@ from allsource.cli.targets import Target, target_options
 from allsource.storage.model.printable import printable
 
 REFRESH_S = 2.0
+_TIMEOUT_S_MAX = 60
+"""The longest timeout that the HTTP API accepts."""
 _PEERS_SHOWN = 3
 _LISTS = {
     "users": ("user",),
@@ -59,7 +61,8 @@ def top(target: Target, as_json: bool, once: bool, limit: int) -> None:
     async def show() -> None:
         addresses = deque(target.http_addresses or await _http_addresses(target))
         async with AdminClient(target.web, target.timeout_s) as admin:
-            path = f"/v1/cluster/top?limit={limit}&timeout={round(1000 * target.timeout_s)}ms"
+            timeout_ms = round(1000 * min(target.timeout_s, _TIMEOUT_S_MAX))
+            path = f"/v1/cluster/top?rows={limit}&timeout={timeout_ms}ms"
             ask = partial(_ask, admin, addresses, path)
             load = await ask()
             if as_json:
@@ -116,7 +119,7 @@ async def _refresh(load: dict[str, Any], ask: Callable[[], Awaitable[dict[str, A
 def lines_of(load: dict[str, Any], limit: int) -> Iterator[str]:
     """A report as printable lines, with at most `limit` rows in each list."""
     requests, appended, read, *_ = _rates(load["per_s"])
-    yield f"Last minute, per second: {requests} requests, {appended} events appended, {read} read"
+    yield f"Last minute: requests {requests}/s, events appended {appended}/s, events read {read}/s"
     yield from (f"* {printable(finding)}" for finding in load["findings"])
     yield ""
     yield from plain_table(

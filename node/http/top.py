@@ -31,7 +31,7 @@ from allsource.storage.model.errors import NoOwner
 _ROWS = 10
 _EFFORT = 64 << 10
 """The cost of a report in bytes parsed: one per loop iteration."""
-_OF_ONE_NODE = f"/v1/cluster/top?local=true&limit={ROWS_MAX}"
+_OF_ONE_NODE = f"/v1/cluster/top?local=true&rows={ROWS_MAX}"
 
 
 @dataclass
@@ -57,7 +57,7 @@ class TopRoutes:
         errors=(NoOwner,),
         parameters=(
             Parameter(
-                "limit",
+                "rows",
                 "query",
                 "The most rows in each list.",
                 {"type": "integer", "minimum": 1, "maximum": ROWS_MAX, "default": _ROWS},
@@ -75,7 +75,7 @@ class TopRoutes:
         query, caller = Query(request), caller_of(request)
         if not (caller.user.has("ops") or caller.user.has("admin")):
             raise denied(caller.user, MissingGrant("ops"))
-        limit, is_local = query.number("limit", _ROWS, ROWS_MAX), query.flag("local")
+        limit, is_local = query.number("rows", _ROWS, ROWS_MAX), query.flag("local")
         timeout_s = query.timeout_ms(self.limits) / 2000
         if (recorder := self.recorder) is None:
             raise NoOwner("this server does not record its load")

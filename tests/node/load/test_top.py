@@ -56,13 +56,11 @@ async def ask(nodes: Nodes, user: str, path: str, body: Any = None, node: str = 
 async def test_each_request_counts_once_and_only_an_admin_sees_its_stream(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    body, address = (
-        {"events": [{"type": "Booked", "data": {}}]},
-        f"127.0.0.1:{nodes.settings.nodes[0].port}",
-    )
+    body = {"events": [{"type": "Booked", "data": {}}]}
+    address = f"127.0.0.1:{nodes.settings.nodes[0].port}"
     for node in nodes.running:  # two of them forward it
         await ask(nodes, "shop", "/v1/streams/ledger-1/events", body, node)
-    await ask(nodes, "shop", "/v1/append/batch", {"appends": [{"stream": "ledger-1", **body}] * 2})
+    await ask(nodes, "shop", "/v1/append/batch", {"appends": [{"stream": "ledger-1", "append": body}] * 2})
     async with Client(address, secret=nodes.settings.client_secret, name="loader") as client:
         await client.append("ledger-1", [NewEvent.json("Booked", n) for n in range(10)])
     async with Client(address, secret=token_of("shop").text, name="report") as client:
@@ -71,7 +69,7 @@ async def test_each_request_counts_once_and_only_an_admin_sees_its_stream(
     monkeypatch.setenv("ALLSOURCE_SECRET", token_of("admin").text)
     monkeypatch.setattr("allsource.cli.nodes.top.run_loop", asyncio.run)  # signals need the main thread
     capsys.readouterr()
-    assert await asyncio.to_thread(run, ["top", "--node", address, "--json", "--timeout", "60"]) == 0
+    assert await asyncio.to_thread(run, ["top", "--node", address, "--json", "--timeout", "2m"]) == 0
     load = json.loads(capsys.readouterr().out)
     events = {
         row["client"]: (row["per_s"]["events_appended"], row["per_s"]["events_read"])
