@@ -18,7 +18,7 @@ from allsource.node.replica.last_backup import note_backup, stored_backup_us
 from allsource.node.replica.member import ServingNode
 from allsource.storage.interface import Storage
 from allsource.storage.model.arguments import NUMBER_MAX
-from allsource.storage.model.cleanup.backup_wait import UNDATED, BackupWait
+from allsource.storage.model.cleanup.backup_wait import LAST_BACKUP, LAST_COPY, UNDATED, BackupWait
 from allsource.storage.model.cleanup.scavenge import pending_barrier, progress_of, rewritten_as_of
 from allsource.storage.model.clock import AHEAD_MAX_US
 from allsource.storage.model.deletion.deletions import Deletion, record_in, record_of
@@ -202,10 +202,10 @@ class Backups:
                 if piece.timestamp_us in wait.period_us and wait.holds(command, state):
                     yield piece, command
 
-    async def completed(self, age_s: float) -> None:
+    async def completed(self, age_s: float, *, ends_wait: bool = True) -> None:
         """Remember a complete backup of the cluster as it was `age_s` ago."""
         if (member := self._member()) is not None:
-            member.scavenger.last_backup.record_backup(age_s)
+            member.scavenger.last_backup.record_backup(age_s, ends_wait=ends_wait)
         elif not stored_backup_us(self._storage):  # the peers will tell the time
             note_backup(self._storage, UNDATED, self._wall_us())
         await asyncio.to_thread(self._storage.sync_meta)
@@ -214,7 +214,6 @@ class Backups:
 def backup_age_s(storage: Storage, now_s: float) -> float:
     """The age of the newest backup that this node knows of; NaN if there is none, if it is undated, or
     if a clock that was ahead has dated it."""
-    backup_us = stored_backup_us(storage)
-    if not UNDATED < backup_us <= now_s * 1e6 + AHEAD_MAX_US:
-        return math.nan
-    return max(0.0, now_s - backup_us / 1e6)
+    stored = (stored_backup_us(storage, key) for key in (LAST_BACKUP, LAST_COPY))
+    dated = [at_us for at_us in stored if UNDATED < at_us <= now_s * 1e6 + AHEAD_MAX_US]
+    return max(0.0, now_s - max(dated) / 1e6) if dated else math.nan

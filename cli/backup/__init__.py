@@ -4,7 +4,9 @@
     stores            what a destination provides, and the one in a directory
     bucket            the destination in S3, with its archived objects and noncurrent versions
     s3_client         requests to S3: retries and error messages
-    archive           the backups at one destination: lists, verifies and prunes them
+    archive           the backups at one destination: lists, reads and prunes them
+    verifying         reads and checks every file of a backup
+    verdicts          what `verify` records in the destination: damaged files, and its time
     taking            takes a backup: begins and completes its manifest
     copying           copies the logs from the nodes, up to a consistent cut
     waiting           the age of the newest backup, and the deletions that wait for the next

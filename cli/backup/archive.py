@@ -1,4 +1,4 @@
-"""Lists, reads, verifies and prunes the backups at one destination.
+"""Lists, reads and prunes the backups at one destination.
 
 A backup is a *manifest* that lists *segments*: immutable files of log entries, which later backups share. A
 file is *archived* if S3 has moved it to cold storage, such as Glacier.
@@ -31,8 +31,10 @@ from allsource.cli.backup.manifest import (
     decode_segment,
     deleted_since,
     encode_manifest,
+    manifest_name,
 )
-from allsource.cli.backup.stores import S3, Archival, Archived, Directory, Refused, Retained, Store
+from allsource.cli.backup.stores import S3, Archival, Directory, Refused, Retained, Store
+from allsource.cli.backup.verdicts import Verdicts
 from allsource.storage.model.entry import Entry
 from allsource.storage.model.errors import Corrupt, InvalidRequest
 from allsource.storage.model.printable import pluralize
@@ -50,6 +52,8 @@ class Pruning(NamedTuple):
     unfinished: list[str]
     files: dict[str, int]
     """The segments, with their sizes."""
+    spared: list[str]
+    """The old backups that stay, because the newer ones are damaged."""
 
 
 class Remains(NamedTuple):
@@ -59,14 +63,6 @@ class Remains(NamedTuple):
     """Whether they may still hold events that a deletion record in one of them has deleted."""
     clean_before_us: int
     """They hold no data that was deleted before this time. 0 if there is no such time."""
-
-
-class Findings(NamedTuple):
-    """What `verify` has found in one backup."""
-
-    faults: list[str]
-    archived: list[str]
-    """The files that it could not read, and so has not verified."""
 
 
 def open_store(destination: str) -> Store:
@@ -126,7 +122,7 @@ class Archive:
 
     def manifest(self, backup_id: str, folder: str = BACKUPS) -> Manifest:
         """Read a manifest. Raises `Corrupt`."""
-        name = f"{folder}/{backup_id}.json"
+        name = manifest_name(backup_id, folder)
         return self._read(name, partial(decode_manifest, name))
 
     def _read(self, name: str, decode: Callable[[bytes], _T]) -> _T:
@@ -137,11 +133,11 @@ class Archive:
 
     def save(self, manifest: Manifest, folder: str) -> None:
         """Write a manifest."""
-        self.store.write(f"{folder}/{manifest.id}.json", encode_manifest(manifest))
+        self.store.write(manifest_name(manifest.id, folder), encode_manifest(manifest))
 
     def discard(self, backup_id: str, folder: str) -> None:
         """Remove a manifest."""
-        self.store.remove(f"{folder}/{backup_id}.json")
+        self.store.remove(manifest_name(backup_id, folder))
 
     # -- segments
 
@@ -164,53 +160,59 @@ class Archive:
         """By name, those of the segments that are in an archive storage class. This reads none of them."""
         return self.store.archived(SEGMENTS, {segment.name for segment in segments})
 
-    def verify(self, ids: Iterable[str], progress: Callable[[int, float], None]) -> dict[str, Findings]:
-        """Read everything that these backups need, and return the findings of each. `progress` receives the
-        number of positions in each segment, and the completed fraction."""
-        findings: dict[str, Findings] = {}
-        needed_by: dict[Segment, list[str]] = {}
-        for backup_id in ids:
-            findings[backup_id] = Findings(faults=[], archived=[])
-            try:
-                for segment in self.manifest(backup_id).segments():
-                    needed_by.setdefault(segment, []).append(backup_id)
-            except Corrupt as error:
-                findings[backup_id].faults.append(error.message)
-            except Archived:
-                findings[backup_id].archived.append(f"{BACKUPS}/{backup_id}.json")
-        for number, (segment, backups) in enumerate(needed_by.items(), 1):
-            try:
-                progress(sum(entry.count for entry in self.entries(segment)), number / len(needed_by))
-            except Corrupt as error:
-                for backup_id in backups:
-                    findings[backup_id].faults.append(error.message)
-            except Archived:
-                for backup_id in backups:
-                    findings[backup_id].archived.append(segment.name)
-        return findings
+    def damaged(self, manifest: Manifest) -> list[str]:
+        """Those of a backup's files that `verify` has found damaged. This reads none of them."""
+        return sorted(Verdicts(self.store).damaged & manifest.files())
 
     # -- pruning
 
     def plan_pruning(self, keep: int) -> Pruning:
         """Plan to remove all but the newest `keep` backups, and the unfinished ones before the newest.
-        Raises `Corrupt` if a kept backup lacks a file."""
+        The last intact backups stay too. Raises `Corrupt` if there is none, or a kept one lacks a file."""
         ids = self.complete()
         for backup_id in ids[-keep:]:
             advice = "nothing was removed. Take a backup with --full, and keep only that"
             self.check_present(self.manifest(backup_id).segments(), advice)
-        backups = ids[:-keep]
+        spared = self._last_intact_among(ids[:-keep])
+        backups = [backup_id for backup_id in ids[:-keep] if backup_id not in spared]
         unfinished = [backup_id for backup_id in self.ids(UNFINISHED) if backup_id <= ids[-1]]
-        return Pruning(backups, unfinished, self._unused(backups, unfinished))
+        return Pruning(backups, unfinished, self._unused(backups, unfinished), spared)
+
+    def _last_intact_among(self, old: Collection[str]) -> list[str]:
+        """Those of `old` that must stay: the newest backup without known damage and, if the rest of its
+        chain is damaged, the end of the newest intact chain."""
+        if not old or not (damaged := Verdicts(self.store).damaged):
+            return []
+        intact, damaged_chains = list[str](), set[str]()
+        for backup_id in reversed(self.ids()):
+            with suppress(Corrupt, FileNotFoundError):
+                manifest = self.manifest(backup_id)
+                is_chain_intact = manifest.chain not in damaged_chains
+                damaged_chains.add(manifest.chain)  # the search passes only the ends of damaged chains
+                if damaged.isdisjoint(manifest.files()) and (is_chain_intact or not intact):
+                    self.check_present(manifest.segments(), "it cannot be restored")
+                    intact.append(backup_id)
+                    if is_chain_intact:
+                        break
+        if not intact:
+            raise Corrupt(
+                f"every backup in {self.destination} is damaged; nothing was removed. Take a backup first"
+            )
+        return sorted(set(intact).intersection(old))
 
     def prune(self, plan: Pruning) -> Pruning:
         """Carry out a plan, and return what was removed."""
+        if self._last_intact_among(plan.backups):
+            raise Corrupt("`verify` has just found damage; nothing was removed. Run the command again")
         for folder, ids in ((BACKUPS, plan.backups), (UNFINISHED, plan.unfinished)):
             for backup_id in ids:
                 self.discard(backup_id, folder)
-        self._check_gone(BACKUPS, [f"{BACKUPS}/{backup_id}.json" for backup_id in plan.backups])
+        self._check_gone(BACKUPS, list(map(manifest_name, plan.backups)))
         files = self._unused(backups=(), unfinished=())
         self._remove_all([(name, "") for name in files], "file")
         self._check_gone(SEGMENTS, files)
+        verdicts = Verdicts(self.store)  # first, so that it has no record of a later backup
+        verdicts.keep_only(self._used(self.ids(UNFINISHED), without=()))
         return plan._replace(files=files)
 
     def _check_gone(self, folder: str, names: Collection[str]) -> None:
@@ -283,19 +285,24 @@ class Archive:
         """
         sizes = self.store.sizes(SEGMENTS)
         running = [backup_id for backup_id in self.ids(UNFINISHED) if backup_id not in unfinished]
-        used: set[str] = set()
-        for backup_id in running:
-            with suppress(FileNotFoundError):
-                used.update(segment.name for segment in self.manifest(backup_id, UNFINISHED).segments())
-        for backup_id in self.ids():
-            if backup_id not in backups:
-                with suppress(FileNotFoundError):  # withdrawn, because a later backup finished first
-                    used.update(segment.name for segment in self.manifest(backup_id).segments())
+        used = self._used(running, without=backups)
         return {
             name: size
             for name, size in sizes.items()
             if name not in used and (match := _SEGMENT.fullmatch(name)) and match[1] not in running
         }
+
+    def _used(self, running: Iterable[str], without: Collection[str]) -> set[str]:
+        """The files of these unfinished backups, and of the complete ones that are not in `without`."""
+        used: set[str] = set()
+        for backup_id in running:
+            with suppress(FileNotFoundError):
+                used |= self.manifest(backup_id, UNFINISHED).files()
+        for backup_id in self.ids():
+            if backup_id not in without:
+                with suppress(FileNotFoundError):  # withdrawn, because a later backup finished first
+                    used |= self.manifest(backup_id).files()
+        return used
 
 
 def describe_archived(files: Mapping[str, Archival]) -> str:

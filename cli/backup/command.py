@@ -12,10 +12,12 @@ from typing import Any, NamedTuple
 
 import click
 
-from allsource.cli.backup.archive import Archive, Findings, Pruning, Remains, describe_archived
+from allsource.cli.backup.archive import Archive, Pruning, Remains, describe_archived
 from allsource.cli.backup.manifest import BACKUPS, Manifest, deleted_since
 from allsource.cli.backup.stores import Archival, Archived, Retained
 from allsource.cli.backup.taking import take_backup
+from allsource.cli.backup.verdicts import Verdicts
+from allsource.cli.backup.verifying import Findings, Verification
 from allsource.cli.backup.waiting import Waiting, newest_backup_age, waiting_deletions
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.loop import run_loop
@@ -61,8 +63,13 @@ def backup() -> None:
     is_flag=True,
     help="Continue a chain that has files in an archive storage class, instead of beginning a new one.",
 )
+@click.option(
+    "--verify", "verifies", is_flag=True, help="Verify the backup, and replace a damaged chain at once."
+)
 @json_option()
-def create(target: Target, destination: str, full: bool, allow_archived: bool, as_json: bool) -> int:
+def create(
+    target: Target, destination: str, full: bool, allow_archived: bool, verifies: bool, as_json: bool
+) -> int:
     """Take a backup while the cluster serves.
 
     The backup is the cluster at one instant, with everything that was acknowledged before the command
@@ -74,9 +81,23 @@ def create(target: Target, destination: str, full: bool, allow_archived: bool, a
     scavenge --wait`, take a backup with --full, and then run `allsource backup prune`.
     """
     archive = Archive(destination)
-    with showing("copied", "positions") as line:
+    with showing("copied", "positions") as line, showing("verified", "positions") as verified:
+
+        def verifying(positions: int, share: float | None) -> None:
+            line.end()
+            if not verified.events:
+                verified.restart()
+            verified.passed(positions, share)
+
         taken = run_loop(
-            take_backup(target, archive, full=full, progress=line.passed, allow_archived=allow_archived)
+            take_backup(
+                target,
+                archive,
+                full=full,
+                progress=line.passed,
+                allow_archived=allow_archived,
+                verifying=verifying if verifies else None,
+            )
         )
     summary = _summary(taken.manifest)
     may_hold_deleted = deleted_since([taken.manifest]) is not None
@@ -172,13 +193,17 @@ def list_backups(destination: str, as_json: bool) -> int:
     archived = archive.archived(
         segment for manifest in manifests.values() for segment in manifest.segments()
     )
+    verdicts = Verdicts(archive.store)
     for summary in backups:
+        summary["verified"] = verdicts.verified(summary["id"])
         if manifest := manifests.get(summary["id"]):
             files = [archived[segment.name] for segment in manifest.segments() if segment.name in archived]
             summary["archived_files"] = len(files)
             # `readable_until` is set while the bucket has a temporary copy of an archived file.
             if summary["state"] == "complete" and not all(file.readable_until for file in files):
                 summary["state"] = "archived"
+            if verdicts.damaged & manifest.files():
+                summary["state"] = "damaged"
     _warn_of_archived("a backup", archived)
     if as_json:
         echo_json(
@@ -187,7 +212,7 @@ def list_backups(destination: str, as_json: bool) -> int:
     elif backups:
         echo_table(
             "",
-            ("backup", "state", "taken", "cluster", "chain", "positions", "MiB"),
+            ("backup", "state", "taken", "cluster", "chain", "positions", "MiB", "verified"),
             list(map(_row, backups)),
         )
     else:
@@ -202,13 +227,16 @@ def list_backups(destination: str, as_json: bool) -> int:
 def verify(destination: str, wanted: str | None, as_json: bool) -> int:
     """Read every file of the backups in DEST, and check it.
 
-    The exit status is 1 if a file is missing or damaged. Take a backup with --full then, because later
-    incremental backups would depend on that file. It is also 1 if a file is archived and cannot be read.
+    The exit status is 1 if a file is missing, damaged, or archived and unreadable. The result is recorded
+    in DEST, so that no later backup builds on a damaged file.
     """
     archive = Archive(destination)
     ids = archive.complete(wanted)
+    verification = Verification(archive, [wanted] if wanted else ids)
     with showing("verified", "positions") as line:
-        findings = archive.verify([wanted] if wanted else ids, line.passed)
+        for step in verification.steps():
+            line.passed(*step)
+    findings = verification.findings
     intact = [backup_id for backup_id, result in findings.items() if not (result.faults or result.archived)]
     # Warn if the newest intact backup was readable only through temporary copies of archived files.
     if intact:
@@ -220,7 +248,7 @@ def verify(destination: str, wanted: str | None, as_json: bool) -> int:
     is_intact = len(intact) == len(findings)
     if as_json:
         backups = [{"id": backup_id, **result._asdict()} for backup_id, result in findings.items()]
-        echo_json({"ok": is_intact, "backups": backups})
+        echo_json({"ok": is_intact, "recorded": verification.is_recorded, "backups": backups})
     else:
         for backup_id, backup_findings in findings.items():
             say(f"backup {backup_id} is {_verdict(backup_findings)}")
@@ -293,9 +321,11 @@ def prune(
     """
     archive = Archive(destination)
     plan = archive.plan_pruning(keep)
-    kept = map(archive.manifest, archive.complete()[-keep:])
+    kept = map(archive.manifest, [*plan.spared, *archive.complete()[-keep:]])
     archived = archive.archived(segment for manifest in kept for segment in manifest.segments())
     _warn_of_archived("a kept backup", archived)
+    if plan.spared:
+        note(f"warning: also keeping {' and '.join(plan.spared)}, because newer backups are damaged")
     outcome = _preview(archive, plan, purge_versions=purge_versions)
     removes_something = plan.backups or plan.unfinished or plan.files or outcome.purged
     if removes_something and not dry_run:
@@ -341,6 +371,7 @@ class _Pruned(NamedTuple):
         return {
             "backups": plan.backups,
             "unfinished": plan.unfinished,
+            "spared": plan.spared,
             "files": len(plan.files),
             "size_bytes": sum(plan.files.values()),
             "purged_versions": self.purged,
@@ -436,7 +467,8 @@ def _summary(manifest: Manifest) -> dict[str, Any]:
 
 def _row(summary: dict[str, Any]) -> list[str]:
     names = [summary.get(key) or "" for key in ("id", "state", "taken", "cluster", "chain")]
-    return [*names, f"{summary.get('positions', 0):,}", _mib(summary.get("size_bytes", 0))]
+    verified = f"{summary['verified'][:19]}Z" if summary["verified"] else "never"
+    return [*names, f"{summary.get('positions', 0):,}", _mib(summary.get("size_bytes", 0)), verified]
 
 
 def _mib(size: int) -> str:

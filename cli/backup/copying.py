@@ -27,6 +27,7 @@ from allsource.cli.backup.manifest import (
     SegmentEncoder,
     outline,
 )
+from allsource.cli.backup.waiting import Waiting, waiting_deletions
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.cut import find_cut
 from allsource.cli.output import note
@@ -70,6 +71,7 @@ class Nodes:
         self._learn(status)
 
     def _learn(self, status: ClusterStatus) -> None:
+        self._status = status
         self._addresses = {node.id: node.http_address for node in status.nodes}
 
     async def refresh(self) -> None:
@@ -106,10 +108,18 @@ class Nodes:
         except (msgspec.DecodeError, Corrupt) as error:
             raise _NodeFailed(f"{node} sent a damaged page of partition {partition}: {error}") from None
 
-    async def report(self, age_s: float) -> None:
-        """Tell the nodes that a backup is complete (rule 118). A failure is ignored."""
-        requests = [self._request(node, "/done", {"age_s": age_s}) for node in self._addresses]
-        await asyncio.gather(*requests, return_exceptions=True)
+    async def report(self, age_s: float, *, ends_wait: bool) -> None:
+        """Tell the nodes that a backup is complete (rule 118). One that accepts is enough."""
+        # A node of 0.9 rejects the field, and so does not end the wait either.
+        body = {"age_s": age_s} if ends_wait else {"age_s": age_s, "ends_wait": False}
+        requests = [self._request(node, "/done", body) for node in self._addresses]
+        results = await asyncio.gather(*requests, return_exceptions=True)
+        if all(isinstance(result, BaseException) for result in results):
+            note(f"warning: no node has recorded the time of this backup ({'; '.join(map(str, results))})")
+
+    async def waiting(self) -> Waiting:
+        """The deletions that wait for the next backup."""
+        return await waiting_deletions(self._target, self._status)
 
     async def _request(self, node: str, path: str, body: Mapping[str, object] | None = None) -> bytes:
         method = "GET" if body is None else "POST"

@@ -128,6 +128,10 @@ class Manifest(msgspec.Struct):
         """The segments of all partitions."""
         return [segment for log in self.logs for segment in log]
 
+    def files(self) -> set[str]:
+        """The names of the files that a restore needs."""
+        return {manifest_name(self.id), *(segment.name for segment in self.segments())}
+
     @property
     def events(self) -> int:
         """The number of positions in all partitions, including system records and deleted events."""
@@ -138,6 +142,11 @@ class Manifest(msgspec.Struct):
         return self.cluster_id == cluster_id and (
             self.founding_id == founding_id or not (self.founding_id and founding_id)
         )
+
+
+def manifest_name(backup_id: str, folder: str = BACKUPS) -> str:
+    """The name of a manifest's file."""
+    return f"{folder}/{backup_id}.json"
 
 
 def periods_in(log: Iterable[Segment]) -> set[PeriodAhead]:

@@ -11,8 +11,9 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
-from contextlib import AsyncExitStack, suppress
+from collections.abc import Callable, Iterator
+from contextlib import AsyncExitStack, contextmanager, suppress
+from functools import partial
 from typing import NamedTuple
 
 import aiohttp
@@ -21,8 +22,10 @@ import msgspec
 from allsource.cli.admin import AdminClient
 from allsource.cli.backup.archive import Archive, describe_archived, id_after
 from allsource.cli.backup.copying import TAKE_FULL, LogCopier, Nodes
-from allsource.cli.backup.manifest import BACKUPS, UNFINISHED, Manifest, Segment
+from allsource.cli.backup.manifest import BACKUPS, UNFINISHED, Manifest, Segment, manifest_name
 from allsource.cli.backup.stores import Archived
+from allsource.cli.backup.verdicts import Verdicts
+from allsource.cli.backup.verifying import Verification
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.output import note
 from allsource.cli.targets import Target
@@ -44,31 +47,89 @@ async def take_backup(
     full: bool,
     progress: Callable[[int, float | None], None],
     allow_archived: bool = False,
+    verifying: Callable[[int, float | None], None] | None = None,
 ) -> Taken:
     """Add a backup to the archive. `progress` receives the number of positions in each page, and the
-    completed fraction. Raises `AllsourceError` or `OSError`; what was copied by then is kept for the next
-    call."""
+    completed fraction. With `verifying`, which receives the same, the backup is also read back. Raises
+    `AllsourceError` or `OSError`; what was copied by then is kept for the next call."""
     async with AsyncExitStack() as stack:
-        try:
+        with _beginning(full=full):
             nodes, empty = await _connect(target, stack)
-            manifest, resumed_id = await asyncio.to_thread(
-                _begin, archive, empty, full=full, allow_archived=allow_archived
+            is_first = not await asyncio.to_thread(archive.ids)
+        copy = partial(_copy, nodes, archive, empty, progress, allow_archived=allow_archived)
+        taken, cut_at = await copy(full=full)
+        if fault := await _fault_in(archive, taken.manifest, verifying):
+            note(f"allsource: backup {taken.manifest.id} is damaged ({fault}), so a new chain begins")
+            taken, cut_at = await copy(full=True)
+            if fault := await _fault_in(archive, taken.manifest, verifying):
+                raise Corrupt(
+                    f"the new chain is damaged too ({fault}); check the storage of {archive.destination}"
+                )
+        # The report lets the nodes clear the deletions that wait for a backup (rule 117).
+        waiting = (await nodes.waiting()).describe() if is_first else ""
+        if waiting:
+            note(
+                f"allsource: the first backup in {archive.destination} may be a one-off copy, so the nodes"
+                f" keep the events of {waiting} for the next backup"
             )
-        except BaseException:
-            if full:
-                note("allsource: the full backup has not begun; repeat the command with --full")
-            raise
-        copier = LogCopier(nodes, archive, manifest, progress, full=full)
-        try:
-            cut_at = await copier.run()
-        except BaseException:
-            with suppress(OSError):
-                await copier.suspend()
-            raise
-        manifest = await asyncio.to_thread(_finish, archive, manifest, resumed_id)
-        # Tell the nodes the backup's age, so that they can clear the deletions that wait for it (rule 117).
-        await nodes.report(time.monotonic() - cut_at)
-        return Taken(manifest, copier.copied_bytes, resumed=resumed_id is not None)
+        await nodes.report(time.monotonic() - cut_at, ends_wait=not waiting)
+        return taken
+
+
+@contextmanager
+def _beginning(*, full: bool) -> Iterator[None]:
+    try:
+        yield
+    except BaseException:
+        if full:
+            note("allsource: the full backup has not begun; repeat the command with --full")
+        raise
+
+
+async def _copy(
+    nodes: Nodes,
+    archive: Archive,
+    empty: Manifest,
+    progress: Callable[[int, float | None], None],
+    *,
+    full: bool,
+    allow_archived: bool,
+) -> tuple[Taken, float]:
+    """Store one backup. Also returns the time of its cut, by `time.monotonic`."""
+    with _beginning(full=full):
+        manifest, resumed_id = await asyncio.to_thread(
+            _begin, archive, empty, full=full, allow_archived=allow_archived
+        )
+    copier = LogCopier(nodes, archive, manifest, progress, full=full)
+    try:
+        cut_at = await copier.run()
+    except BaseException:
+        with suppress(OSError):
+            await copier.suspend()
+        raise
+    manifest = await asyncio.to_thread(_finish, archive, manifest, resumed_id)
+    return Taken(manifest, copier.copied_bytes, resumed=resumed_id is not None), cut_at
+
+
+async def _fault_in(
+    archive: Archive, manifest: Manifest, verifying: Callable[[int, float | None], None] | None
+) -> str:
+    """Why a new backup cannot be restored, if that is known. `verify` may have run during the copy."""
+    if verifying is None:
+        damaged = await asyncio.to_thread(archive.damaged, manifest)
+        return _found_by_verify(damaged[0]) if damaged else ""
+    verification = await asyncio.to_thread(Verification, archive, [manifest.id])
+    steps = verification.steps()
+    while step := await asyncio.to_thread(next, steps, None):  # a signal waits for one step only
+        verifying(*step)
+    faults, archived = verification.findings[manifest.id]
+    if archived and not faults:
+        raise Archived(f"backup {manifest.id} cannot be verified: {archived[0]} is archived; {TAKE_FULL}")
+    return faults[0] if faults else ""
+
+
+def _found_by_verify(name: str) -> str:
+    return f"`verify` has found {name} damaged"
 
 
 async def _connect(target: Target, stack: AsyncExitStack) -> tuple[Nodes, Manifest]:
@@ -96,14 +157,16 @@ def _begin(
     archive: Archive, empty: Manifest, *, full: bool, allow_archived: bool
 ) -> tuple[Manifest, str | None]:
     """Store the unfinished manifest of a new backup. It builds on the newest backup, unless `full` is set
-    or that backup is in cold storage. Returns the manifest, and the id of the unfinished backup that it
-    resumes, if any."""
+    or that backup is damaged or in cold storage. Returns the manifest, and the id of the unfinished backup
+    that it resumes, if any."""
     _check_same_cluster(archive, empty, warns=True)
     while True:
         manifests = archive.history()  # complete and unfinished, oldest first
         newest_id, newest_folder = manifests[-1] if manifests else ("", "")
         backup_id = id_after(newest_id)
-        manifest = msgspec.structs.replace(empty, id=backup_id, chain=backup_id)
+        manifest = msgspec.structs.replace(
+            empty, id=backup_id, chain=backup_id, logs=[[] for _ in empty.logs]
+        )
         if full or not manifests:
             archive.save(manifest, UNFINISHED)
             return manifest, None
@@ -112,19 +175,18 @@ def _begin(
         except FileNotFoundError:  # another command has just completed or removed it
             continue
         except Corrupt as error:
-            raise Corrupt(f"{error.message}; {TAKE_FULL}") from None
+            if manifest_name(newest_id, newest_folder) not in Verdicts(archive.store).damaged:
+                raise Corrupt(f"{error.message}; {TAKE_FULL}") from None
+            note(f"allsource: {error.message}, so this backup begins a new chain")
+            full = True
+            continue
         except Archived:
             note("allsource: the manifest of the newest backup is archived, so this one begins a new chain")
             full = True
             continue
         if not base.is_of(manifest.cluster_id, manifest.founding_id):
             raise _another_cluster(archive, base)
-        archive.check_present(base.segments(), TAKE_FULL)
-        if not allow_archived and (archived := archive.archived(base.segments())):
-            note(
-                f"allsource: the newest backup needs {describe_archived(archived)}, so this one begins a"
-                " new chain; --allow-archived would continue the old one"
-            )
+        if not _can_continue(archive, base, allow_archived=allow_archived):
             full = True
             continue
         manifest.chain, manifest.logs = base.chain, base.logs
@@ -134,6 +196,21 @@ def _begin(
         if base.id in dict(archive.history()):
             return manifest, base.id if newest_folder == UNFINISHED else None
         archive.discard(backup_id, UNFINISHED)
+
+
+def _can_continue(archive: Archive, base: Manifest, *, allow_archived: bool) -> bool:
+    """Whether a backup can build on `base`; if not, say why. Raises `Corrupt` if a file has vanished."""
+    if damaged := archive.damaged(base):
+        note(f"allsource: {_found_by_verify(damaged[0])}, so this backup begins a new chain")
+        return False
+    archive.check_present(base.segments(), TAKE_FULL)
+    if not allow_archived and (archived := archive.archived(base.segments())):
+        note(
+            f"allsource: the newest backup needs {describe_archived(archived)}, so this one begins a"
+            " new chain; --allow-archived would continue the old one"
+        )
+        return False
+    return True
 
 
 def _finish(archive: Archive, manifest: Manifest, resumed_id: str | None) -> Manifest:

@@ -143,6 +143,7 @@ def test_the_cron_job_and_the_service_monitor_reach_a_secured_node(network: Netw
     volume = paths.pop("backups")
     mounts = {path: etc / folder for folder, path in paths.items()}
     assert network.start(Spec("job", env, mounts, volume, main["command"])).wait() == 0
+    assert any((network.directory / "volume-job/shop/verified").iterdir())
     run(*command, "backup", "verify", network.directory / "volume-job/shop")
 
 

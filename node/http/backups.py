@@ -53,6 +53,7 @@ class BackupDone(msgspec.Struct, forbid_unknown_fields=True):
     """A complete backup."""
 
     age_s: Annotated[float, msgspec.Meta(ge=0, le=1e9, description="The seconds since its cut.")]
+    ends_wait: Annotated[bool, msgspec.Meta(description="False: deletions wait for another backup.")] = True
 
 
 class WaitingDeletion(msgspec.Struct):
@@ -81,7 +82,7 @@ class BackupSource(Protocol):
 
     async def page(self, partition: int, first: int, last: int) -> LogPage: ...
 
-    async def completed(self, age_s: float) -> None: ...
+    async def completed(self, age_s: float, *, ends_wait: bool) -> None: ...
 
     async def waiting(self) -> WaitingDeletions: ...
 
@@ -154,10 +155,10 @@ class BackupRoutes:
         """Tell this node that a backup is complete. It tells its peers."""
         body = await read_body(request, _BODY_BYTES_MAX)
         user = self._administrator(request, body.data)
-        age_s = body.decoded(BackupDone).age_s
-        await self.backups.completed(age_s)
+        done = body.decoded(BackupDone)
+        await self.backups.completed(done.age_s, ends_wait=done.ends_wait)
         self.audit.acted(user.name, request.remote or "", "complete a backup", "done")
-        return respond(request, {"age_s": age_s})
+        return respond(request, {"age_s": done.age_s})
 
     @Operation(
         "GET /v1/backup/deletions",

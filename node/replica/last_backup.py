@@ -17,6 +17,7 @@ from allsource.config.schema import Settings
 from allsource.storage.interface import Storage
 from allsource.storage.model.cleanup.backup_wait import (
     LAST_BACKUP,
+    LAST_COPY,
     UNDATED,
     BackupWait,
     is_filling,
@@ -29,16 +30,16 @@ from allsource.storage.model.errors import AllsourceError, DiskFull
 _FILE_SIZES = ("rocksdb_sst_bytes", "rocksdb_blob_bytes")
 
 
-def stored_backup_us(storage: Storage) -> int:
+def stored_backup_us(storage: Storage, key: str = LAST_BACKUP) -> int:
     """The time of the newest backup that this node knows of; 0 if there is none."""
-    return int(storage.get_meta(LAST_BACKUP) or 0)
+    return int(storage.get_meta(key) or 0)
 
 
-def note_backup(storage: Storage, at_us: int, now_us: int) -> None:
+def note_backup(storage: Storage, at_us: int, now_us: int, key: str = LAST_BACKUP) -> None:
     """Stage the time of a backup, unless a newer one is known. Raises `Unavailable`."""
-    known_us = stored_backup_us(storage)
+    known_us = stored_backup_us(storage, key)
     if (newest_us := newest_backup(known_us, at_us, now_us)) != known_us:
-        storage.stage_meta({LAST_BACKUP: b"%d" % newest_us})
+        storage.stage_meta({key: b"%d" % newest_us})
 
 
 class LastBackup:
@@ -74,9 +75,12 @@ class LastBackup:
         with suppress(AllsourceError):  # the driver and the scrub report a failure of storage
             self._replica.backup_us = stored_backup_us(self._storage)
 
-    def record_backup(self, age_s: float) -> None:
+    def record_backup(self, age_s: float, *, ends_wait: bool) -> None:
         """Stage a backup of the cluster as it was `age_s` ago. Without a credible time it ends no wait."""
-        note_backup(self._storage, max(UNDATED, self._passed_us() - int(age_s * 1e6)), self.timestamp_us())
+        at_us, now_us = max(UNDATED, self._passed_us() - int(age_s * 1e6)), self.timestamp_us()
+        note_backup(self._storage, at_us if ends_wait else UNDATED, now_us)
+        if not ends_wait:
+            note_backup(self._storage, at_us, now_us, LAST_COPY)
 
     def record_heartbeat(self, beat: Heartbeat) -> None:
         """Learn from a peer's heartbeat. No sync is needed, because the peers repeat it after a crash."""

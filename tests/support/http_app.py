@@ -32,7 +32,7 @@ class StubBackups(StubCheckpoints):
     async def page(self, partition: int, first: int, last: int) -> LogPage:
         return LogPage([], 0, (), 0)
 
-    async def completed(self, age_s: float) -> None: ...
+    async def completed(self, age_s: float, *, ends_wait: bool) -> None: ...
 
     async def waiting(self) -> WaitingDeletions:
         return WaitingDeletions([], [], is_complete=True)

@@ -10,6 +10,8 @@ from allsource.storage.model.stream_names.snapshots import is_snapshot_stream
 
 LAST_BACKUP = "last-backup"
 """A key of `Storage.put_meta`: the instant of the newest complete backup, in microseconds since 1970."""
+LAST_COPY = "last-copy"
+"""The same for the newest backup that ended no wait. It counts only for the reported age."""
 UNDATED = 1
 """Stands in for the time of a backup if that is unknown. It still shows that the cluster takes backups."""
 _FREE_SPACE_FACTOR = 4

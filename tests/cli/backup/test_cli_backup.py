@@ -314,14 +314,14 @@ async def test_a_missing_file_is_found_by_every_command(site):
     await site.backup()
     path.unlink()
     files = site.files()
-    status, said = site.command("backup", "verify", site.dest)
-    assert (status, [len(one["faults"]) for one in said["backups"]]) == (1, [1, 1])
     for status, said in (site.restore(), site.command("backup", "prune", site.dest, "--yes")):
         assert (status, path.name in said) == (1, True)
     with pytest.raises(Corrupt):
         await site.backup()
     assert site.files() == files
     assert not (site.new.parent / "n1").exists()
+    status, said = site.command("backup", "verify", site.dest)
+    assert (status, [len(one["faults"]) for one in said["backups"]]) == (1, [1, 1])
 
 
 async def test_a_missing_manifest_does_not_silently_select_an_older_backup(site):

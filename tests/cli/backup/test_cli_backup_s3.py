@@ -139,6 +139,24 @@ def test_a_download_that_fails_its_checksum_is_repeated(s3, site):
     assert site.command("backup", "verify", DEST)[0] == 0
 
 
+def test_a_bucket_records_damage_if_it_can_but_not_a_failed_download(s3, site, chains):
+    key, verify = keys_of(chains.new)[0], ("backup", "verify", DEST)
+    s3.fail("GetObject", error(503, "SlowDown"), key=key)
+    assert (site.command(*verify)[0], states(site)) == (1, ["complete", "complete"])
+    s3.faults.clear()
+    s3.fail("PutObject", DENIED)
+    status, said = site.command(*verify)
+    assert (status, said["recorded"]) == (0, False)
+    s3.put(key, chains.files[key][::-1])
+    status, said = site.command(*verify)
+    assert (status, said["recorded"]) == (1, False)
+    s3.faults.clear()
+    s3.fail("DeleteObject", DENIED)
+    assert [site.command(*verify)[1]["recorded"] for _ in range(2)] == [True, True]
+    assert states(site) == ["complete", "damaged"]
+    assert site.command("backup", "prune", DEST, "--yes")[1]["spared"] == [chains.old.id]
+
+
 def test_a_restore_resumes_without_downloading_what_it_has_written(s3, site, chains):
     words, data = ("restore", DEST, "--into", site.new), site.new.parent / "n1"
     assert site.command(*words)[0] == 0

@@ -49,16 +49,19 @@ spec:
                 - --
                 - sh
                 - -c
-                - exec allsource backup create "$0" $([ $(date +%u) = "$1" ] && echo --full)
+                - exec allsource backup create{{ if dig "verify" true $backup }} --verify{{ end }} "$0" $([ $(date +%u) = "$1" ] && echo --full)
                 - {{ quote $backup.destination }}
                 - {{ dig "fullOnDay" 7 $backup | quote }}
               env:
                 - name: ALLSOURCE_CONFIG
                   value: /etc/allsource/config/allsource.yaml
-                {{- range $variable, $key := dict "ALLSOURCE_CLUSTER_SECRET" "secret" "ALLSOURCE__CLIENT_SECRET" "client-secret" }}
+                {{- range $variable, $key := dict "ALLSOURCE_CLUSTER_SECRET" "secret" "ALLSOURCE__CLIENT_SECRET" "client-secret" "ALLSOURCE__PREVIOUS_SECRET" "previous-secret" "ALLSOURCE__PREVIOUS_CLIENT_SECRET" "previous-client-secret" }}
                 - name: {{ $variable }}
                   valueFrom:
-                    secretKeyRef: {name: {{ include "allsource.secretName" $ | quote }}, key: {{ $key }}}
+                    secretKeyRef:
+                      name: {{ include "allsource.secretName" $ | quote }}
+                      key: {{ $key }}
+                      optional: {{ hasPrefix "previous" $key }}
                 {{- end }}
                 {{- with .Values.extraEnv }}
                 {{- toYaml . | nindent 16 }}

@@ -1,0 +1,97 @@
+"""Reads every file of some backups, and records the results in their destination (`verdicts`).
+
+Only a missing or corrupt file is damaged. Any other failure to read may pass, so it ends the verification.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from typing import NamedTuple
+
+from allsource.cli.backup.archive import Archive
+from allsource.cli.backup.manifest import Segment, manifest_name
+from allsource.cli.backup.stores import Archived
+from allsource.cli.backup.verdicts import Verdicts
+from allsource.cli.output import note
+from allsource.storage.model.errors import Corrupt
+
+
+class Findings(NamedTuple):
+    """What `verify` has found in one backup."""
+
+    faults: list[str]
+    archived: list[str]
+    """The files that it could not read, and so has not verified."""
+
+
+class Verification:
+    """One verification of these backups. It blocks, and raises `OSError`."""
+
+    def __init__(self, archive: Archive, ids: Iterable[str]) -> None:
+        self.findings = {backup_id: Findings(faults=[], archived=[]) for backup_id in ids}
+        """By id. A backup that `prune` removes meanwhile is dropped."""
+        self.is_recorded = True
+        """Whether the destination has accepted every result."""
+        self._archive = archive
+        self._verdicts = Verdicts(archive.store)
+
+    def steps(self) -> Iterator[tuple[int, float]]:
+        """Verify one segment in each step, and yield its number of positions and the completed fraction."""
+        begun_us = time.time_ns() // 1000
+        needed_by: dict[Segment, list[str]] = {}
+        for backup_id in list(self.findings):
+            with self._reading(manifest_name(backup_id), [backup_id]):
+                for segment in self._archive.manifest(backup_id).segments():
+                    needed_by.setdefault(segment, []).append(backup_id)
+        for number, (segment, backups) in enumerate(needed_by.items(), 1):
+            positions = 0
+            if self._findings_of(backups):
+                with self._reading(segment.name, backups):
+                    positions = sum(entry.count for entry in self._archive.entries(segment))
+            yield positions, number / len(needed_by)
+        if not self.findings:
+            raise OSError(
+                f"the backups in {self._archive.destination} were removed during the verification"
+            )
+        for backup_id, findings in self.findings.items():
+            # A time without the record of the damage would pass for an intact backup.
+            if self.is_recorded and not findings.archived:
+                with self._recording():
+                    self._verdicts.record_verification(backup_id, begun_us)
+
+    def _findings_of(self, backups: list[str]) -> list[Findings]:
+        return [self.findings[backup_id] for backup_id in backups if backup_id in self.findings]
+
+    @contextmanager
+    def _reading(self, name: str, backups: list[str]) -> Iterator[None]:
+        """Record the outcome of a read at once, so that it survives an interruption."""
+        fault = ""
+        try:
+            yield
+        except Archived:
+            for findings in self._findings_of(backups):
+                findings.archived.append(name)
+            return
+        except (Corrupt, FileNotFoundError) as error:
+            fault = error.message if isinstance(error, Corrupt) else f"{name} is missing"
+            for pruned in self.findings.keys() - self._archive.ids():  # a manifest goes before its files
+                del self.findings[pruned]
+            for findings in self._findings_of(backups):
+                findings.faults.append(fault)
+        if self._findings_of(backups):
+            with self._recording():
+                self._verdicts.record_file(name, fault)
+
+    @contextmanager
+    def _recording(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            if self.is_recorded:
+                note(
+                    f"warning: the result cannot be recorded in {self._archive.destination}, so other"
+                    f" commands will not know it ({error}). If a backup is damaged, take one with --full"
+                )
+            self.is_recorded = False
