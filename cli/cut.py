@@ -42,6 +42,8 @@ class _Reading(NamedTuple):
     """The address of each node that answered."""
     outdated: frozenset[str]
     leaders: dict[int, str]
+    failures: dict[str, str]
+    """By node, a sentence that says why it has reported nothing."""
 
 
 async def find_cut(
@@ -57,9 +59,7 @@ async def find_cut(
         # Appends are held only if that can succeed, and never for a node that does not answer.
         probe = await read(addresses, hold=False, wait_s=end - loop.time())
         if missing := [p for p in range(partitions) if p not in probe.indexes]:
-            failure = f"no leader of partition {ranges(missing)} responded"
-            if probe.outdated:
-                failure += f" (upgrade {', '.join(sorted(probe.outdated))} first)"
+            failure, reasons = f"no leader has confirmed partition {ranges(missing)}", probe.failures
         else:
             first = await read(probe.answered, hold=True)
             second = await read(first.answered, hold=False)
@@ -67,6 +67,9 @@ async def find_cut(
                 leaders = tuple(first.leaders[p] for p in range(partitions))
                 return CutSearch([first.indexes[p] for p in range(partitions)], "", probe.outdated, leaders)
             failure = "in every attempt, a leader changed or appends could not be paused"
+            reasons = first.failures | second.failures
+        if reasons:
+            failure += f" ({'; '.join(reasons[node] for node in sorted(reasons))})"
         attempts += 1
         is_hopeless = bool(missing) and (bool(probe.outdated) or not probe.answered)
         if is_hopeless or (attempts >= ATTEMPTS_MIN and loop.time() >= end):
@@ -85,7 +88,7 @@ async def _read(
 ) -> _Reading:
     """Ask every node. `wait_s`: the time for a request that may have to open its connection."""
     indexes: dict[int, int] = {}
-    answered, outdated, leaders = {}, set(), {}
+    answered, outdated, leaders, failures = {}, set(), {}, {}
 
     async def ask(node: str, address: str) -> None:
         try:
@@ -93,6 +96,11 @@ async def _read(
         except AdminError as error:  # its partitions have other leaders, or are reported as missing
             if error.status == HTTPStatus.NOT_FOUND:
                 outdated.add(node)
+                failures[node] = f"upgrade {node} first"
+            else:
+                failures[node] = (
+                    f"{node} {'refuses' if error.status else 'does not respond'}: {error.message}"
+                )
             return
         answered[node] = address
         for partition, index in enumerate(body["commit_indexes"]):
@@ -101,4 +109,4 @@ async def _read(
                 indexes[partition], leaders[partition] = index, node
 
     await ask_together(starmap(ask, addresses.items()), lambda: len(indexes) == partitions, _RESPONSE_S)
-    return _Reading(indexes, answered, frozenset(outdated), leaders)
+    return _Reading(indexes, answered, frozenset(outdated), leaders, failures)

@@ -30,7 +30,7 @@ from allsource.cli.output import note
 from allsource.cli.web import PLAIN, Web, web_of
 from allsource.client import Client, tls_context
 from allsource.client.arguments import database_of, seeds
-from allsource.client.client import without_maintenance
+from allsource.client.client import with_previous_secret, without_maintenance
 from allsource.config.load import ConfigFault, load_settings
 from allsource.config.schema import Settings
 from allsource.config.server import is_server_file
@@ -99,6 +99,8 @@ class Target:
     """The HTTP ports of those nodes that a config file lists."""
     cluster_name: str = ""
     """Empty without a config file."""
+    previous_secret: str = ""
+    """During a rotation, the client secret of the nodes that have not restarted yet."""
 
     @property
     def database(self) -> str:
@@ -122,13 +124,14 @@ class Target:
             return without_maintenance(
                 Client(self.database, timeout_s=self.timeout_s), only_reads=only_reads()
             )
-        return Client(
+        client = Client(
             self.addresses,
             secret=self.secret,
             cluster_id=self.cluster_id,
             timeout_s=self.timeout_s,
             tls=self.web.tls,
         )
+        return with_previous_secret(client, self.previous_secret)
 
 
 def connect(settings: Settings) -> Client:
@@ -301,6 +304,7 @@ def find_target(
         web,
         tuple(http[address] for address in nodes or http if address in http),
         known.cluster_name if known else "",
+        known.previous_secret if known and secret == known.secret else "",
     )
 
 
@@ -345,4 +349,5 @@ def _target_of(settings: Settings) -> Target:
         web=web_of(settings),
         http_addresses=http,
         cluster_name=settings.cluster_name,
+        previous_secret=settings.previous_client_secret,
     )

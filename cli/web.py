@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from allsource.client import tls_context
 from allsource.cluster.protocol.user_proof import read_access_token
-from allsource.config.admin_key import SIGNATURE_HEADER, signature
+from allsource.config.admin_key import SIGNATURE_HEADER, rejects_secret, signature
 from allsource.config.schema import Settings
 from allsource.config.values import file_of
 
@@ -29,6 +29,8 @@ class Web(NamedTuple):
     """The cluster secret, which signs each request (`config.admin_key`); empty if unknown."""
     token: str = ""
     """A bearer credential to use instead: an access token or the client secret."""
+    previous_secret: str = ""
+    """During a rotation, it stands in for `secret` at the nodes that have not restarted yet."""
 
     def with_credential(self, given: str) -> Web:
         """A copy that uses the given credential. An access token takes precedence over the cluster secret,
@@ -55,15 +57,31 @@ class Web(NamedTuple):
         return aiohttp.ClientSession(
             connector=connector(lambda: self.tls),
             headers={"Authorization": f"Bearer {self.token}"} if self.token else {},
-            middlewares=(self._sign,) if self.secret else (),
+            middlewares=(_Signer(self.secret, self.previous_secret),) if self.secret else (),
             timeout=timeout or aiohttp.ClientTimeout(),
         )
 
-    async def _sign(self, request: ClientRequest, send: ClientHandlerType) -> ClientResponse:
+
+class _Signer:
+    """A middleware that signs each request with the secret that its node knows."""
+
+    def __init__(self, *secrets: str) -> None:
+        self._secrets = [secret for secret in secrets if secret]
+        self._accepted: dict[str, str] = {}
+        """By address, the secret to try first. A node audits each rejection."""
+
+    async def __call__(self, request: ClientRequest, send: ClientHandlerType) -> ClientResponse:
+        address = request.url.raw_authority
+        for secret in sorted(self._secrets, key=lambda secret: secret != self._accepted.get(address)):
+            response = await self._send(secret, request, send)
+            if response.ok or not rejects_secret(response.status, await response.read()):
+                self._accepted[address] = secret
+                break
+        return response
+
+    async def _send(self, secret: str, request: ClientRequest, send: ClientHandlerType) -> ClientResponse:
         body = await request.body.as_bytes() if request.body else b""
-        request.headers[SIGNATURE_HEADER] = signature(
-            self.secret, request.method, request.url.raw_path_qs, body
-        )
+        request.headers[SIGNATURE_HEADER] = signature(secret, request.method, request.url.raw_path_qs, body)
         response = await send(request)
         if response.status in _REDIRECTS:  # following it would sign a request that the server chose
             from aiohttp import ClientConnectionError
@@ -105,7 +123,7 @@ async def ask_together(
 
 def web_of(settings: Settings) -> Web:
     """The HTTP settings for the cluster with this configuration."""
-    return Web(trust_of(settings), settings.secret)
+    return Web(trust_of(settings), settings.secret, previous_secret=settings.previous_secret)
 
 
 def trust_of(settings: Settings) -> ssl.SSLContext | None:

@@ -20,6 +20,8 @@ SIGNATURE_HEADER = "X-Allsource-Signature"
 CLOCK_SKEW_MAX_S = 300
 """The largest allowed difference between a request's time and the node's clock, in seconds."""
 
+_OTHER_KEY = "the signature was made with another key"
+"""Callers of every release recognize this text, so it must not change."""
 _LABEL = b"allsource admin key"
 _SIGNATURE = re.compile("([0-9]{1,12})-[0-9a-f]{64}")
 
@@ -43,7 +45,7 @@ def fault_of(given: str, secrets: Iterable[str], method: str, target: str, body:
     at_s = int(match[1])
     candidates = [signature(secret, method, target, body, at_s) for secret in secrets if secret]
     if not any(hmac.compare_digest(candidate, given) for candidate in candidates):
-        return "the signature was made with another key, or for another request"
+        return f"{_OTHER_KEY}, or for another request"
     off_s = round(time.time()) - at_s
     if abs(off_s) > CLOCK_SKEW_MAX_S:
         return (
@@ -52,6 +54,13 @@ def fault_of(given: str, secrets: Iterable[str], method: str, target: str, body:
             "set the clocks, then retry"
         )
     return None
+
+
+def rejects_secret(status: int, body: bytes) -> bool:
+    """Whether a response says that the node does not know the signing secret. The request then had no
+    effect, and can be repeated with the other secret of a rotation. The error code would not tell this
+    from a wrong clock."""
+    return status in (401, 403) and _OTHER_KEY.encode() in body
 
 
 def signed_headers(

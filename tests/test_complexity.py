@@ -24,7 +24,6 @@ EXCEPTIONS = {
     "cli/bench/command.py bench PLR0913": 13,
     "cli/bench/command.py bench PLR0917": 13,
     "cli/events/find.py find PLR0917": 12,
-    "cli/launch/layout.py _state C901": 13,
     "cli/deletion/retention.py set_ PLR0917": 9,
     "cli/nodes/status.py _show_status C901": 14,
     "cli/transfer/exporter/tail.py tail PLR0913": 13,

@@ -18,6 +18,7 @@ from typing import NamedTuple
 from allsource.cli.control.cluster import ClusterFault, ClusterProcess
 from allsource.cli.drill.checks import Fault, Log, compare
 from allsource.cli.web import trust_of
+from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.handshake import DiallerConfig
 from allsource.cluster.protocol.requests import PartitionPage, ReadPartition, Result
 from allsource.cluster.protocol.session import ClientSession, Established, Results
@@ -43,8 +44,12 @@ class DirectReader:
 
     async def __aenter__(self) -> DirectReader:
         self._reader, self._writer = await asyncio.open_connection(*self._address, ssl=self._tls)
-        while not any(isinstance(event, Established) for event in await self._exchange()):
-            pass
+        try:
+            while not any(isinstance(event, Established) for event in await self._exchange()):
+                pass
+        except BaseException:
+            self._writer.close()
+            raise
         return self
 
     async def __aexit__(
@@ -107,6 +112,21 @@ async def log_up_to(reader: DirectReader, partition: int, last: int, timeout_s: 
         await asyncio.sleep(_POLL_S)
 
 
+async def _open_reader(cluster: ClusterProcess, node: str, closing: AsyncExitStack) -> DirectReader:
+    settings = cluster.settings
+
+    async def open_with(secret: str) -> DirectReader:
+        reader = DirectReader(*cluster.address_of(node), secret, settings.cluster_id, trust_of(settings))
+        return await closing.enter_async_context(reader)
+
+    try:
+        return await open_with(settings.client_secret)
+    except ProtocolError as error:
+        if error.code != "wrong_secret" or not settings.previous_client_secret:
+            raise
+    return await open_with(settings.previous_client_secret)  # it has not restarted since a rotation began
+
+
 async def read_back(cluster: ClusterProcess, *, others_write: bool = False) -> ReadBackResult:
     """Read every partition linearizably and from each replica, and compare the results.
 
@@ -115,12 +135,8 @@ async def read_back(cluster: ClusterProcess, *, others_write: bool = False) -> R
     """
     readers = {}
     async with AsyncExitStack() as closing:
-        settings, tls = cluster.settings, trust_of(cluster.settings)
-        for node in map(settings.node, cluster.present):
-            reader = DirectReader(
-                *cluster.address_of(node.id), settings.client_secret, settings.cluster_id, tls
-            )
-            readers[node.id] = await closing.enter_async_context(reader)
+        for node in cluster.present:
+            readers[node] = await _open_reader(cluster, node, closing)
         logs: dict[int, Log] = {}
         faults: list[Fault] = []
         compared = 0

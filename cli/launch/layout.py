@@ -160,7 +160,7 @@ def _cells(overview: Overview, node: NodeSample) -> dict[str, StyledText]:
     }
 
 
-def _state(overview: Overview, node: NodeSample) -> StyledText:  # noqa: C901
+def _state(overview: Overview, node: NodeSample) -> StyledText:
     """A node's state in a word or two."""
     if node.status is not None:
         word = "ready" if node.is_ready else "running"
@@ -176,6 +176,12 @@ def _state(overview: Overview, node: NodeSample) -> StyledText:  # noqa: C901
         if (membership := overview.membership(node.id)) != "member":
             return StyledText(f"{word}, {membership or 'asks to join'}", DOUBT)
         return StyledText(word, GOOD if node.is_ready else DOUBT)
+    return _state_without_status(overview, node)
+
+
+def _state_without_status(overview: Overview, node: NodeSample) -> StyledText:
+    if node.refusal:
+        return StyledText(f"refuses: {node.refusal}", BAD)
     if node.state is ChildState.UNLAUNCHED:
         verdict = overview.verdict(node.id)
         return (

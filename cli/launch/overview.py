@@ -57,6 +57,8 @@ class NodeSample:
     disk_used: int | None = None
     disk_free: int | None = None
     data_dir: str = ""
+    refusal: str = ""
+    """The error code with which the node refuses to report its status."""
 
 
 @dataclass(frozen=True)

@@ -66,6 +66,8 @@ class Child:
     """The status reported by the node at this address, whoever started it; None without a response."""
     is_ready: bool = False
     """Whether that node reports that it is ready."""
+    refusal: str = ""
+    """The error code with which the node refuses to report its status."""
 
     @property
     def id(self) -> str:

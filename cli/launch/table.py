@@ -142,6 +142,7 @@ class Sampler:
             by_hand=child.is_by_hand,
             is_ready=child.is_ready,
             status=child.status,
+            refusal=child.refusal,
             given_up=child.is_given_up,
             exit_signal=max(0, -(child.exit_status or 0)),
             starts=child.starts,

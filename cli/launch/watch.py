@@ -4,7 +4,7 @@ Another process may respond at a child's address: one started by hand after our 
 another launch of the same file that already holds the ports. Its cluster status is valid, but it does not
 show that our child is healthy.
 
-A restarted node reads the config file again, so the polling follows that file's `tls` section.
+A restarted node reads the config file again, so the polling follows that file's secrets and `tls`.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from allsource.cli.control.status import ClusterStatus, founding_conflict, merge
 from allsource.cli.launch.lines import unlaunched
 from allsource.cli.launch.overview import ChildState, NodeSample
 from allsource.cli.launch.supervisor import Child, Display
-from allsource.cli.web import Web, trust_of
+from allsource.cli.web import Web, web_of
 from allsource.cluster.membership.status import NodeView
 from allsource.config.load import ConfigFault, load_unfinished
 from allsource.storage.model.errors import AllsourceError
@@ -31,7 +31,7 @@ _TIMEOUT_S = 2.0
 
 
 class _Session:
-    """An HTTP client that uses TLS whenever a command with the current config file would."""
+    """An HTTP client that uses the TLS settings and secrets of the current config file."""
 
     def __init__(self, web: Web, config: Path | None) -> None:
         self.admin = AdminClient(web, _TIMEOUT_S)
@@ -44,7 +44,9 @@ class _Session:
             return
         with suppress(OSError, ConfigFault, AllsourceError):
             if (text := self._config.read_bytes()) != self._text:
-                web = self.admin.web._replace(tls=trust_of(load_unfinished(self._config)))
+                web, known = web_of(load_unfinished(self._config)), self.admin.web
+                older = known.previous_secret if known.secret == web.secret else known.secret
+                web = web._replace(previous_secret=web.previous_secret or older)  # until the nodes restart
                 old, self.admin, self._text = self.admin, AdminClient(web, _TIMEOUT_S), text
                 await old.aclose()
 
@@ -102,7 +104,7 @@ class Unlaunched:
         return self._known
 
     async def _sample(self, member: NodeView, session: _Session) -> NodeSample:
-        ready, status = await _ask(member.id, member.http_address, session.admin)
+        ready, status, refusal = await _ask(member.id, member.http_address, session.admin)
         return NodeSample(
             member.id,
             member.address,
@@ -112,6 +114,7 @@ class Unlaunched:
             by_hand=True,
             is_ready=ready,
             status=status,
+            refusal=refusal,
         )
 
 
@@ -127,25 +130,29 @@ async def _poll(child: Child, session: _Session) -> None:
     starts = child.starts
     address = child.http_url.partition("://")[2]
     child.http_url = session.admin.web.url(address)
-    ready, status = await _ask(child.id, address, session.admin)
+    ready, status, refusal = await _ask(child.id, address, session.admin)
     if child.starts != starts or not starts:
         return  # the response may come from before a restart
     if status is not None and status.pid == child.node.pid and not child.is_up:
         ready, status = False, None  # it has ended since
+    child.refusal = refusal
     child.seen(is_ready=ready, status=status)
 
 
-async def _ask(node_id: str, address: str, admin: AdminClient) -> tuple[bool, ClusterStatus | None]:
-    """Return the readiness and status of the node at the address, if it is the expected node."""
+async def _ask(node_id: str, address: str, admin: AdminClient) -> tuple[bool, ClusterStatus | None, str]:
+    """Return the readiness and status of the node at the address, if it is the expected node, and the
+    error code if it refuses to give its status."""
     try:
         await admin.request("GET", address, "/health/ready")
         ready = True
     except AdminError as error:
         if not error.status:
-            return False, None
+            return False, None, ""
         ready = False
     try:
         status = ClusterStatus.read(await admin.request_json("GET", address, "/v1/cluster"))
-    except (AdminError, ValueError, KeyError, TypeError):  # the last three: not a node of ours
-        return False, None
-    return (ready, status) if status.node == node_id else (False, None)
+    except AdminError as error:
+        return False, None, error.code if error.status else ""
+    except (ValueError, KeyError, TypeError):  # not a node of ours
+        return False, None, ""
+    return (ready, status, "") if status.node == node_id else (False, None, "")

@@ -55,6 +55,8 @@ class ClusterApi:
         """By node, the newest log format that it reads, which tells its release."""
         self._is_silent = False
         """Whether no node responded to the latest query, not even with an error."""
+        self._is_refused = False
+        """Whether some node responded to it with an error."""
 
     async def __aenter__(self) -> ClusterApi:
         self._admin = AdminClient(self._web, FIRST_RESPONSE_S)
@@ -74,7 +76,7 @@ class ClusterApi:
             except Corrupt:  # another program at that port
                 continue
         if not maps:
-            raise NoResponse(self._no_response())
+            raise NoResponse(self.why_no_result())
         for reported in maps:
             _check_same(reported, self._settings)
         newest = max(maps, key=lambda cluster_map: cluster_map.version)
@@ -139,7 +141,7 @@ class ClusterApi:
                     rejection = rejection or error
                 else:
                     raise
-        raise rejection or click.ClickException(self._no_response())
+        raise rejection or click.ClickException(self.why_no_result())
 
     async def found(self, node: str, without: Sequence[str], replica_id: str = "") -> FounderStatus:
         """Have a node agree to found the cluster without some others; without its `replica_id`, only ask
@@ -148,12 +150,14 @@ class ClusterApi:
         status = await self._admin.request_json("POST", self._addresses[node], "/v1/cluster/found", request)
         return msgspec.convert(status, FounderStatus)
 
-    def _no_response(self) -> str:
+    def why_no_result(self) -> str:
+        """The message for a query that no node has served, with each node's reason."""
         tried = (
             f"{address} ({self._failures.get(address, 'not a node')})"
             for address in self._addresses.values()
         )
-        return f"no node of the cluster responds; tried {', '.join(tried)}"
+        outcome = "accepts the request" if self._is_refused else "responds"
+        return f"no node of the cluster {outcome}; tried {', '.join(tried)}"
 
     async def _ask_all(self, path: str) -> list[bytes]:
         """The response bodies of all nodes that respond successfully."""
@@ -161,6 +165,7 @@ class ClusterApi:
         addresses = list(self._addresses.values())
         bodies: dict[str, bytes] = {}
         self._failures, self._is_silent = dict.fromkeys(addresses, "no response in time"), True
+        self._is_refused = False
 
         async def ask(address: str) -> None:
             try:
@@ -170,6 +175,7 @@ class ClusterApi:
                     raise
                 self._failures[address] = error.message
                 self._is_silent &= not error.status
+                self._is_refused |= bool(error.status)
             else:
                 self._failures.pop(address, None)
                 self._is_silent = False

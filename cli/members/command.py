@@ -243,7 +243,7 @@ async def _status(settings: Settings, *, watching: bool, as_json: bool) -> Chang
         statuses = await api.statuses()
     now = progress(statuses)
     if now is None:
-        raise click.ClickException("the nodes of the cluster stopped responding")
+        raise click.ClickException(api.why_no_result())
     if as_json:
         echo_json(status_json(now))
     else:

@@ -25,7 +25,7 @@ from allsource.cluster.membership.cluster_map import ClusterMap
 from allsource.cluster.protocol.log_formats import FORMAT_HEADER
 from allsource.cluster.sockets.http import connector, first_result, why_no_response
 from allsource.cluster.transport.certificates import NodeCertificates
-from allsource.config.admin_key import signed_headers
+from allsource.config.admin_key import rejects_secret, signed_headers
 from allsource.storage.concurrency.event_loop import keep_running
 from allsource.storage.model.entry import FORMAT_WITH_ARCHIVES
 from allsource.storage.model.errors import Corrupt
@@ -52,15 +52,16 @@ class Joining:
         on_admitted: Callable[[ClusterMap], None],
         certificates: NodeCertificates | None = None,
         log_format: int = FORMAT_WITH_ARCHIVES,
+        previous_secret: str = "",
     ) -> None:
         """`addresses`: the HTTP addresses to ask, as `host:port`. `about`: the request's body.
         `on_admitted` receives the cluster map once this node has been added. `log_format` is the newest
-        that its store can hold."""
+        that its store can hold. `previous_secret` is for the members that reject `secret`."""
         self._log_format = log_format
         self._refusals: dict[str, str] = {}
         """By address: the last reason why the request failed."""
         self._addresses = list(addresses)
-        self._secret = secret
+        self._secrets = [secret, previous_secret] if previous_secret else [secret]
         self._body = msgspec.json.encode(dict(about))
         self._log = log
         self._on_admitted = on_admitted
@@ -90,19 +91,22 @@ class Joining:
                 await asyncio.sleep(PAUSE_S)
 
     async def _ask_one(self, session: aiohttp.ClientSession, address: str) -> ClusterMap | None:
-        headers = signed_headers(self._secret, "POST", JOIN_PATH, self._body)
-        headers[FORMAT_HEADER] = str(self._log_format)
         try:
-            async with session.post(
-                f"{self._scheme}://{address}{JOIN_PATH}",
-                data=self._body,
-                headers=headers,
-                ssl=self._trust() or True,
-            ) as response:
-                body = await _read_body(response.content)
-                if response.status == 200:
-                    return ClusterMap.decode(body)
-                self._refused(address, _message_in(body) or f"HTTP status {response.status}")
+            for secret in self._secrets:
+                headers = signed_headers(secret, "POST", JOIN_PATH, self._body)
+                headers[FORMAT_HEADER] = str(self._log_format)
+                async with session.post(
+                    f"{self._scheme}://{address}{JOIN_PATH}",
+                    data=self._body,
+                    headers=headers,
+                    ssl=self._trust() or True,
+                ) as response:
+                    body = await _read_body(response.content)
+                if not rejects_secret(response.status, body):
+                    break
+            if response.status == 200:
+                return ClusterMap.decode(body)
+            self._refused(address, _message_in(body) or f"HTTP status {response.status}")
         except (aiohttp.ClientError, OSError, Corrupt) as error:
             self._refused(address, why_no_response(error))
         return None

@@ -453,6 +453,12 @@ def without_maintenance(client: Client, *, only_reads: bool = False) -> Client:
     return client
 
 
+def with_previous_secret(client: Client, secret: str) -> Client:
+    """Make a client that is not open yet try this client secret at each node that rejects its own."""
+    client._config = replace(client._config, previous_secret=secret)
+    return client
+
+
 def unopened_copy(client: Client) -> Client:
     """A client with the same arguments and without maintenance, for another event loop."""
     other = copy(client)

@@ -10,9 +10,11 @@ import asyncio
 import random
 import ssl
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
 
 from allsource.client.cluster_map import Address
 from allsource.client.connection import AlreadyConnected, ConnectionObserver, NodeConnection
+from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.handshake import DiallerConfig
 from allsource.cluster.sockets.dialling import LIMIT_S, Dialling, DialOptions, reason_of
 from allsource.config.addresses import written_address
@@ -92,6 +94,7 @@ class _AddressDialler:
         self._loop = asyncio.get_running_loop()
         self._opened_at = 0.0
         self._closed = False
+        self._uses_previous_secret = False
         self._gone = asyncio.Event()
         self._connection: NodeConnection | None = None
         self.limit_s = dialler.dial_options.limit_s
@@ -113,10 +116,21 @@ class _AddressDialler:
             await self._gone.wait()
 
     def _make(self) -> NodeConnection:
-        return NodeConnection(self._dialler.config, self._dialler.listener, self)
+        config = self._dialler.config
+        if self._uses_previous_secret:
+            config = replace(config, secret=config.previous_secret)
+        return NodeConnection(config, self._dialler.listener, self)
 
     def _failed(self, why: Exception) -> None:
-        self._dialler.failed(self._address, why)
+        """During a rotation, a node has rejected the client only when it has rejected both secrets."""
+        has_another = bool(self._dialler.config.previous_secret) and not self._uses_previous_secret
+        self._uses_previous_secret = (
+            has_another and isinstance(why, ProtocolError) and why.code == "wrong_secret"
+        )
+        if self._uses_previous_secret:
+            self._dialling.dial_now()
+        else:
+            self._dialler.failed(self._address, why)
 
     # -- called by the connection
 
@@ -125,6 +139,7 @@ class _AddressDialler:
 
     def established(self, connection: NodeConnection) -> None:
         self._connection, self._opened_at = connection, self._loop.time()
+        self._uses_previous_secret = False  # the node may restart with the new secret
         self._dialling.established(connection)
 
     def ended(self, connection: NodeConnection, why: Exception) -> None:
