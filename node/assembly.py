@@ -253,6 +253,7 @@ class Parts:
             settings.secret,
             request,
             self._log,
+            previous_secret=settings.previous_secret,
             on_admitted=self._on_admitted,
             certificates=self._dials_with,
             log_format=self.storage.log_format_max,

@@ -122,6 +122,8 @@ class ClusterProcess:
         self._gone: set[str] = set()
         founding = founding_map(self.settings)
         self._map_version = founding.version
+        self._refusals: dict[str, str] = {}
+        """By node, its error for the latest request for its status."""
         self._replicas = tuple(founding.nodes_of(partition) for partition in range(founding.partitions))
         self.nodes: dict[str, ControlledNode] = nodes if nodes is not None else self._own_nodes()
         self._web = web_of(self.settings)
@@ -247,7 +249,11 @@ class ClusterProcess:
     async def status(self, node_id: str) -> ClusterStatus | None:
         """The cluster as this node sees it; None if it does not answer."""
         answer = await self.get(node_id, "/v1/cluster")
-        if answer is None or answer[0] != 200:
+        self._refusals.pop(node_id, None)
+        if answer is None:
+            return None
+        if answer[0] != 200:
+            self._refusals[node_id] = str(answer[1])
             return None
         status = ClusterStatus.read(answer[1])
         if status.map_version > self._map_version:
@@ -270,6 +276,7 @@ class ClusterProcess:
 
     def _last_words(self) -> str:
         tails = [(node_id, self.log(node_id).splitlines()[-3:]) for node_id in self.ids]
+        tails += [(node_id, [f"refuses: {error}"]) for node_id, error in self._refusals.items()]
         return "".join(f"\n  {node_id}: {line}" for node_id, lines in tails for line in lines)
 
     async def ready(self, *node_ids: str, timeout_s: float = READY_TIMEOUT_S) -> float:
