@@ -168,6 +168,8 @@ class Database:
 
     def blob_files(self) -> list[BlobFile]:
         """Oldest first. Only `events` has any."""
+        if self.events.property_int_value("rocksdb.num-blob-files") == 0:
+            return []  # the listing includes all tables, and holds the GIL
         listing = self.events.property_value("rocksdb.sstables") or ""
         files = sorted(tuple(map(int, fields)) for fields in _BLOB_FILE.findall(listing))
         return [BlobFile(self.path / f"{number:06}.blob", size, garbage) for number, size, garbage in files]

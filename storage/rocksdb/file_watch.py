@@ -20,6 +20,8 @@ from allsource.storage.rocksdb.database import Database
 from allsource.storage.rocksdb.wal import BLOCK_BYTES, FRAGMENT_HEADER_BYTES, log_files
 
 _APPEND_ONLY = re.compile(r"\d+\.log|MANIFEST-\d+")
+_DELETION = re.compile(rb'"table_file_deletion", "file_number": (\d+)}')
+_LOG_TAIL_BYTES = 1 << 20
 
 
 class _Seen(NamedTuple):
@@ -59,7 +61,8 @@ class FileWatch:
         seen = {path: now for path in paths if (now := _look_at(path)) is not None}
         tables = {name for name in names if name.endswith(".sst")}
         changed = [path for path, old in before.items() if not (path in seen and seen[path].continues(old))]
-        changed += [folder / name for name in sorted(tables_before - tables)]
+        if gone := tables_before - tables:
+            changed += [folder / name for name in sorted(gone - _reported_as_deleted(folder))]
         if not any(path.suffix == ".log" for path in seen) and not log_files(folder):
             changed.append(self._any_log)  # also one that was created after the previous call
         manifest = (folder / "CURRENT").read_text(errors="replace").strip()
@@ -95,6 +98,17 @@ class FileWatch:
         except Exception:  # rocksdict raises plain exceptions
             return False
         return True
+
+
+def _reported_as_deleted(folder: Path) -> set[str]:
+    """Tables that RocksDB has recently deleted itself, according to its LOG. Without this, `needed` would
+    list all tables after each compaction, which blocks the event loop of a large store."""
+    try:
+        with (folder / "LOG").open("rb") as file:
+            file.seek(max(0, file.seek(0, os.SEEK_END) - _LOG_TAIL_BYTES))
+            return {f"{int(number):06}.sst" for number in _DELETION.findall(file.read())}
+    except OSError:
+        return set()
 
 
 def _look_at(path: Path) -> _Seen | None:

@@ -49,6 +49,10 @@ TABLES_BETWEEN_MIN = 4
 """Two ranges with fewer tables between them are compacted as one. Under load, each compaction can rewrite
 the base level, which has about so many."""
 DELETION_WAIT_S = 30.0
+MANY_FILES = 2000
+_COUNTING_S = 10.0
+"""A listing of more files would block the event loop. So a purge first waits this long for a moment
+without a compaction, at which counting the tables is enough."""
 _POLL_S = 0.02
 _POLL_S_MAX = 0.5
 """The pause grows to this, because each poll may write RocksDB's options file."""
@@ -56,6 +60,7 @@ _JOB_BYTES_MIN = 32 << 20
 _BASE_LEVEL_BYTES = 256 << 20
 """What a compaction of level 0 rewrites besides level 0, whatever the limit on its size."""
 _LEVEL0_MIB = re.compile(r"^ +0 +\d+ +(\d+)", re.MULTILINE)
+_LEVEL_FILES = re.compile(r"^ +\d+ +(\d+)", re.MULTILINE)
 
 
 def worthwhile_files(files: Sequence[BlobFile], table_bytes: int) -> int:
@@ -114,7 +119,7 @@ class Purge:
         purged now."""
         self._check()
         database = self._database
-        stored = _table_bytes(database.events) + sum(file.size for file in database.blob_files())
+        stored = _table_bytes(database.events) + _property(database.events, "live-blob-file-size")
         frees_space = self._complete or removed_bytes >= max(REMOVED_BYTES_MIN, WORTHWHILE * stored)
         due = [
             role
@@ -237,9 +242,12 @@ class Purge:
     def _await_deletion(self, files: set[str]) -> None:
         """Wait until each file is deleted or live. The output of a running compaction becomes live."""
         database, end, pause_s = self._database, time.monotonic() + DELETION_WAIT_S, _POLL_S
+        if len(files) > MANY_FILES and self._await_only_live_tables():
+            files = {name for name in files if not name.endswith(".sst")}
         while True:
-            for family in (database.db, *database.families.values()):
-                files -= table_names(family)
+            if any(name.endswith(".sst") for name in files):
+                for family in (database.db, *database.families.values()):
+                    files -= table_names(family)
             files = self._not_empty(files - {file.path.name for file in database.blob_files()})
             if not files:
                 return
@@ -250,6 +258,21 @@ class Purge:
             database.delete_obsolete_files()
             time.sleep(pause_s)
             pause_s = min(2 * pause_s, _POLL_S_MAX)
+            self._check()
+
+    def _await_only_live_tables(self) -> bool:
+        """Whether, at some moment, the directory has no other tables than the live ones."""
+        database, end = self._database, time.monotonic() + _COUNTING_S
+        while True:
+            families = [database.db, *database.families.values()]
+            before = list(map(_version, families))
+            stored, live = len(self._names(".sst")), sum(map(_table_count, families))
+            if stored == live and before == list(map(_version, families)):
+                return True
+            if time.monotonic() > end:
+                return False
+            database.delete_obsolete_files()
+            time.sleep(_POLL_S_MAX)
             self._check()
 
     def _names(self, *suffixes: str) -> set[str]:
@@ -286,3 +309,12 @@ def _property(family: Rdict, name: str) -> int:
 
 def _table_bytes(family: Rdict) -> int:
     return _property(family, "live-sst-files-size")
+
+
+def _table_count(family: Rdict) -> int:
+    return sum(map(int, _LEVEL_FILES.findall(family.property_value("rocksdb.levelstats") or "")))
+
+
+def _version(family: Rdict) -> tuple[int, int]:
+    """A value that changes with the family's set of tables."""
+    return _property(family, "current-super-version-number"), _table_bytes(family)

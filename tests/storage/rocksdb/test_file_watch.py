@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.rocksdb import copy_while_open, open_rocks
+from tests.waiting import until
 
 
 def delete(path: Path) -> None:
@@ -89,3 +90,17 @@ def test_the_work_of_the_database_is_not_a_loss(tmp_path: Path) -> None:
             changed = watch.changed()
             assert watch.needed(changed) == []
             deleted |= {path.suffix for path in changed}
+
+
+async def test_a_compaction_causes_no_listing_of_all_tables(tmp_path: Path) -> None:
+    with closing(open_rocks(tmp_path / "n1")) as storage:
+        watch, folder = storage.watch_files(), tmp_path / "n1/db"
+        for value in (b"1", b"2"):
+            storage.put_meta({"key": value})
+            storage._database.meta.flush(wait=True)
+        watch.changed()
+        newest = max(folder.glob("*.sst"))
+        storage._database.meta.compact_range(None, None)
+        await until(lambda: f'"file_number": {int(newest.stem)}}}' in (folder / "LOG").read_text())
+        assert not newest.exists()
+        assert newest not in watch.changed()

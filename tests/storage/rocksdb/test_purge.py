@@ -78,7 +78,21 @@ def test_erased_data_leaves_the_log_the_tables_and_the_blob_files(writer, restar
     check_lookups(writer.storage)
 
 
-def test_a_purge_is_not_complete_while_an_iterator_keeps_an_old_file(writer, monkeypatch):
+def test_a_purge_of_a_large_store_counts_the_tables_that_it_does_not_merge(writer, monkeypatch):
+    monkeypatch.setattr(purge, "MANY_FILES", 0)
+    monkeypatch.setattr(purge, "table_names", lambda _: pytest.fail("a listing holds the GIL"))
+    samples = [append(writer, A, SMALL)]
+    writer.storage.purge()
+    writer.remove(deletions.deletion(A))
+    writer.scavenge(NEVER)
+    writer.storage.purge()
+    assert not found(writer, samples)
+
+
+@pytest.mark.parametrize("many_files", [0, purge.MANY_FILES])
+def test_a_purge_is_not_complete_while_an_iterator_keeps_an_old_file(writer, monkeypatch, many_files):
+    monkeypatch.setattr(purge, "MANY_FILES", many_files)
+    monkeypatch.setattr(purge, "_COUNTING_S", 0)
     samples = [append(writer, A, SMALL)]
     writer.storage.purge()
     cursor = writer.storage._database.events.iter()
