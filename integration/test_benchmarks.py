@@ -195,6 +195,15 @@ def test_read_models_are_measured_in_both_styles_and_stores(scratch):
 
 
 @pytest.mark.slow
+def test_the_maintenance_of_a_store_is_measured(scratch):
+    options = ("--events", "500", "--idle", "0.1")
+    (rows,) = tables(run(sys.executable, ROOT / "scripts/bench.py", "upkeep", *options))
+    assert all(float(row["CPU s"]) > 0 for row in rows[-4:])
+    assert rows[-1]["operation"] == "new replica"
+    assert (processes(scratch), list(scratch.iterdir())) == ([], [])
+
+
+@pytest.mark.slow
 def test_contexts_are_measured(scratch):
     options = ("--rounds", "1", "--appends", "64", "--python", sys.executable)
     table = run(sys.executable, ROOT / "scripts/bench.py", "contexts", *options)

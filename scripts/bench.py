@@ -33,6 +33,7 @@ NAMES = (
     "fairness",
     "processes",
     "sizing",
+    "upkeep",
     "embedded",
     "storage",
     "queue",

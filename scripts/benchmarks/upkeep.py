@@ -1,0 +1,225 @@
+"""Measures what the maintenance of a large store costs: CPU time, bytes written and elapsed time (Linux).
+
+One node holds `--events` labelled JSON events. Each stream has five appends of `--batch` events, and each
+customer ten streams. Every append has a log entry of its own, as on a node that is not saturated. The
+script writes these entries into the stopped node's files, which is far quicker. The scrub is off.
+
+A row counts all processes: the nodes, the command and its workers. The disk must hold the store four times.
+
+--filled   Keep the filled store in this directory, and reuse it. It must be on the file system of $TMPDIR.
+--idle     How many seconds to watch a retention policy that has nothing to delete.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import resource
+import shutil
+import sys
+import time
+import uuid
+from collections import defaultdict
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import asynccontextmanager, closing
+from pathlib import Path
+
+import yaml
+
+from allsource.cli.bench.events import Events
+from allsource.cli.control.cluster import ClusterProcess, write_config
+from allsource.cli.control.scratch import Scratch, copy_config
+from allsource.cli.output import echo, markdown_table, note
+from allsource.storage.files.directory import claim_existing
+from allsource.storage.model.chunks import pack_events
+from allsource.storage.model.entry import EVENTS, Append, LabelledPart, NewAppend, chunk_heads, make_entry
+from allsource.storage.model.log import PartitionWrite
+from allsource.storage.model.partition import partition_of
+from allsource.storage.rocksdb.storage import RocksStorage
+from scripts.benchmarks.shared import ONE_NODE, client_of, configure, running
+from scripts.benchmarks.sizing import table_bytes
+
+STREAM_APPENDS = 5
+CUSTOMER_STREAMS = 10
+_OPEN_STREAMS = 500
+"""So many streams take turns to append."""
+_WAIT_S = 3600
+
+
+def rounds_of_appends(streams: int, batch: int) -> Iterator[list[NewAppend]]:
+    """A customer's streams are spread over the whole history, and their names over the whole index."""
+    source, customers = Events(), max(1, streams // CUSTOMER_STREAMS)
+
+    def append(number: int, version: int) -> NewAppend:
+        events, labels = source.some(batch), (f"customer:{number % customers}",)
+        chunks, types = pack_events(events), tuple({event.type: None for event in events})
+        stream = f"order-{f'{number:010}'[::-1]}"
+        part = LabelledPart(stream, version, batch, events[0].id, 0, types, chunk_heads(chunks), labels)
+        return NewAppend(Append((part,)), tuple(chunk.data for chunk in chunks))
+
+    for first in range(0, streams, _OPEN_STREAMS):
+        for version in range(1, STREAM_APPENDS * batch + 1, batch):
+            yield [append(number, version) for number in range(first, min(streams, first + _OPEN_STREAMS))]
+
+
+def write_logs(data: Path, streams: int, batch: int) -> None:
+    with closing(RocksStorage(claim_existing(data))) as storage:
+        logs = [storage.load(partition) for partition in range(storage.partition_count)]
+        for appends in rounds_of_appends(streams, batch):
+            entries, now_us = defaultdict(list), time.time_ns() // 1000
+            for append in appends:
+                log = logs[partition_of(append.append.parts[0].stream, len(logs))]
+                entry = make_entry(
+                    partition=log.partition,
+                    index=log.last_index + 1,
+                    term=log.last_term,
+                    kind=EVENTS,
+                    first_position=log.next_position,
+                    timestamp_us=now_us,
+                    appends=[append],
+                )
+                log.append(entry)
+                entries[log.partition].append(entry)
+            storage.write(
+                [
+                    PartitionWrite(number, logs[number].hard._replace(commit=new[-1].index), entries=new)
+                    for number, new in entries.items()
+                ]
+            )
+        storage.sync()
+
+
+async def fill(config: Path, streams: int, batch: int) -> None:
+    async with running(config) as (cluster, client):
+        await client.append("first", Events().next(), labels=["first"])  # enables labels in the store
+        await cluster.stop()
+        write_logs(config.with_name("n1"), streams, batch)
+        await cluster.start_all()
+        await compacted(cluster)
+        await cluster.stop()
+
+
+def link_or_copy(source: str, target: str) -> None:
+    """RocksDB never changes a table or a blob file."""
+    (os.link if source.endswith((".sst", ".blob")) else shutil.copy2)(source, target)
+
+
+async def compacted(cluster: ClusterProcess) -> None:
+    async def is_idle() -> bool:
+        lines = []
+        for node_id in cluster.ids:
+            if cluster.nodes[node_id].running:
+                async with cluster.http.get(cluster.url(node_id, "/metrics")) as response:
+                    lines += (await response.text()).splitlines()
+        return not any(float(line.split()[-1]) for line in lines if "_running_" in line and line[0] != "#")
+
+    await cluster.until(is_idle, "the compactions to end", _WAIT_S)
+
+
+class Upkeep:
+    """The operations on one store, and the rows of their costs."""
+
+    def __init__(self, cluster: ClusterProcess, idle_s: float) -> None:
+        self.rows: list[list[str]] = []
+        self._cluster, self._idle_s = cluster, idle_s
+        self._directory = cluster.config.parent
+
+    def _used(self) -> tuple[float, float, float]:
+        """CPU seconds, MB written to disk, and the time."""
+        ended = resource.getrusage(resource.RUSAGE_CHILDREN)
+        cpu_s, written = ended.ru_utime + ended.ru_stime, 512 * ended.ru_oublock
+        for node in self._cluster.nodes.values():
+            if node.running:
+                cpu_s += node.cpu_seconds()
+                written += yaml.safe_load(Path(f"/proc/{node.pid}/io").read_text())["write_bytes"]
+        return cpu_s, written / 1e6, time.monotonic()
+
+    @asynccontextmanager
+    async def measuring(self, name: str) -> AsyncIterator[None]:
+        before = self._used()
+        yield
+        await compacted(self._cluster)
+        costs = [after - earlier for earlier, after in zip(before, self._used(), strict=True)]
+        self.rows.append([name, *(f"{cost:,.{int(cost < 10)}f}" for cost in costs)])
+        note(" | ".join(self.rows[-1]))
+
+    async def _command(self, line: str) -> None:
+        process = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-m", "allsource.cli", *line.split()),
+            cwd=self._directory,
+            env={**os.environ, "ALLSOURCE_CONFIG": str(self._cluster.config)},
+            stdin=asyncio.subprocess.DEVNULL,
+            stdout=asyncio.subprocess.PIPE,
+            stderr=asyncio.subprocess.STDOUT,
+        )
+        output, _ = await process.communicate()
+        if process.returncode:
+            raise RuntimeError(f"`allsource {line}` failed:\n{output.decode()[-2000:]}")
+
+    async def erase(self) -> None:
+        async with client_of(self._cluster) as client:
+            for customer, name in enumerate(("first erasure and scavenge", "another erasure and scavenge")):
+                async with self.measuring(name):
+                    if not (await client.erase_by_label([f"customer:{customer}"])).events:
+                        raise RuntimeError("the store has too few customers: raise --events")
+                    await self._command("scavenge --wait")
+
+    async def retention(self) -> None:
+        async with self.measuring("set a `max_age`"):
+            await self._command("retention set order- --max-age 3650d --yes")
+        async with self.measuring(f"the next {self._idle_s:g} s"):
+            await asyncio.sleep(self._idle_s)
+
+    async def backup(self) -> None:
+        async with self.measuring("full backup"):
+            await self._command("backup saved")
+        async with client_of(self._cluster) as client:
+            await client.append("first", Events().next())
+        async with self.measuring("incremental backup"):
+            await self._command("backup saved")
+        (restored := self._directory / "restored").mkdir()
+        configure(copy_config(ONE_NODE, restored), cluster_id=str(uuid.uuid4()))
+        async with self.measuring("restore"):
+            await self._command("restore saved --into restored/cluster.yaml")
+        shutil.rmtree(restored)
+        shutil.rmtree(self._directory / "saved")
+
+    async def replica(self) -> None:
+        cluster = self._cluster
+        (second := self._directory / "second").mkdir()
+        files = cluster.config, write_config(second, ["n2"])
+        nodes = [node for file in files for node in yaml.safe_load(file.read_text())["nodes"]]
+        configure(cluster.config, nodes=nodes, replication_factor=2)
+        cluster.read_again()
+        await self._command("cluster apply --yes --no-wait")
+        async with self.measuring("new replica"):
+            cluster.start("n2")
+            await self._command("cluster apply --yes")
+        note(f"the receiver's share: {cluster.nodes['n2'].cpu_seconds():.0f} CPU s")
+
+
+async def run(
+    events: int = 1_000_000,
+    batch: int = 1,
+    only: Sequence[str] = ("erase", "retention", "backup", "replica"),
+    filled: str = "",
+    idle: float = 60.0,
+) -> None:
+    streams = events // (STREAM_APPENDS * batch)
+    with Scratch(ONE_NODE, "upkeep") as scratch:
+        configure(scratch.config, storage={"scrub_bytes_per_s": 0})
+        data, kept = scratch.directory / "n1", Path(filled) / f"{events}-by-{batch}"
+        if filled and kept.exists():
+            shutil.copytree(kept, data, copy_function=link_or_copy)
+        else:
+            await fill(scratch.config, streams, batch)
+            if filled:
+                shutil.copytree(data, kept, copy_function=link_or_copy)
+        echo(f"{streams:,} streams, {table_bytes(data) / 1e6:,.0f} MB\n")
+        async with ClusterProcess(scratch.config, poll_s=0.2) as cluster:
+            upkeep = Upkeep(cluster, idle)
+            async with upkeep.measuring("start"):
+                await cluster.start_all()
+            for name in only:
+                await getattr(upkeep, name)()
+    echo(markdown_table(["operation", "CPU s", "MB written", "elapsed s"], upkeep.rows))
