@@ -21,6 +21,7 @@ from unittest.mock import patch
 
 import psycopg
 import pytest
+import yaml
 
 from allsource import Client, NewEvent, RetentionPolicy, open_repository
 from allsource.cli.app import run
@@ -29,6 +30,7 @@ from allsource.database.store import Store
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.appends.append import AppendPart, AppendRequest
 from allsource.storage.model.chunks import pack_events
+from allsource.storage.model.entry import decode_entry
 from allsource.storage.model.expected import ANY
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.stream_names import groups
@@ -57,6 +59,7 @@ COUNT_OF_ORDERS = RetentionPolicy("order-", max_count=1000)
 AGE_OF_ORDERS = RetentionPolicy("order-", max_age="3650d")
 
 EXCEPTIONS = {
+    "full backup": "Full copies",
     "retention of every order": "Streams under a policy",
     "status with retention of every order": "Streams under a policy",
     "retention after many failures": "Failures of a group",
@@ -342,13 +345,14 @@ class LogWork(dict):
                     is_list = isinstance(result, list) and method.__name__ != PAGED
                     work["rows"] += 1 + (len(result) if is_list else 0)
                 else:
-                    work["events"] += sum(entry.next_position - entry.first_position for entry in result)
+                    entries = map(decode_entry, result) if method.__name__ == "records" else result
+                    work["events"] += sum(entry.next_position - entry.first_position for entry in entries)
                 return result
 
             return call
 
         with pytest.MonkeyPatch.context() as patches:
-            for method in (*LOOKUPS, "entries", "entries_at"):
+            for method in (*LOOKUPS, "entries", "entries_at", "records"):
                 patches.setattr(self._class, method, counted(getattr(self._class, method)))
             yield
 
@@ -424,3 +428,45 @@ def test_a_larger_node(tmp_path, wait, monkeypatch):
     with_cache = RecentEntries.__init__  # a small store would fit into it
     monkeypatch.setattr(RecentEntries, "__init__", lambda self, log, *_: with_cache(self, log, 0))
     check(*(work_on_a_node(wait, size, tmp_path / "secret") for size in (SMALL, LARGE)))
+
+
+def config_of(node, folder):
+    """A backup needs the cluster secret."""
+    settings = node._node.parts._settings
+    keys = {
+        key: getattr(settings, key)
+        for key in ("cluster_name", "cluster_id", "secret", "client_secret", "partitions")
+    }
+    place = {key: getattr(settings.nodes[0], key) for key in ("id", "host", "port", "http_port")}
+    (folder / "node.yaml").write_text(yaml.safe_dump({**keys, "nodes": [place]}))
+    return str(folder / "node.yaml")
+
+
+def maintenance_of_a_node(wait, size, folder):
+    work, stack = LogWork(MemoryStorage), AsyncExitStack()
+    with MemoryNode(partitions=PARTITIONS) as node:
+        config = config_of(node, folder)
+        client = wait(stack.enter_async_context(node.client(timeout_s=DEADLINE_S)))
+
+        def count(name, line):
+            with work.of(name):
+                assert run([*line.split(), "--config", config]) == 0
+
+        try:
+            for first in range(0, size * STREAMS, 25):
+                wait(client.append_many([(order(n), paid(2), "any") for n in range(first, first + 25)]))
+            with work.of("first erasure"):
+                wait(client.erase(order(0)))
+                assert run(["scavenge", "--wait", "--config", config]) == 0
+            count("full backup", f"backup {folder}/{size}")
+            wait(add_readings(client))
+            count("incremental backup", f"backup {folder}/{size}")
+        finally:
+            wait(stack.aclose())
+    return work
+
+
+@pytest.mark.long
+def test_the_maintenance_of_a_larger_node(tmp_path, wait):
+    """`test_rounds.py` counts the work of a node's retention, and `test_purge.py` the files of a purge."""
+    check(*(maintenance_of_a_node(wait, size, tmp_path) for size in (SMALL, LARGE)), "full backup")
