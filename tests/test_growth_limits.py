@@ -453,8 +453,8 @@ def maintenance_of_a_node(wait, size, folder):
                 assert run([*line.split(), "--config", config]) == 0
 
         try:
-            for first in range(0, size * STREAMS, 25):
-                wait(client.append_many([(order(n), paid(2), "any") for n in range(first, first + 25)]))
+            for number in range(size * STREAMS // 4):
+                wait(client.append(order(25 * number), paid()))
             with work.of("first erasure"):
                 wait(client.erase(order(0)))
                 assert run(["scavenge", "--wait", "--config", config]) == 0
@@ -467,6 +467,8 @@ def maintenance_of_a_node(wait, size, folder):
 
 
 @pytest.mark.long
-def test_the_maintenance_of_a_larger_node(tmp_path, wait):
+def test_the_maintenance_of_a_larger_node(tmp_path, wait, monkeypatch):
     """`test_rounds.py` counts the work of a node's retention, and `test_purge.py` the files of a purge."""
+    # Pruning reads a short log whole, and both of these are short. It bisects a longer one.
+    monkeypatch.setattr("allsource.storage.model.cleanup.scavenge.STRETCH_MIN", 8)
     check(*(maintenance_of_a_node(wait, size, tmp_path) for size in (SMALL, LARGE)), "full backup")
