@@ -34,7 +34,7 @@ pytestmark = [
     pytest.mark.skipif(sys.platform != "linux", reason="the benchmarks need Linux"),
 ]
 
-PEERS = (sys.executable, ROOT / "scripts/bench_peers.py", "--rounds", "1")
+PEERS = (sys.executable, ROOT / "scripts/bench_peers.py", "--rounds", "1", "--warm-up", "1")
 WINDOW_S = "3"
 """For a rate that must not be zero. On a busy machine, one sync can take more than a second."""
 
@@ -70,6 +70,8 @@ def test_a_system_is_measured_and_published(name, scratch, tmp_path, monkeypatch
     monkeypatch.setenv("PATH", str(TOOLS / "bin"), prepend=os.pathsep)
     if name == "etcd" and not find_spec("aetcd"):
         pytest.skip("needs etcd and its client aetcd, which the lock file does not have")
+    if name.startswith("kafka") and "KAFKA_HOME" not in os.environ:
+        pytest.skip("needs Kafka: run scripts/peer-tools")
     system, page = system_of(name), tmp_path / "page.md"
     page.write_text("\n".join([*markers(BLOCK), ""]))
     keys = [key for key in WORKLOADS if (name, key) != ("nats", "failover")]  # its election takes seconds
@@ -179,8 +181,8 @@ def test_the_relay_of_an_outbox_is_measured(scratch):
 def test_a_database_is_measured_beside_a_node_and_the_library(scratch):
     options = ("--rounds", "1", "--seconds", "0.2", "--per-second", "20", "--idle", "0.2")
     output = run(sys.executable, ROOT / "scripts/bench.py", "database", *options)
-    commands, delivery, first, idle = tables(output)
-    assert [len(rows) for rows in (commands, delivery, first, idle)] == [3, 3, 1, 2]
+    commands, delivery, groups, first, idle = tables(output)
+    assert [len(rows) for rows in (commands, delivery, groups, first, idle)] == [3, 3, 2, 1, 2]
     assert all(float(row["p50 ms"].replace(",", "")) > 0 for row in delivery + first)
     assert all(int(row["connections"]) > 0 for row in idle)
     assert (processes(scratch), list(scratch.iterdir())) == ([], [])

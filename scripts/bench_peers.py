@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Compares allsource with Redis, PostgreSQL, NATS JetStream and etcd. See `--help`."""
+"""Compares allsource with Redis, PostgreSQL, NATS JetStream, etcd and Kafka. See `--help`."""
 
 import sys
 from pathlib import Path

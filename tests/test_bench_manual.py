@@ -19,6 +19,8 @@ from scripts.benchmarks.manual.blocks import block, markers, replace_block
 from scripts.benchmarks.manual.page import DETAILS, MACHINE, PAGE, Page
 from scripts.benchmarks.manual.sections import SECTIONS, Section
 from scripts.benchmarks.manual.tables import rows_of, tables
+from scripts.benchmarks.peers.report import Results, section
+from scripts.benchmarks.peers.workloads import WORKLOADS
 from scripts.benchmarks.shared import ROOT
 
 FACTS = {"commit": "abc", "processor": "Z80", "disk": "ext4; fdatasync of 4 KiB 1 ms"}
@@ -105,13 +107,28 @@ def test_each_benchmark_accepts_its_options(name, size, monkeypatch):
 
 def test_a_baseline_that_another_section_measures_is_shown_as_a_ratio():
     output = text_of(
-        ("workload", "client", "events/s", "of Python", "client's us/event", "nodes' us/event"),
-        ("one writer", "Python", "876", "1.00", "400.0", "1,000.0"),
-        ("one writer", "fetch", "383", "0.40", "600.0", "2,000.0"),
+        ("store", "appends", "per second", "of plain"),
+        ("allsource", "plain", "2,000", "1.00"),
+        ("other", "with a label", "800", "0.90"),
     )
-    assert [list(row.values()) for row in rows_of(views.typescript(output))] == [
-        ["one writer", "`fetch`", "0.40", "1.50", "2.00"]
+    assert [list(row.values()) for row in rows_of(views.conditions(output))] == [
+        ["other", "with a label", "0.90", "0.40"]
     ]
+
+
+def test_the_readme_keeps_the_weaker_systems_apart_and_qualifies_kafka():
+    def figures(*weaker: tuple[str, int]) -> str:
+        results = [
+            Results(name, "", {key: [rate] for key in WORKLOADS}, syncs_on_majority=rate == 1)
+            for name, rate in [("allsource", 1), ("Kafka", 1), *weaker]
+        ]
+        return readme.figures(with_blocks("peers", text=section(results, "run")))
+
+    kafka, redis = figures(("Kafka, no fsync", 9), ("Redis", 2), ("Redis, other", 3)).splitlines()[-2:]
+    assert "9, 9 and 9" in kafka
+    assert "3, 3 and 3" in redis
+    assert "understates" in kafka
+    assert "understates" in figures()
 
 
 class Manual:

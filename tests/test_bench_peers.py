@@ -16,7 +16,7 @@ from scripts.benchmarks.manual.tables import tables
 from scripts.benchmarks.peers import command, jetstream, report, workloads
 from scripts.benchmarks.peers.redis import Connection
 from scripts.benchmarks.peers.report import BLOCK, Results
-from scripts.benchmarks.peers.system import Conflict, System
+from scripts.benchmarks.peers.system import Conflict, System, WarmSystem
 from scripts.benchmarks.peers.workloads import WORKLOADS, WrongResult
 from scripts.benchmarks.shared import command_line
 
@@ -84,6 +84,15 @@ class LosesAtFailover(InMemory):
         self.streams["failover-7"].pop()
 
 
+class Warm(IgnoresVersions, WarmSystem):
+    checks_versions, caveat = False, "It checks nothing."
+
+    @classmethod
+    async def warm_up(cls, systems, directory, stack, seconds):
+        systems[0].starts.append(("warm-up", directory))
+        systems[0].description = f"Warmed for {seconds} s."
+
+
 @pytest.fixture(autouse=True)
 def no_waiting(monkeypatch):
     monkeypatch.setattr(workloads, "CATCH_UP_S", 0)
@@ -127,6 +136,23 @@ async def test_rounds_rotate_and_a_failure_is_reported_without_ending_the_run():
     assert report.section(results, "run").count("WrongResult") == 3
 
 
+async def test_warm_servers_start_last_and_once_and_lose_a_server_only_at_the_end():
+    starts = []
+    one, other, cold = Warm(starts), Warm(starts), InMemory(starts)
+    results = await command.compare([one, other, cold], ["scan", "failover"], 2, 0.01, 7)
+    assert [system for system, _ in starts] == [cold, cold, "warm-up", one, other, other, one, one]
+    assert not any(directory.exists() for _, directory in starts)
+    assert [list(map(len, each.figures.values())) for each in results] == [[2, 1], [2], [2, 2]]
+    assert results[0].description == "Warmed for 7 s."
+    assert report.tables(results).count(Warm.caveat) == report.chart(results).count(Warm.caveat) == 1
+
+
+async def test_a_failed_warm_up_keeps_the_figures_of_the_other_systems(monkeypatch):
+    monkeypatch.setattr(Warm, "warm_up", Mock(side_effect=OSError))
+    warm, cold = await command.compare([Warm(), InMemory()], ["scan"], 1, 0.01)
+    assert (warm.figures, len(warm.failures), list(cold.figures)) == ({}, 1, ["scan"])
+
+
 @pytest.mark.parametrize(
     ("reply", "confirmed"), [(b":1", True), (b":2", True), (b":0", False), (b"-ERR", False)]
 )
@@ -163,7 +189,7 @@ def test_the_first_table_has_only_the_systems_that_fsync_on_a_majority():
     first, second, _ = tables(report.section([weaker, *RESULTS], "run"))
     assert (list(first[0])[1:], list(second[0])[1:]) == (["ours", "A & B"], ["weaker"])
     others = [name for name, system in command.SYSTEMS.items() if not system.syncs_on_majority]
-    assert others == ["redis", "redis-multiplexed"]
+    assert others == ["kafka-no-fsync", "redis", "redis-multiplexed"]
 
 
 @pytest.mark.parametrize(("version", "syncs"), [((2, 9), False), ((2, 10), True), ((3, 0), True)])

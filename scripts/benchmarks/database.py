@@ -8,6 +8,7 @@ systems reverses from round to round. A run takes about six minutes.
 --idle        The seconds without events after which a worker is idle. It is then watched 8 times as long.
 --groups      The number of groups in the worker whose costs are measured.
 --statements  Also list the statements of the idle worker.
+--only        `rates` of commands and deliveries, the costs of many `groups`, or an `idle` worker.
 """
 
 from __future__ import annotations
@@ -188,6 +189,7 @@ async def run(
     idle: float = 6.0,
     statements: bool = False,
     groups: int = 12,
+    only: Sequence[str] = ("rates", "groups", "idle"),
 ) -> None:
     with PostgresServer(**DEFAULTS, shared_preload_libraries="pg_stat_statements") as server:
         async with (
@@ -200,7 +202,11 @@ async def run(
                     "one node": ClientSide(on_node, cluster.addresses[0], cluster.settings.client_secret),
                     "`eventsourcing`": library,
                 }
-                await compare(sides, rounds, seconds, per_second)
-            await many_groups(sides, groups, 2 * seconds, idle)
-            await first_events(sides["database"], 2 * rounds - 1, idle)
-        await idle_workers(server.dsn, idle, statements=statements)
+                if "rates" in only:
+                    await compare(sides, rounds, seconds, per_second)
+            if "groups" in only:
+                await many_groups(sides, groups, 2 * seconds, idle)
+            if "idle" in only:
+                await first_events(sides["database"], 2 * rounds - 1, idle)
+        if "idle" in only:
+            await idle_workers(server.dsn, idle, statements=statements)

@@ -7,6 +7,7 @@ node with RocksDB. The worker is another process. A run takes about four minutes
 --groups      The number of read models in the worker that starts, and then gets the loads.
 --per-second  The rates at which events are offered, at random times.
 --seconds     The length of each load.
+--only        The styles of read model.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from scripts.benchmarks.database_sides import DRAIN_S, until
 from scripts.benchmarks.shared import ONE_NODE, child, temporary, until_stopped
 from tests.storage.postgres_server import PostgresServer
 
-STYLES = ("`consumer`", "`read_model`")
+STYLES = ("consumer", "read_model")
 SCHEMA = "CREATE TABLE totals (name text, stream text, events bigint, PRIMARY KEY (name, stream))"
 COUNT = """
 INSERT INTO totals VALUES ($1, $2, 1) ON CONFLICT (name, stream) DO UPDATE SET events = totals.events + 1"""
@@ -57,7 +58,7 @@ def member(
             await count(event, connection)
 
     prefix = name.partition("-")[0]
-    if style == "`read_model`":
+    if style == "read_model":
         return client.read_model(name, table=table, prefix=prefix)(count)
     return client.consumer(name, table=table, prefix=prefix, total_concurrency=6)(transact)
 
@@ -148,6 +149,7 @@ async def run(
     groups: int = 12,
     per_second: Sequence[int] = (50, 150, 400),
     seconds: float = 3.0,
+    only: Sequence[str] = STYLES,
 ) -> None:
     rows = []
     with PostgresServer(**DEFAULTS) as server:
@@ -155,7 +157,7 @@ async def run(
             await pool.execute(SCHEMA)
         async with temporary(ONE_NODE, "rocksdb") as (cluster, _):
             on_node = cluster.addresses[0], cluster.settings.client_secret
-            for store, style in product(("database", "one node"), STYLES):
+            for store, style in product(("database", "one node"), only):
                 note(f"{store}, {style}")
                 cells = []
                 for is_rebuild in (True, False):
@@ -168,6 +170,6 @@ async def run(
                             cells.append(await each.rebuild(backlog))
                         else:
                             cells += await each.loads(groups, per_second, seconds)
-                rows.append((store, style, *cells))
+                rows.append((store, f"`{style}`", *cells))
     loads = [f"{what} at {rate}/s" for rate in per_second for what in ("handled/s", "p50 ms")]
     show(("store", "read model", "rebuild, events/s", f"start of {groups}, s", *loads), rows)

@@ -11,8 +11,7 @@ MIB = 1 << 20
 
 P99_MAX_S = 0.25
 """The writer's p99 latency beside the abuse. It is a time and no multiple of the latency alone, because it
-consists of time slices and undivided steps, which do not shrink with a quiet append
-(docs/performance.md)."""
+consists of time slices and undivided steps, which do not shrink with a quiet append."""
 LOG_BYTES_MAX = 1_000_000
 RSS_GROWTH_MAX = 192 * MIB
 """Allowed memory growth of a node in addition to `APPEND_BYTES`: RocksDB's block cache, which reads fill

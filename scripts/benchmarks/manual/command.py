@@ -7,7 +7,7 @@ chosen sections are removed first, so an interrupted run leaves no old figures. 
 lacks a program says so on the page, and makes the exit status 1.
 
 --only     Redo these sections. If the commit or the machine is not the page's, each section says so.
---long     More rounds and more data, which takes over an hour.
+--long     More rounds and more data.
 --quick    The smallest sizes, to check the commands. It writes to a copy, and accepts pure Python.
 --into     Write to copies of the pages and the README in this directory.
 --minutes  The time after which a command counts as failed. `--long` allows five times as much.
@@ -123,7 +123,7 @@ async def run(
     long: bool = False,
     quick: bool = False,
     into: str = "",
-    minutes: float = 9.0,
+    minutes: float = 15.0,
 ) -> int:
     if quick and long:
         raise SystemExit("--quick and --long exclude each other")

@@ -62,12 +62,27 @@ def _peers(page: str) -> str:
     return f"{markdown(rows)}\n\nWith one writer, {who} ahead of allsource."
 
 
-def _redis(page: str) -> str:
-    rows = {row.pop("workload"): row for row in tables(block(page, "peers"))[1]}
+def _best_weaker(page: str, system: str) -> str:
+    """The best rates of a system's variants in the table of weaker guarantees."""
+    rows = {row["workload"]: row for row in tables(block(page, "peers"))[1]}
     batches, many, one = (
-        shown(max(number(cell) for cell in rows[workload].values())) for workload in _WORKLOADS
+        shown(max(number(cell) for name, cell in rows[workload].items() if name.startswith(system)))
+        for workload in _WORKLOADS
     )
-    rates = f"{batches}, {many} and {one}"
+    return f"{batches}, {many} and {one}"
+
+
+def _kafka(page: str) -> str:
+    line = ""
+    with suppress(LookupError, ValueError):
+        line = f" Without fsync, its default, it reaches {_best_weaker(page, 'Kafka')}."
+    if not line and "Kafka" not in rows_of(block(page, "peers"))[0]:
+        raise LookupError("Kafka")
+    return f"- Kafka checks no versions, and this setup understates it.{line}"
+
+
+def _redis(page: str) -> str:
+    rates = _best_weaker(page, "Redis")
     return f"- Redis, which waits for no replica's fsync, reaches at best {rates} in those rows."
 
 
@@ -113,6 +128,6 @@ def _recorded(page: str, *parts: Callable[[str], str]) -> Iterator[str]:
 
 def figures(page: str) -> str:
     """The README's block. It leaves out what the page has no figure for."""
-    lines = "\n".join(_recorded(page, _redis, _lists, _in_memory, _replay, _growth))
+    lines = "\n".join(_recorded(page, _kafka, _redis, _lists, _in_memory, _replay, _growth))
     results = "\n\n".join([*_recorded(page, _peers), lines]).strip()
     return "\n\n".join([*_recorded(page, _machine), results]) if results else "Not measured."

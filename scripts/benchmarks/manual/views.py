@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import re
-from statistics import median
 from typing import Any
 
 from scripts.benchmarks.manual.tables import Row, markdown, number, ratio, rounded, rows_of, shown
@@ -27,7 +26,6 @@ THREE_NODES = {
     "scan": "a scan of all partitions",
 }
 COMPILED = ("1-writer", "64-writers", "event-batches")
-SLOWEST = 10
 _STORES = {
     "memory": "embedded, in memory",
     "rocksdb": "embedded, with fsync",
@@ -78,21 +76,6 @@ def embedded(output: str) -> str:
         return {"workload": workload, "allsource, events/s": rate, **ratios}
 
     return markdown(map(cells, rows_of(output)))
-
-
-def processes(output: str) -> str:
-    rows = rows_of(output)
-    return markdown(
-        {
-            "replicas": many["machines"],
-            "processes": f"{many['processes']} against {few['processes']}",
-            "ratio of the rates": many["ratio"],
-            "ratio of the nodes' CPU per event": many["ratio 2"],
-            "cores used by the client": many["client's cores"],
-            "cores used by idle nodes": f"{many['idle cores']} against {few['idle cores']}",
-        }
-        for few, many in zip(rows[::2], rows[1::2], strict=True)
-    )
 
 
 def three_nodes(output: str) -> str:
@@ -147,37 +130,6 @@ def subscriptions(output: str) -> str:
     )
 
 
-ordering = subscriptions
-
-
-def typescript(output: str) -> str:
-    rows = rows_of(output)
-    python = {row["workload"]: row for row in rows if row["client"] == "Python"}
-
-    def cpu(row: Row, whose: str) -> str:
-        return ratio(*(number(one[f"{whose} us/event"]) for one in (row, python[row["workload"]])))
-
-    return markdown(
-        {
-            "workload": row["workload"],
-            "with": f"`{row['client']}`",
-            "rate": row["of Python"],
-            "client's CPU per event": cpu(row, "client's"),
-            "nodes' CPU per event": cpu(row, "nodes'"),
-        }
-        for row in rows
-        if row["client"] != "Python"
-    )
-
-
-def find(output: str) -> str:
-    def cells(row: Row) -> Row:
-        (_, search), *times, _ = row.items()
-        return {"search": search} | {f"{number(size):,.0f} events stored": f"{ms} ms" for size, ms in times}
-
-    return markdown(map(cells, rows_of(output)))
-
-
 def conditions(output: str) -> str:
     rows = rows_of(output)
     return markdown(
@@ -190,91 +142,4 @@ def conditions(output: str) -> str:
             else ratio(number(row["per second"]), number(rows[0]["per second"])),
         }
         for row in rows[1:]
-    )
-
-
-def commands(output: str) -> str:
-    return markdown(
-        {name: row[name] for name in ("callers", "streams", "command")}
-        | {"rate, relative to short streams by hand": row["of by hand"]}
-        for row in rows_of(output)
-        if row["command"] != "by hand"
-    )
-
-
-def timers(output: str) -> str:
-    *memory, failover = rows_of(output)
-    _, without, with_timers, _ = failover
-    relative = ratio(number(failover[with_timers]), number(failover[without]))
-    rows = [{"memory": row[""], without: row[without], with_timers: row[with_timers]} for row in memory]
-    return f"{markdown(rows)}\n\nWith the timers, a failover takes {relative} times as long as without."
-
-
-def joining(output: str) -> str:
-    rows = rows_of(output)
-    return markdown(
-        {
-            "phase": row["while"],
-            **{
-                f"{p}, relative to usual": ratio(number(row[p]), number(rows[0][p])) for p in ("p50", "p99")
-            },
-            "longest append": f"{row['longest']} ms",
-        }
-        for row in rows
-    )
-
-
-def retention(output: str) -> str:
-    columns = ("turnover", "written MiB", "live MiB", "peak MiB", "peak / live", "memory MiB", "restart s")
-    return markdown({name: row[name] for name in columns} for row in rows_of(output))
-
-
-def scavenging(output: str) -> str:
-    shares = [1 - float(row["cost"].rstrip("%")) / 100 for row in rows_of(output)]
-    figures = {"median": median(shares), "lowest round": min(shares), "highest round": max(shares)}
-    return markdown([{"": "rate while scavenging"} | {name: f"{one:.2f}" for name, one in figures.items()}])
-
-
-def tls(output: str) -> str:
-    *rows, connecting = rows_of(output)
-    _, plain, *variants = connecting
-    ratios = markdown(
-        {"relative to plain TCP": row[""].removeprefix("ms, ").removeprefix("us of ")}
-        | {name: _bracketed(row[name]) for name in variants}
-        for row in rows
-    )
-    times = {name: _figure(number(connecting[name]), "ms") for name in (plain, *variants)}
-    return f"{ratios}\n\n{markdown([{'': 'time to connect'} | times])}"
-
-
-def stalls(output: str) -> str:
-    rows = sorted(rows_of(output), key=lambda row: -number(row["ms of CPU time"]))
-    heading = f"the slowest of {len(rows)} requests"
-    return markdown(
-        {heading: row["request"], "CPU time": f"{row['ms of CPU time']} ms"} for row in rows[:SLOWEST]
-    )
-
-
-def fairness(output: str) -> str:
-    return markdown(
-        {
-            "flood of": row["flood of"],
-            "light user's": row["light user's"],
-            "p50, relative to idle": row["ratio"],
-            "p99, relative to idle": row["ratio 2"],
-            "p99 in the flood": f"{row['beside 2']} ms",
-        }
-        for row in rows_of(output)
-    )
-
-
-def postgres(output: str) -> str:
-    return markdown(
-        {
-            "call, and its events": row["call"].removeprefix("repository: "),
-            "repository": _figure(number(row["us"]) / 1000, "ms"),
-            "bare `asyncpg`": _figure(number(row["bare us"]) / 1000, "ms"),
-        }
-        for row in rows_of(output)
-        if row["call"].startswith("repository: ")
     )

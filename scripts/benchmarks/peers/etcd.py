@@ -10,6 +10,7 @@ from typing import Any
 
 from allsource.cli.control.ports import LOOPBACK, free_ports
 from scripts.benchmarks.peers.system import (
+    PEER_TOOLS,
     SERVERS,
     Conflict,
     Servers,
@@ -33,7 +34,7 @@ class Etcd(System):
     name = "etcd"
 
     def __init__(self) -> None:
-        self._program = find_program("etcd", "apt install etcd-server")
+        self._program = find_program("etcd", PEER_TOOLS)
         require_library("aetcd", "aetcd")
         major, minor = version_of(self._program)
         self.description = (

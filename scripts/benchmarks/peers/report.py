@@ -43,10 +43,15 @@ class Results:
     """For each workload, the figure of each round."""
     failures: list[str] = field(default_factory=list)
     syncs_on_majority: bool = True
+    caveat: str = ""
 
 
 def _measured(results: Sequence[Results]) -> list[str]:
     return [key for key in WORKLOADS if any(key in one.figures for one in results)]
+
+
+def _caveats(results: Sequence[Results]) -> list[str]:
+    return list(dict.fromkeys(one.caveat for one in results if one.caveat))
 
 
 def table(results: Sequence[Results]) -> str:
@@ -73,7 +78,8 @@ def tables(results: Sequence[Results]) -> str:
         MAJORITY: [one for one in results if one.syncs_on_majority],
         WEAKER: [one for one in results if not one.syncs_on_majority],
     }
-    return "\n\n".join(f"{title}\n\n{table(group)}" for title, group in groups.items() if group)
+    parts = [f"{title}\n\n{table(group)}" for title, group in groups.items() if group]
+    return "\n\n".join([*parts, *_caveats(results)])
 
 
 def section(results: Sequence[Results], command: str) -> str:
@@ -95,8 +101,8 @@ def chart(results: Sequence[Results]) -> str:
     """A panel of bars for each workload, in two columns. Each panel has its own linear scale from zero."""
     keys, panel_height = _measured(results), _ROW_HEIGHT * (len(results) + 2)
     width = _MARGIN + 2 * _PANEL_WIDTH
-    has_footnote = not all(one.syncs_on_majority for one in results)
-    height = _MARGIN + panel_height * math.ceil(len(keys) / 2) + _ROW_HEIGHT * has_footnote
+    footnotes = ([] if all(one.syncs_on_majority for one in results) else [_FOOTNOTE]) + _caveats(results)
+    height = _MARGIN + panel_height * math.ceil(len(keys) / 2) + _ROW_HEIGHT * len(footnotes)
     lines = [
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}"'
         f' viewBox="0 0 {width} {height}" role="img">',
@@ -107,8 +113,9 @@ def chart(results: Sequence[Results]) -> str:
     for number, key in enumerate(keys):
         x, y = _MARGIN + number % 2 * _PANEL_WIDTH, _MARGIN + number // 2 * panel_height
         lines += [f'<g transform="translate({x} {y})">', *_panel(key, results), "</g>"]
-    if has_footnote:
-        lines.append(f'<text class="unit" x="{_MARGIN}" y="{height - _MARGIN}">{_FOOTNOTE}</text>')
+    for row, footnote in enumerate(reversed(footnotes)):
+        y = height - _MARGIN - row * _ROW_HEIGHT
+        lines.append(f'<text class="unit" x="{_MARGIN}" y="{y}">{escape(footnote)}</text>')
     return "\n".join([*lines, "</svg>", ""])
 
 

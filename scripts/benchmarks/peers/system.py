@@ -14,13 +14,14 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Self, TypeVar
 
 from allsource.cli.control.cluster import READY_TIMEOUT_S
 from allsource.cli.control.processes import NodeProcess
 
 SERVERS = 3
 WORKERS_MAX = 1024
+PEER_TOOLS = "run `scripts/peer-tools DIRECTORY`, and source its env.sh"
 
 _T = TypeVar("_T")
 
@@ -46,6 +47,9 @@ class System(ABC):
     """How many times the usual duration its batches are measured, so that several of them finish."""
     syncs_on_majority = True
     """Whether an acknowledgement waits for an fsync on a majority of the servers."""
+    checks_versions = True
+    caveat = ""
+    """What a reader must know beside its figures, as one line of plain text."""
 
     @abstractmethod
     def __init__(self) -> None:
@@ -54,6 +58,9 @@ class System(ABC):
     @abstractmethod
     async def start(self, directory: Path, stack: AsyncExitStack) -> None:
         """Start the servers with their data in `directory`, and connect. Leaving `stack` stops them."""
+
+    def prepare_for(self, writers: int) -> None:  # noqa: B027
+        """Choose the client for single appends by this many writers, if there is a choice."""
 
     @abstractmethod
     async def append(self, worker: int, stream: str, version: int, kind: str, data: bytes) -> int:
@@ -88,6 +95,18 @@ class System(ABC):
     async def kill_leader(self) -> None:
         """Send SIGKILL to a server that leads."""
         raise NotImplementedError
+
+
+class WarmSystem(System):
+    """A system whose servers need minutes to reach their speed, so all rounds and variants share them.
+    `start` only gives it empty data."""
+
+    @classmethod
+    @abstractmethod
+    async def warm_up(
+        cls, systems: Sequence[Self], directory: Path, stack: AsyncExitStack, seconds: float
+    ) -> None:
+        """Start the servers of these variants, and load them for about `seconds`."""
 
 
 def require_library(module: str, distribution: str) -> None:
@@ -138,9 +157,11 @@ class Servers:
             raise RuntimeError(f"{name} failed{self._last_lines()}")
         del self.processes[name]
 
-    async def until(self, attempt: Callable[[], Awaitable[_T]], what: str) -> _T:
+    async def until(
+        self, attempt: Callable[[], Awaitable[_T]], what: str, timeout_s: float = READY_TIMEOUT_S
+    ) -> _T:
         """Repeat `attempt` until it returns a true value. Errors are expected while the servers start."""
-        deadline, last = time.monotonic() + READY_TIMEOUT_S, None
+        deadline, last = time.monotonic() + timeout_s, None
         while time.monotonic() < deadline and all(one.running for one in self.processes.values()):
             try:
                 if result := await attempt():

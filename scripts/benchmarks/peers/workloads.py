@@ -79,6 +79,7 @@ class Round:
         """Single appends with exact versions. Each writer uses its own streams in turn."""
         owned = [[f"order-{number}" for number in range(one, STREAMS, workers)] for one in range(workers)]
         counts = [0] * workers
+        self._system.prepare_for(workers)
 
         async def append(worker: int) -> int:
             counts[worker] += 1
