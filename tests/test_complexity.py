@@ -41,8 +41,6 @@ EXCEPTIONS = {
     "node/requests/service.py __init__ PLR0913": 14,
     "node/requests/service.py accept PLR0917": 9,
     "node/requests/service.py partition_of_read C901": 17,
-    "node/requests/write/batcher.py __init__ PLR0913": 16,
-    "node/requests/write/batcher.py _decide C901": 18,
     "scripts/benchmarks/retention.py run PLR0917": 9,
     "sdk/client/client.py consumer PLR0913": 16,
     "sdk/client/consuming/attempts.py __init__ PLR0917": 9,

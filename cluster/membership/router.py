@@ -11,7 +11,7 @@ alive but its data connection is broken, the request is relayed through a peer t
 with `NotOwner`, which names the leader for the caller.
 
 A leader serves its partition even when it sees no majority: it can still give a retry its original
-response, and it rejects new appends with a reason (`node.requests.write.batcher`).
+response, and it rejects new appends with a reason (`node.requests.write.proposer`).
 
 A request from a peer is not forwarded again, which prevents loops. The one exception is a relay: the peer
 cannot reach the leader and asks this node to (`passes_on`).

@@ -40,7 +40,7 @@ _BY_FOLDER = {
     "node.requests": "context queue service",
     "node.requests.read": "long_polls pages reads",
     "node.requests.routing": "wait_queue",
-    "node.requests.write": "batcher pending",
+    "node.requests.write": "batcher decider large_appends pending proposer run_clock validator",
     "storage.model": "chunks entry expected log packing partition recent",
     "storage.model.appends": "append append_results decision",
     "storage.reading": "committed entries filters log_view reader runs",

@@ -53,6 +53,8 @@ from allsource.node.requests.routing.wait_queue import WaitQueue
 from allsource.node.requests.service import Service
 from allsource.node.requests.upgrade_gate import UpgradeGate
 from allsource.node.requests.write.batcher import Batcher
+from allsource.node.requests.write.policy import AppendPolicy
+from allsource.node.requests.write.run_clock import RunClock
 from allsource.node.retention.service import Retention
 from allsource.node.retention.stored_errors import StoredErrors
 from allsource.storage.interface import IndexesInSteps, Remote, Storage
@@ -480,18 +482,17 @@ def _build_requests(context: ReplicaContext, driver: Driver, cluster_clock: Clus
         context.storage,
         entries,
         context.queue,
-        settings.limits,
+        AppendPolicy(settings.limits, context.upgrades, settings.partitions, context.tag_bytes_of),
+        RunClock(
+            clocks.steady,
+            timestamp_us,
+            lambda: cluster_clock.lag(clocks.wall(), clocks.steady()),
+            window_us,
+        ),
         instruments,
         retry=wait_queue.retry,
-        now_us=clocks.steady,
-        wall_us=timestamp_us,
-        clock_lag_us=lambda: cluster_clock.lag(clocks.wall(), clocks.steady()),
         scheduler=context.time_slices(ANSWERS_US),
         on_fault=faults.report,
-        control=settings.partitions,
-        tag_bytes_of=context.tag_bytes_of,
-        upgrades=context.upgrades,
-        deduplication_window_us=window_us,
     )
     reads = Reads(
         driver,

@@ -39,7 +39,7 @@ class Clock:
 def shared() -> Iterator[tuple[MemoryNode, Clock]]:
     """A node without clock marks, which would take timestamps between those that the tests compare."""
     with patch.object(ClockMarks, "poll", lambda _: None), MemoryNode(partitions=4) as node:
-        clock = node._node.parts.participation.member.service._batcher._wall_us = Clock()
+        clock = node._node.parts.participation.member.service._batcher._clock.wall_us = Clock()
         yield node, clock
 
 

@@ -42,8 +42,8 @@ class LimitedNode(MemoryNode):
             assert self._node is not None
             member = self._node.parts.participation.member
             assert member is not None
-            member.service._batcher._wall_us = self._clock
-            window_us = member.service._batcher._deduplication_window_us
+            member.service._batcher._clock.wall_us = self._clock
+            window_us = member.service._batcher._clock._deduplication_window_us
             member.service._reads._pages._window_start_us = lambda: self._clock() - window_us
 
     def scavenge(self) -> None:

@@ -51,6 +51,8 @@ from allsource.node.requests.routing.forwarding import Forwarding
 from allsource.node.requests.routing.wait_queue import WaitQueue
 from allsource.node.requests.service import Service as NodeService
 from allsource.node.requests.write.batcher import Batcher
+from allsource.node.requests.write.policy import AppendPolicy
+from allsource.node.requests.write.run_clock import RunClock
 from allsource.storage.model.appends.append import deletion_request
 from allsource.storage.model.errors import (
     AllsourceError,
@@ -124,13 +126,14 @@ class NodeCode(RequestHandler):
             log,
             entries,
             LockFreeEventQueue(QUEUE_CAPACITY),
-            limits,
+            AppendPolicy(limits, AllUpgraded(), control=-1, tag_bytes_of=lambda user: None),
+            RunClock(
+                node.clock,
+                self._wall_us if node.plan.load.deletions or node.plan.wall_errors_us else node.clock,
+            ),
             instruments,
             retry=wait_queue.retry,
-            now_us=node.clock,
-            wall_us=self._wall_us if node.plan.load.deletions or node.plan.wall_errors_us else node.clock,
             scheduler=Scheduler(),
-            upgrades=AllUpgraded(),
         )
         pages, loop = Pages(log, entries, limits), Loop(node)
         reads = Reads(

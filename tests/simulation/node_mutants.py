@@ -12,8 +12,9 @@ from allsource.node.replica.driver import Driver
 from allsource.node.requests import context as contexts
 from allsource.node.requests.context import RequestContext
 from allsource.node.requests.read.reads import Barrier, Reads
-from allsource.node.requests.write.batcher import Batcher, _Rejection
-from allsource.node.requests.write.pending import PendingAppends, Proposed, Responder
+from allsource.node.requests.write.batcher import Batcher
+from allsource.node.requests.write.pending import PendingAppends, Proposed, Responder, _Rejection
+from allsource.node.requests.write.proposer import Proposer
 from allsource.storage.model.appends import decision
 from allsource.storage.model.appends.append import AppendRequest
 from allsource.storage.model.appends.append_results import result_of, result_of_retry
@@ -112,7 +113,7 @@ def _answer_again_for_all(self: Responder, duplicate: DuplicateIds, context: Req
         context.finish(result_of(whole, duplicate=True))
 
 
-def _drop_the_group(self: Batcher, lane: PendingAppends, index: int) -> bool:
+def _drop_the_group(self: Proposer, lane: PendingAppends, index: int) -> bool:
     """A conflict in the open batch drops the rest of the batch."""
     if lane.is_open and index >= lane.index:
         lane.close()
@@ -168,7 +169,7 @@ NODE_MUTANTS = {
     ),
     "node-conflict-drops": (
         "A conflict drops the rest of the entry",
-        lambda: _patched(Batcher, "_is_proposed", _drop_the_group),
+        lambda: _patched(Proposer, "ensure_proposed", _drop_the_group),
     ),
     "node-unfenced": (
         "A mark obeys an older generation",
@@ -188,7 +189,7 @@ NODE_MUTANTS = {
     ),
     "node-limits-retries": (
         "A retry is held to the limits of the leader that it reaches",
-        lambda: mock.patch("allsource.node.requests.write.batcher.first_id_of", return_value=b""),
+        lambda: mock.patch("allsource.node.requests.write.validator.first_id_of", return_value=b""),
     ),
     "node-never-in-doubt": (
         "An attempt that may have happened is forgotten",

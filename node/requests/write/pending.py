@@ -196,7 +196,7 @@ class Responder:
         self._queue = queue
         self._rate = rate
         self._instruments = instruments
-        self._retry = retry
+        self.retry = retry
         self._now_us = now_us
         self._scheduler = scheduler
         self.pending_count = 0
@@ -294,7 +294,7 @@ class Responder:
         """Mark these requests as in doubt, and route them again."""
         for context in contexts:
             context.lost()
-            self._retry(context)
+            self.retry(context)
 
     def again(self, backlog: PendingAppends, duplicate: DuplicateIds, context: RequestContext) -> None:
         """Respond to a retry from the entry that holds its append, once that entry is committed."""
@@ -335,3 +335,31 @@ class Responder:
         """Fail a request with the current attempt's error."""
         if context.reply is not None:  # otherwise it has already timed out
             self._instruments.refused(context.refuse(error))
+
+    def refuse_after_barrier(self, context: RequestContext, error: AllsourceError, index: int) -> None:
+        """Fail a request because of the log up to `index`. That entry may never commit, or this node may
+        have been deposed without knowing, so the rejection needs the same proof as a linearizable read."""
+        self._driver.read(context.partition, _Rejection(self, context, error), index)
+
+    def retry_elsewhere(self, context: RequestContext, damage: Corrupt) -> None:
+        """Quarantine the replica in which a lookup found corruption, and route the request again."""
+        self._driver.quarantine(context.partition, damage)
+        self.retry(context)
+
+
+class _Rejection:
+    """A failed expectation that is waiting for its read barrier (see `reads.Barrier`)."""
+
+    __slots__ = ("_context", "_error", "_responder")
+
+    def __init__(self, responder: Responder, context: RequestContext, error: AllsourceError) -> None:
+        self._responder = responder
+        self._context = context
+        self._error = error
+
+    def confirmed(self, index: int, *, ok: bool) -> None:
+        """Receive the barrier's result. `index` is not used."""
+        if ok:
+            self._responder.refuse(self._context, self._error)
+        else:
+            self._responder.retry(self._context)

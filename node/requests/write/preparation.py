@@ -4,7 +4,7 @@ An append is costly if it has many streams or changes many timers, or if its loo
 entries for one step (`storage.model.lookups`) or have waited too long for the disk (`storage.pacing`).
 
 The batcher decides no other append meanwhile. So appends keep their order, only one draft is in memory, and
-only consensus can change the partition's log. If it does, the batcher discards the work. Nothing has an
+only consensus can change the partition's log. If it does, `LargeAppends` discards the work. Nothing has an
 effect until the batcher takes the append from the queue, and dates its timers.
 """
 

@@ -13,12 +13,9 @@ from allsource.node.observe import metrics as names
 from allsource.node.requests.context import RequestContext
 from allsource.node.requests.write import batcher as batcher_module
 from allsource.node.requests.write import pending as lanes_module
-from allsource.node.requests.write.batcher import (
-    CHECKED_APART_BYTES,
-    RUN_US,
-    SHARED_RUN_US,
-)
+from allsource.node.requests.write.large_appends import CHECKED_APART_BYTES
 from allsource.node.requests.write.pending import ANSWERED_AT_ONCE
+from allsource.node.requests.write.run_clock import RUN_US, SHARED_RUN_US
 from allsource.storage.model.chunks import Chunk, pack_events
 from allsource.storage.model.errors import (
     Corrupt,
@@ -279,7 +276,7 @@ def test_a_run_ends_after_the_first_append_that_uses_up_its_time() -> None:
     for _ in range(3):
         write_path.ask(append(("a", events())))
     clock = iter(range(0, 100 * RUN_US, RUN_US))
-    write_path.batcher._now_us = lambda: next(clock)
+    write_path.clock.now_us = lambda: next(clock)
     assert write_path.turn()
     assert write_path.turn()
     assert not write_path.turn()
@@ -299,7 +296,7 @@ def test_with_several_users_large_appends_get_separate_iterations() -> None:
     for _ in range(3):
         write_path.ask(append(("a", events())))
     clock = iter(range(0, 100 * SHARED_RUN_US, SHARED_RUN_US))
-    write_path.batcher._now_us = lambda: next(clock)
+    write_path.clock.now_us = lambda: next(clock)
     assert [write_path.turn() for _ in range(3)] == [True, True, False]
     assert write_path.proposed() == [1, 1, 1]
 
@@ -307,7 +304,7 @@ def test_with_several_users_large_appends_get_separate_iterations() -> None:
 def test_with_several_users_a_large_append_is_validated_over_several_iterations() -> None:
     write_path = shared_write_path()
     ticks = iter(range(0, 100 * SHARED_RUN_US, SHARED_RUN_US // 2 + 1))
-    write_path.batcher._now_us = lambda: next(ticks)
+    write_path.clock.now_us = lambda: next(ticks)
     two = pack_events([NewEvent("T", b"1" * 60) for _ in range(500)], compress=False)
     assert len(two) == 2
     _, answers = write_path.ask(AppendRequest((AppendPart("a", ANY, two),)))

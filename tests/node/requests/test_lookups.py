@@ -187,7 +187,7 @@ def test_checks_of_streams_with_scattered_deletions():
 def test_a_retry_of_an_append_with_scattered_deletions(survives):
     first = request([*STREAMS, *["{a}-kept"] * survives])
     node = with_scattered(deletion, first)
-    node.batcher._deduplication_window_us = 1
+    node.clock._deduplication_window_us = 1
     node.wall_us += 1000
     assert node.store(first)[0].duplicate == survives
 
@@ -419,7 +419,7 @@ def test_scavenging_looks_up_the_states_of_a_wide_append_in_steps(kept):
 @pytest.mark.parametrize("survives", [False, True])
 def test_an_imported_deletion_checks_the_expiry_of_known_ids_in_steps(survives):
     node = with_scattered(deletion, request([*STREAMS, *["{a}-kept"] * survives]))
-    node.batcher._deduplication_window_us = 1
+    node.clock._deduplication_window_us = 1
     node.wall_us += 1000
     known = node.core.log[0].parts[0].first_id
     remembered = Remembered((DeletedPart(2, 1, known, ("T",)),), 0)

@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 
 from allsource.cluster.protocol.requests import AppendRequest
-from allsource.node.requests.write.batcher import RUN_US
+from allsource.node.requests.write.run_clock import RUN_US
 from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.errors import (
     ConditionFailed,
@@ -50,7 +50,7 @@ def slow_path() -> WritePath:
     """A write path in which time passes whenever the batcher reads its clock. Its first entry has a timer,
     because a store that never had one looks up no records."""
     path, ticks = WritePath(), count(0, RUN_US // PER_TURN)
-    path.batcher._now_us = lambda: next(ticks)
+    path.clock.now_us = lambda: next(ticks)
     store(path, FIRST)
     return path
 
@@ -169,7 +169,7 @@ def test_the_work_is_discarded_if_another_leader_has_changed_the_log(is_done, re
         ask(path, setting(STREAMS[:1], name="lost"))
         path.turn()
     pause_midway(path, setting())
-    while is_done and not path.batcher._preparation.is_done:
+    while is_done and not path.batcher._large._preparation.is_done:
         path.turn()
     path.depose()
     if replaces:

@@ -14,6 +14,8 @@ from allsource.node.observe.metrics import LockFreeMetrics
 from allsource.node.requests.context import RequestContext
 from allsource.node.requests.queue import LockFreeEventQueue
 from allsource.node.requests.write.batcher import Batcher
+from allsource.node.requests.write.policy import AppendPolicy
+from allsource.node.requests.write.run_clock import RunClock
 from allsource.storage.interface import Storage
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.chunks import pack_events
@@ -121,19 +123,17 @@ class WritePath:
         self.now = 0
         self.wall_us = 1000
         self.scheduler = Scheduler() if scheduler is None else scheduler
+        self.clock = RunClock(lambda: self.now, lambda: self.wall_us)
         self.batcher = Batcher(
             self.core,
             self.storage,
             self.entries,
             LockFreeEventQueue(2000),
-            self.limits,
+            AppendPolicy(self.limits, AllUpgraded(), control=-1, tag_bytes_of=lambda user: tag_bytes),
+            self.clock,
             Instruments(self.metrics),
             retry=self.retried.append,
-            now_us=lambda: self.now,
-            wall_us=lambda: self.wall_us,
             scheduler=self.scheduler,
-            upgrades=AllUpgraded(),
-            tag_bytes_of=lambda user: tag_bytes,
         )
 
     def ask(

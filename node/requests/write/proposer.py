@@ -1,0 +1,237 @@
+"""Collects the accepted appends of a run in batches, and proposes each batch as one entry.
+
+A batch (`pending`) is proposed at the end of the run. It is proposed earlier if it is full, or if a
+response depends on one of its appends, because a read barrier must not wait for an index that does not
+exist. Until then the batch is in no log, so the appends of a dropped batch were definitely not stored.
+"""
+
+from __future__ import annotations
+
+from allsource.cluster.protocol.requests import AppendRequest
+from allsource.node.requests.context import ReplicaState, RequestContext
+from allsource.node.requests.upgrade_gate import UpgradeGate
+from allsource.node.requests.write.pending import PendingAppends, Proposed, Responder
+from allsource.node.requests.write.run_clock import RunClock
+from allsource.storage.interface import Refusal
+from allsource.storage.model.appends.append import (
+    accepts_later_time,
+)
+from allsource.storage.model.appends.decision import (
+    size_in_record,
+)
+from allsource.storage.model.clock import AHEAD_MAX_US, too_far_ahead
+from allsource.storage.model.entry import NewAppend, archives
+from allsource.storage.model.errors import (
+    AllsourceError,
+    InvalidRequest,
+    NoMajority,
+    Overloaded,
+)
+from allsource.storage.model.times import time_of_append
+from allsource.storage.reading.log_view import LogView
+
+
+class Proposer:
+    """The open batches of all partitions."""
+
+    def __init__(
+        self, replica: ReplicaState, upgrades: UpgradeGate, clock: RunClock, responder: Responder
+    ) -> None:
+        self._replica = replica
+        self._upgrades = upgrades
+        self._clock = clock
+        self._responder = responder
+        self.pressure: Refusal | None = None
+        """Why storage refused writes at the start of the run."""
+        self._open: list[PendingAppends] = []
+        """The partitions in which this run opened a batch. Some may be proposed already."""
+        self.unwritten: dict[int, LogView] = {}
+        """By partition, the views with proposed entries that storage may still lack."""
+
+    # -- joining a batch
+
+    def add(
+        self,
+        backlog: PendingAppends,
+        new: NewAppend,
+        skipped: list[NewAppend] | None,
+        context: RequestContext,
+        request: AppendRequest,
+    ) -> None:
+        """Add an accepted append to a batch whose timestamp suits it, after the versions that it has
+        `skipped`. If that is impossible now, reject or retry it."""
+        if request.timestamp_us is not None:
+            self._propose_with_time(backlog, new, skipped, context, request.timestamp_us)
+        elif request.after_us < self._clock.timestamp_us:  # the common case: the wall clock is later
+            self._join(backlog, new, skipped, context)
+        else:
+            self._join_after(backlog, new, skipped, context, request.after_us)
+
+    def _join(
+        self,
+        backlog: PendingAppends,
+        new: NewAppend,
+        skipped: list[NewAppend] | None,
+        context: RequestContext,
+    ) -> None:
+        """Add an accepted append to its partition's batch, if the partition can take appends now."""
+        replica, partition = self._replica, context.partition
+        if (
+            new.append.marks
+            and archives(new.append.marks)
+            and (too_early := self._upgrades.archive_refusal())
+        ):
+            self._responder.refuse(context, too_early)
+            return
+        size = size_in_record(new)
+        refusal = None if self.pressure is None else _refusal_of(context, self.pressure)
+        if backlog.is_open and not backlog.has_room(size) and not self._propose(backlog):
+            self._responder.retry(context)
+        elif refusal is None and replica.can_propose(partition) and replica.quorum_is_up(partition):
+            if not backlog.is_open:
+                backlog.index = replica.next_index(partition)
+                self._open.append(backlog)
+            if new.append.marks:
+                if skipped:
+                    self._join_skipped(backlog, skipped, context)
+                backlog.has_timers = backlog.has_timers or bool(new.append.timers)
+            backlog.join(new, context, size)
+            self._responder.pending_count += 1
+        else:
+            self._reject_or_retry(context, refusal)
+
+    def _join_after(
+        self,
+        backlog: PendingAppends,
+        new: NewAppend,
+        skipped: list[NewAppend] | None,
+        context: RequestContext,
+        after_us: int,
+    ) -> None:
+        """Add an append whose writer has seen a timestamp that the wall clock has not passed.
+
+        A partition that is already dated that late gains a microsecond, less than an entry takes.
+        """
+        partition, wall_us = context.partition, self._clock.timestamp_us
+        if after_us > max(wall_us + AHEAD_MAX_US, self._replica.last_timestamp_us(partition)):
+            wait_max_us = (context.deadline_us - self._clock.last_us) // 2
+            self._responder.refuse(context, too_far_ahead(partition, after_us, wall_us, wait_max_us))
+            return
+        # The delays of the batch's timers count from its timestamp, which must then stay as it is.
+        if backlog.has_timers and after_us > backlog.after_us and not self._propose(backlog):
+            self._responder.retry(context)
+            return
+        self._join(backlog, new, skipped, context)
+        if backlog.is_open:
+            backlog.after_us = max(backlog.after_us, after_us)
+
+    def _propose_with_time(
+        self,
+        backlog: PendingAppends,
+        new: NewAppend,
+        skipped: list[NewAppend] | None,
+        context: RequestContext,
+        timestamp_us: int,
+    ) -> None:
+        """Propose an append that brings its own timestamp. It needs an entry for itself."""
+        request, partition = context.request, context.partition
+        assert isinstance(request, AppendRequest)
+        if backlog.is_open and not self._propose(backlog):
+            self._responder.retry(context)
+            return
+        newest_us = self._replica.last_timestamp_us(partition)
+        if timestamp_us < newest_us and accepts_later_time(request):
+            timestamp_us = newest_us
+        else:
+            try:
+                time_of_append(partition, timestamp_us, newest_us, self._clock.timestamp_us)
+            except InvalidRequest as error:
+                self._responder.refuse(context, error)
+                return
+        self._join(backlog, new, skipped, context)
+        if backlog.is_open:
+            self._propose(backlog, timestamp_us)
+
+    def _join_skipped(
+        self, backlog: PendingAppends, skipped: list[NewAppend], context: RequestContext
+    ) -> None:
+        """Add the appends that precede a deletion which skips versions. Nobody waits for their results."""
+        # They share a context, because creating one measures the whole request.
+        unawaited = RequestContext(
+            context.request, context.partition, context.started_us, 0, False, _discard
+        )
+        unawaited.reply = None
+        for hollow in skipped:
+            backlog.join(hollow, unawaited, size_in_record(hollow))
+            self._responder.pending_count += 1
+
+    def _reject_or_retry(self, context: RequestContext, refusal: Refusal | None) -> None:
+        """Reject or retry an append that cannot be proposed, before it gets a version (rules 21 and 24)."""
+        replica, partition = self._replica, context.partition
+        error: AllsourceError
+        if refusal is not None:
+            error = refusal.as_error(partition)
+        elif not replica.quorum_is_up(partition):
+            error = NoMajority(
+                f"partition {partition} has no quorum: too few replicas are up; nothing was written",
+                partition=partition,
+            )
+        elif replica.is_handing_over(partition):
+            self._responder.retry(context)
+            return
+        else:
+            error = Overloaded(
+                f"partition {partition} has too much data waiting for a quorum; try again shortly",
+                partition=partition,
+            )
+        self._responder.refuse(context, error)
+
+    # -- proposing
+
+    def propose_all(self) -> None:
+        """Propose every open batch, at the end of a run."""
+        for backlog in self._open:
+            if backlog.is_open:
+                self._propose(backlog)
+        self._open.clear()
+
+    def ensure_proposed(self, backlog: PendingAppends, index: int) -> bool:
+        """Make sure that the entry at `index` is proposed, because a response depends on it. Returns False
+        if it is the open batch and can no longer be proposed."""
+        return not backlog.is_open or index < backlog.index or self._propose(backlog)
+
+    def _propose(self, backlog: PendingAppends, timestamp_us: int = 0) -> bool:
+        """Propose the open batch. Returns False if the partition was given up or handed over in the
+        meantime. Then nothing was written, and all its appends are retried."""
+        replica, partition = self._replica, backlog.view.partition
+        if not replica.can_propose(partition):
+            contexts = backlog.drop(replica.entry_term)
+            self._responder.pending_count -= len(contexts)
+            for context in contexts:
+                self._responder.retry(context)
+            return False
+        timestamp_us = max(timestamp_us or self._clock.timestamp_us, backlog.after_us + 1)
+        appends, contexts = backlog.close()
+        entry = replica.propose(partition, appends, timestamp_us)
+        for context in contexts:
+            context.out = True
+        backlog.pending.append(Proposed(entry, contexts))
+        self.unwritten[partition] = backlog.view
+        return True
+
+    def written(self) -> None:
+        """Storage now holds every proposed entry."""
+        for view in self.unwritten.values():
+            view.written()
+        self.unwritten.clear()
+
+
+def _discard(outcome: object) -> None:
+    """The reply of a request that nobody waits for."""
+
+
+def _refusal_of(context: RequestContext, pressure: Refusal) -> Refusal | None:
+    """The storage's refusal, unless the append may use the reserved disk space (rule 24)."""
+    request = context.request
+    assert isinstance(request, AppendRequest)
+    return pressure if pressure.applies_to(request) else None
