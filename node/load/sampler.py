@@ -1,9 +1,9 @@
 """Samples the requests that clients send to this node.
 
-In each period, the first `STEP` requests are all sampled. The probability then halves after every `STEP`
-samples, and a sample counts for its inverse. So the sums are unbiased, also for a burst, and the cost grows
-with the logarithm of the rate: 100,000 requests in a period give about 110 samples. The gaps are random,
-because fixed ones could always hit the same request of a client's cycle.
+Each request is sampled with the probability 1 / weight, and then counts that many times, so the sums are
+unbiased. A period begins with the weight that gives, for the previous period's number of requests, its
+square root in samples, and at most `STEP`. The weight doubles after every `STEP` samples, which bounds the
+cost of a burst. The gaps are random, because fixed ones could always hit one request of a client's cycle.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from heapq import nlargest
-from math import log, log1p
+from math import isqrt, log, log1p
 from operator import attrgetter
 from random import Random
 from typing import NamedTuple
@@ -42,9 +42,9 @@ from allsource.storage.model.partition import PARTITION_COUNT
 from allsource.storage.model.printable import printable
 
 WINDOW_US = 60_000_000
-STEP = 8
+STEP = 16
 SAMPLES_MAX = 10_000
-"""More than a window has at a million requests per second."""
+"""More than a window has with bursts of a million requests."""
 NAME_MAX = 64
 _SLICES_MAX = 16
 """A longer page is itself sampled."""
@@ -75,21 +75,28 @@ class RequestSampler:
         self._started_us = now_us()
         self._random = Random(seed)
         self._taken = 0
+        self._weight = 1
+        self._requests = 0
+        """The sum of this period's weights."""
         self._samples: deque[_Sample] = deque(maxlen=SAMPLES_MAX)
 
     def begin_period(self) -> None:
-        """Sample every request again, and forget the samples before the window. Call this every second."""
-        self.skips = self._taken = 0
+        """Adapt to the rate, and forget the samples before the window. Call this every second."""
+        self._weight = max(1, isqrt(self._requests), self._requests // STEP)
+        self._taken = self._requests = 0
+        self._choose_next()
         oldest = self._now_us() - WINDOW_US
         while self._samples and self._samples[0].at < oldest:
             self._samples.popleft()
 
     def sampled(self, user: str, client: str, address: str, request: Request, reply: Reply) -> Reply:
         """Wrap `reply` to record the request with its outcome, and choose the next request."""
-        weight = 1 << self._taken // STEP
+        weight = self._weight
+        self._requests += weight
         self._taken += 1
-        probability = 0.5 ** (self._taken // STEP)
-        self.skips = 0 if probability == 1 else int(log(1 - self._random.random()) / log1p(-probability))
+        if self._taken % STEP == 0:
+            self._weight *= 2
+        self._choose_next()
 
         def recorded(outcome: Result | AllsourceError) -> None:
             try:
@@ -103,6 +110,10 @@ class RequestSampler:
             reply(outcome)
 
         return recorded
+
+    def _choose_next(self) -> None:
+        weight = self._weight
+        self.skips = 0 if weight == 1 else int(log(1 - self._random.random()) / log1p(-1 / weight))
 
     def _place(self, request: Request) -> tuple[str | None, int | None]:
         """The stream and the partition of a valid request. Of an append's streams, one stands for all."""

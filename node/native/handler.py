@@ -51,11 +51,14 @@ class NativeHandler:
         service = owner if isinstance(owner, Service) else None
         now = 0 if service is None else service.now_us()
         sampler = self._admission.sampler
+        has_sample = not forwarded and sampler.skips < len(batch)
+        if not forwarded and not has_sample:
+            sampler.skips -= len(batch)
         for request_id, timeout_ms, request in batch:
             left_ms = timeout_ms - waited_ms
             try:
                 sampled: Reply | None = None
-                if not forwarded:
+                if has_sample:
                     sampler.skips -= 1
                     if sampler.skips < 0:
                         sampled = self._sampled(caller, request_id, request)

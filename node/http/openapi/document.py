@@ -36,6 +36,7 @@ from allsource.node.http.negotiation import NotAcceptable
 from allsource.node.http.operations import WITH_BODY, Errors, Operation, Parameter, Returns
 from allsource.node.http.schemas import COUNT, EXPECTED, OWN_NAME, Schema, does_something, either, in_base64
 from allsource.node.http.shapes import Error
+from allsource.node.load.report import LoadRates, NodeLoad
 from allsource.storage.model.appends.append import MARKS_MAX
 from allsource.storage.model.errors import (
     AccessDenied,
@@ -199,7 +200,9 @@ def _types(operation: Operation) -> Iterator[Any]:
 
 def _in_force(schemas: dict[str, Any], limits: Limits, partitions: int) -> dict[str, Any]:
     """Add this node's limits to the schemas, and the constraints that types cannot express."""
-    for name in schemas.keys() & {part.__name__ for part in Status.__subclasses__()}:
+    for name in schemas.keys() & {
+        part.__name__ for part in (*Status.__subclasses__(), LoadRates, NodeLoad)
+    }:
         schema = schemas[name]  # its defaults are for reading; this node sends every field
         schema["required"] = sorted(schema["properties"])
         for field in schema["properties"].values():

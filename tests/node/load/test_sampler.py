@@ -48,9 +48,10 @@ def test_the_estimates_hold_for_a_cycle_of_requests_and_end_after_a_minute() -> 
                 port.read("noisy", "hot")
         port.wait(1)
     load = port.report()
+    assert len(port.sampled) < 60 * 20
     assert load.per_s.requests == pytest.approx(2000, rel=0.15)
     assert (load.users[0].user, load.streams[0].stream) == ("noisy", "hot")
-    assert load.users[0].share == load.streams[0].share == pytest.approx(0.75, abs=0.06)
+    assert load.users[0].share == load.streams[0].share == pytest.approx(0.75, abs=0.08)
     assert [finding.split()[1] for finding in findings_in(load)] == ["noisy", "job", "hot"]
     assert "hot" not in str(findings_in(load.without_stream_names()))
     port.wait(60)
@@ -72,7 +73,7 @@ def test_a_hundred_times_the_requests_take_about_twice_the_samples() -> None:
     for port, count in ((few, 1000), (many, 100_000)):
         for _ in range(count):
             port.read("shop", "order-1")
-    assert len(many.sampled) < min(3 * len(few.sampled), SAMPLES_MAX // 60)
+    assert len(many.sampled) < min(3 * len(few.sampled), SAMPLES_MAX // 30)
 
 
 def test_names_are_bounded_and_cannot_control_a_terminal() -> None:

@@ -30,6 +30,7 @@ pytestmark = pytest.mark.long
 async def nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Nodes]:
     """Three nodes that sample every request. They divide by one second, so their rates are counts."""
     monkeypatch.setattr(sampler, "STEP", 1000)
+    monkeypatch.setattr(sampler.RequestSampler, "begin_period", lambda self: None)
     monkeypatch.setattr(
         "allsource.node.load.recorder.RequestSampler", lambda n, _: sampler.RequestSampler(n)
     )
