@@ -23,7 +23,7 @@ from allsource.client import AllsourceError, Client, Consumer, EventsDeleted, Gr
 from allsource.client.blocking import BlockingConsumer
 from allsource.client.client import without_maintenance
 from allsource.client.consuming.consumer import access_of, attended, options_of
-from allsource.client.read_models.rebuild import check_nothing_deleted, checked_table, store_progress
+from allsource.client.read_models.rebuild import check_nothing_deleted, store_progress, table_and_clear
 from allsource.storage.concurrency.threads import in_own_thread
 from allsource.storage.model.arguments import is_async
 from allsource.storage.model.printable import printable
@@ -38,9 +38,9 @@ _T = TypeVar("_T")
 @click.argument("target", metavar="MODULE:NAME")
 @click.option(
     "--clear",
-    required=True,
     metavar="MODULE:FUNCTION",
-    help="Your function that takes a connection, deletes the read model's rows and does not commit.",
+    help="Your function that takes a connection, deletes the read model's rows and does not commit."
+    " Default: the `clear` of `read_model`.",
 )
 @click.option("--group", metavar="NAME", help="The group to rebuild, if NAME gives several.")
 @click.option(
@@ -49,12 +49,12 @@ _T = TypeVar("_T")
 @dry_run_option("the group that would be rebuilt")
 @yes_option
 def rebuild(
-    target: str, *, clear: str, group: str | None, skip_deleted: bool, dry_run: bool, yes: bool
+    target: str, *, clear: str | None, group: str | None, skip_deleted: bool, dry_run: bool, yes: bool
 ) -> int:
     """Empty a read model, and build it again.
 
     MODULE:NAME is a consumer with a table, or anything else that `allsource worker` accepts. One
-    transaction calls the --clear function and moves the group to the beginning. The command then runs the
+    transaction calls the `clear` function and moves the group to the beginning. The command then runs the
     consumer, beside any running workers, until the group has caught up. Readers see a partial read model
     until then.
 
@@ -63,11 +63,13 @@ def rebuild(
     if (here := str(Path.cwd())) not in sys.path:
         sys.path.insert(0, here)
     if not (yes or dry_run):
-        confirm(f"Empty the read model of {printable(target)} with {printable(clear)}, and rebuild it?")
+        means = "its own `clear`" if clear is None else printable(clear)
+        confirm(f"Empty the read model of {printable(target)} with {means}, and rebuild it?")
     try:
         with ExitStack() as stack:
             loaded = load(target, stack)
-            run_loop(_rebuild(loaded, imported(clear), group, skip_deleted=skip_deleted, dry_run=dry_run))
+            function = None if clear is None else imported(clear)
+            run_loop(_rebuild(loaded, function, group, skip_deleted=skip_deleted, dry_run=dry_run))
     except (AllsourceError, click.ClickException):
         raise
     except Exception as error:  # of the application's code, so it must not be reported as a bug here
@@ -85,7 +87,13 @@ async def _rebuild(
         access, options = access_of(job.consumer), options_of(job.consumer)
         if isinstance(client := access.store, Client):
             name_store_of(client)
-        checked_table(options, clear)
+        if clear is None and options.clear is None and options.table is not None:
+            raise click.UsageError(
+                f"group {job.name} declares no `clear`: pass one to `read_model`, or use --clear"
+            )
+        table_and_clear(options, clear)
+        if options.clear is not None and clear not in (None, options.clear):
+            note(f"--clear replaces the `clear` that group {job.name} declares")
         is_strict = options.on_deleted == "raise"
         if not skip_deleted or is_strict:
             await _check_deleted(job.value, job.consumer, skip_deleted=skip_deleted)

@@ -224,6 +224,23 @@ def test_the_event_that_stopped_a_worker_is_skipped_after_a_confirmation(page, c
         assert progress["position"] == place["first_position"] + 1
 
 
+def test_a_handler_that_fails_in_several_partitions_has_one_banner(page, cluster):
+    partitions = {append(cluster, f"banner-{number}", 1)["partition"] for number in range(4)}
+    with working(page, cluster, "banner", "banner-", broken={1}, poison="wait"):
+        page.goto(cluster.url(route("banner")))
+        banner = page.locator(".group-failures .notice")
+        expect(banner.get_by_text("so far")).to_have_count(len(partitions))
+        expect(banner).to_have_count(1)
+        expect(page.get_by_role("main")).not_to_contain_text("stopped")
+        skips = banner.get_by_role("button", name="Skip this event")
+        expect(skips).to_have_count(1)
+        banner.locator("summary").click()
+        expect(skips).to_have_count(len(partitions))
+        skips.last.click()
+        page.get_by_role("dialog").get_by_role("button", name="Skip", exact=True).click()
+        expect(skips).to_have_count(len(partitions) - 1)  # the list stays open
+
+
 def test_a_click_is_not_lost_when_the_list_refreshes_before_the_release(page, cluster):
     """The list is made up, so that each response changes it."""
     lags = itertools.count(1)

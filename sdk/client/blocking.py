@@ -10,6 +10,8 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+import threading
+import time
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial, wraps
 from types import TracebackType
@@ -19,10 +21,12 @@ from allsource.client import arguments
 from allsource.client.client import Client
 from allsource.client.consuming.consumer import Consumer
 from allsource.client.consuming.group import ConsumerGroup
+from allsource.client.consuming.running_calls import CallThreads
 from allsource.client.read_models.blocking_tables import TableThreads
 from allsource.client.read_models.threads import START_GREENLET
 from allsource.cluster.protocol.requests import AppendResult
 from allsource.config import compat
+from allsource.storage.appending.causes import current_call
 from allsource.storage.concurrency.forwarding import (
     Blocking,
     blocking,
@@ -136,11 +140,18 @@ def _in_a_thread(
             "plain function, or use `Client`"
         )
 
+    running: CallThreads = {}
+
     def call(*arguments: Any) -> None:
+        own = current_call()
+        assert own is not None
+        running[own] = threading.get_ident(), time.monotonic()
         try:
             handler(*arguments)
         except _NOT_HANDED_ON as error:
             raise RuntimeError(f"the handler raised {error!r}") from None
+        finally:
+            del running[own]
 
     @wraps(handler)
     async def handle(*arguments: Any) -> None:
@@ -151,6 +162,7 @@ def _in_a_thread(
         call(*arguments)
 
     vars(handle_here)["__in_thread__"] = threads.call_handler
+    vars(handle_here)["__threads__"] = vars(handle)["__threads__"] = running
     return handle_here if is_read_model else handle
 
 
@@ -208,7 +220,9 @@ class BlockingConsumer(Generic[_H]):
             if running.done():
                 self._threads.close()
 
-    def rebuild(self, clear: Callable[[Any], Any], *, on_deleted: OnDeleted = "raise") -> None:
+    def rebuild(
+        self, clear: Callable[[Any], Any] | None = None, *, on_deleted: OnDeleted = "raise"
+    ) -> None:
         """See `Consumer.rebuild`. `clear` is a plain function, and runs in another thread."""
         starter = greenlet_starter()
 

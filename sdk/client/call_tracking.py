@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from functools import partial
 
 from allsource.client.calls import Call
 from allsource.client.errors import ClientClosed, ConnectionRefused
@@ -56,7 +55,7 @@ class CallTracker(ABC):
         `AllsourceError`."""
         call = self._new_call(request, partition, timeout_s, size, local)
         if (outcomes := RECORDING.get()) is not None:
-            call.future.add_done_callback(partial(outcomes.add, self, writes=call.writes))
+            outcomes.watch(self, call.future, writes=call.writes)
         if self._closed:
             self._settle(call, ClientClosed("this client is closed"))
         else:

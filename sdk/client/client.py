@@ -283,6 +283,7 @@ class Client(ClientWrites):
         prefetch_bytes: int = PREFETCH_BYTES,
         ordered: bool = False,
         on_empty_table: OnEmptyTable = "replay",
+        handler_timeout_s: float | None = None,
     ) -> Callable[[_H], Consumer[_H]]:
         """Make a function the handler of a consumer group. The group's members share the events, and each
         stream is handled in order::
@@ -307,6 +308,7 @@ class Client(ClientWrites):
         - `prefetch_bytes`: the memory for events that this member has fetched and not handled.
         - `ordered`: one member handles all partitions, every cause before its effects, and the others stand
           by. A batch then has events of several partitions.
+        - `handler_timeout_s`: cancel a longer async call, as a failed attempt.
 
         Without a `table`, an event may be handled again after a member dies or loses its partition.
         """
@@ -325,10 +327,11 @@ class Client(ClientWrites):
             ordered,
             on_empty_table,
             self._causation,
+            handler_timeout_s=handler_timeout_s,
         ).check()
         return partial(self._member, options)
 
-    def read_model(
+    def read_model(  # noqa: PLR0913
         self,
         group: str,
         *,
@@ -343,6 +346,8 @@ class Client(ClientWrites):
         notices: bool = False,
         ordered: bool = False,
         on_empty_table: OnEmptyTable = "raise",
+        handler_timeout_s: float | None = None,
+        clear: Callable[[Any], Any] | None = None,
     ) -> Callable[[_H], Consumer[_H]]:
         """Make a function the handler of a read model, in which each event takes effect exactly once::
 
@@ -355,6 +360,7 @@ class Client(ClientWrites):
         must have no effects outside that transaction, and must not end it.
 
         The arguments are those of `consumer`, with other defaults for `poison` and `on_empty_table`.
+        `clear` empties the read model for a rebuild, and gets what the handler gets.
         """
         options = Options(
             group,
@@ -370,12 +376,14 @@ class Client(ClientWrites):
             on_empty_table=on_empty_table,
             causation=self._causation,
             is_read_model=True,
+            handler_timeout_s=handler_timeout_s,
+            clear=clear,
         ).check()
         return partial(self._member, options)
 
     def _member(self, options: Options, handler: _H) -> Consumer[_H]:
         if options.is_read_model:
-            check_table(options.table, in_threads=hasattr(handler, "__in_thread__"))
+            check_table(options.table, options.clear, in_threads=hasattr(handler, "__in_thread__"))
         access = self._access._replace(feed=self._feed.among(options.selection.prefix))
         return Consumer(access, options, handler, positions_of=positions_of)
 

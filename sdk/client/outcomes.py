@@ -9,6 +9,8 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from functools import partial
+from time import monotonic
 from typing import Any, Literal
 
 from allsource.storage.model.errors import OutcomeUnknown, Unavailable
@@ -36,6 +38,10 @@ class Outcomes:
         finally:
             RECORDING.reset(token)
 
+    def watch(self, client: object, request: asyncio.Future[Any], *, writes: bool) -> None:
+        """Record a request that begins."""
+        request.add_done_callback(partial(self.add, client, writes=writes))
+
     def add(self, client: object, request: asyncio.Future[Any], *, writes: bool) -> None:
         """Record a request that has ended."""
         if request.cancelled():
@@ -51,3 +57,27 @@ class Outcomes:
         probe proves nothing about a rate limit, which others can use up again at once."""
         refused = self._refused - self._accepted
         return any(kind == "rate" or (client, kind) not in probe._accepted for client, kind in refused)
+
+
+class Durations(Outcomes):
+    """Measures the requests, and leaves their outcomes to the recording within which it is created."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._outer = RECORDING.get()
+        self._began: dict[object, float] = {}
+        self._longest_s = 0.0
+
+    def watch(self, client: object, request: asyncio.Future[Any], *, writes: bool) -> None:
+        if self._outer is not None:
+            self._outer.watch(client, request, writes=writes)
+        self._began[request] = monotonic()
+        request.add_done_callback(self._end)
+
+    def _end(self, request: object) -> None:
+        self._longest_s = max(self._longest_s, monotonic() - self._began.pop(request))
+
+    @property
+    def longest_s(self) -> float:
+        """The duration of the longest request, which may be in progress."""
+        return max([self._longest_s, *(monotonic() - began for began in self._began.copy().values())])

@@ -66,6 +66,11 @@ class HandlerCall:
         _CALL.reset(self._token)
 
     @property
+    def events(self) -> Sequence[Event]:
+        """The events that the handler has got."""
+        return self._events
+
+    @property
     def is_running(self) -> bool:
         """Whether the appends of its tasks belong to it. A task can outlive the call."""
         return monotonic() < self._ends_at
@@ -95,6 +100,7 @@ class HandlerCall:
 
 
 _CALL: ContextVar[HandlerCall | None] = ContextVar("allsource.handler_call", default=None)
+current_call = _CALL.get
 
 
 def timer_names_in(request: AppendRequest) -> set[tuple[str, str]]:
@@ -115,9 +121,10 @@ def is_in_handler() -> bool:
 
 
 def resume_call(work: Callable[[], object]) -> None:
-    """Run `work` as a late part of this context's call, which has ended."""
-    call = _CALL.get()
-    assert call is not None
+    """Run `work` as a late part of this context's call, which has ended. A rebuild has no call."""
+    if (call := _CALL.get()) is None:
+        work()
+        return
     ends_at, call._ends_at = call._ends_at, inf
     try:
         work()

@@ -31,6 +31,7 @@ from allsource.storage.groups.group_records import (
     read_definition,
     skipped_positions,
     subjects_of,
+    with_overdue,
 )
 from allsource.storage.groups.parked_index import ParkedIndex
 from allsource.storage.groups.partition_reads import PartitionReads, naming_own_partition
@@ -305,7 +306,8 @@ class GroupControl:
         )
         known = tuple(each for each in states if each and each.partition not in reads.errors)
         state = GroupState(self.name, share.paused, known)
-        state.failures, state.filter, state.ordered = failures, stored.filter, stored.ordered
+        state.failures = with_overdue(failures, retries)
+        state.filter, state.ordered = stored.filter, stored.ordered
         state.retries = tuple(sorted(retries, key=lambda retry: retry.since))
         state.unavailable = tuple(
             UnavailablePartition(partition, holders.get(partition, ""), error.message)

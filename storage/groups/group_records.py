@@ -144,6 +144,26 @@ class GroupRetry(NamedTuple):
     """When the first attempt failed."""
 
 
+class OverdueCall(GroupRetry):
+    """A call that still runs after its `handler_timeout_s`."""
+
+    __slots__ = ()
+
+
+def with_overdue(
+    failures: Iterable[GroupFailure], retries: Iterable[GroupRetry]
+) -> tuple[GroupFailure, ...]:
+    """The failures, and one for each other partition with an overdue call, newest first. That one has no
+    position to skip to, because earlier events may be unhandled."""
+    found = {
+        each.partition: GroupFailure(each.partition, 0, "", each.error, each.since)
+        for each in retries
+        if isinstance(each, OverdueCall)
+    }
+    found.update({each.partition: each for each in failures})
+    return tuple(sorted(found.values(), key=lambda each: each.time, reverse=True))
+
+
 class RetryRecord(msgspec.Struct, omit_defaults=True):
     """The data of an event in a stream of retries. Without an `attempt`, no call is failing."""
 
@@ -160,6 +180,8 @@ class RetryRecord(msgspec.Struct, omit_defaults=True):
     """The time since the attempt failed. Only a retry that a successor continues has it."""
     delay_ms: Annotated[int, msgspec.Meta(ge=0, le=86_400_000)] | None = None
     """The delay that the handler has asked for, if any."""
+    is_overdue: bool = False
+    """Whether it describes an `OverdueCall`."""
 
 
 class _Link(msgspec.Struct):
@@ -300,7 +322,8 @@ async def current_retry(store: GroupReader, retries: str, generation: int) -> Gr
     said, time = newest
     place = said.partition, said.position, said.stream, said.version
     since = time - timedelta(milliseconds=said.elapsed_ms)
-    return GroupRetry(*place, said.events, said.attempt, said.error, since)
+    kind = OverdueCall if said.is_overdue else GroupRetry
+    return kind(*place, said.events, said.attempt, said.error, since)
 
 
 def discard_link(stream: str, position: int, version: int, kind: str) -> NewEvent:

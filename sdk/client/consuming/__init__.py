@@ -17,6 +17,7 @@ bound_store       keeps a delayed write from moving a mark after a restore
 lost_start        finds the start of a group whose mark a recovery has lost
 ordered_worker    passes the events of all partitions to their workers in one order
 attempts          retries the handler; parking keeps dead letters
+running_calls     knows where each call waits, and applies its timeout
 isolation         runs one handler call alone in the process, to find the event that crashes it
 stopping          ends a partition's work at a failure, after the earlier events
 failures          records why a member stopped; log has its logger

@@ -20,7 +20,7 @@ from itertools import groupby
 
 from allsource.client.consuming.claim import Claim
 from allsource.client.consuming.database_errors import kind_of
-from allsource.client.consuming.log import LOG
+from allsource.client.consuming.log import LOG, named
 from allsource.client.consuming.options import BatchContext, Context, Handle, Options, ReplayContext
 from allsource.client.consuming.outages import Allowance, Outage, wait_out
 from allsource.client.consuming.parking import ERROR_CHARACTERS_MAX, Parking
@@ -28,7 +28,7 @@ from allsource.client.consuming.positions import ClaimPosition
 from allsource.client.consuming.release import Reason
 from allsource.client.consuming.retry import RetryAbandoned, pause, persist
 from allsource.client.consuming.retry_reports import Delay, Report, RetryReports
-from allsource.client.consuming.shared_state import SharedState, named
+from allsource.client.consuming.shared_state import SharedState
 from allsource.client.consuming.stopping import Stopping
 from allsource.client.consuming.store import Access, ConsumerStore
 from allsource.client.errors import HandlerFailed, Park, PartitionLost, RetryAfter
@@ -339,6 +339,8 @@ class Attempts:
         the partition is being released."""
         with self._reports.retrying() as report:
             await self._report_losses(events[0], report)
+            if self._options.handler_timeout_s is not None:
+                await self._shared.calls.wait_for_threads(events, self._given_up)
             made = 0 if is_replay or not self._reports.inherited else await self._inherit(events, report)
             if made is None:
                 return _Divided()

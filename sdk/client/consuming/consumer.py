@@ -265,11 +265,15 @@ class Consumer(Generic[_H]):
         self._probed: ProbedConnections | None = None
         """Has `probe_database` for the handler's database, if the consumer has no table."""
         self._positions_of = positions_of
-        self._shared = SharedState(options, positions_of(options, None), _store_of(access))
+        self._shared = self._new_state()
         self._partition_count = 0
         self._heard_at = -inf
         """When the coordinator last responded to a heartbeat."""
         self._on_call: OnCall | None = None
+
+    def _new_state(self) -> SharedState:
+        positions = self._positions_of(self._options, self._probed)
+        return SharedState(self._options, positions, _store_of(self._access), self._access, self.handler)
 
     def __call__(self, *arguments: Any) -> Any:
         return self.handler(*arguments)
@@ -281,14 +285,16 @@ class Consumer(Generic[_H]):
             return tuple(range(self._partition_count))
         return tuple(sorted(self._worker_tasks))
 
-    async def rebuild(self, clear: Callable[[Any], Any], *, on_deleted: OnDeleted = "raise") -> None:
+    async def rebuild(
+        self, clear: Callable[[Any], Any] | None = None, *, on_deleted: OnDeleted = "raise"
+    ) -> None:
         """Empty a projection with a table, so that the group handles all events again from the beginning.
 
         `clear(connection)` deletes the application's rows, and must not commit. It is an `async def` for a
-        `PostgresTable` and an `AsyncEngine`, and otherwise a plain function. The same transaction resets
-        the group's positions and fences its members. Then the parked events are forgotten, and the group
-        resumes. The call does not wait for the replay, which the running members do, or else the next
-        `run`.
+        `PostgresTable` and an `AsyncEngine`, and otherwise a plain function. The default is the `clear` of
+        `read_model`. The same transaction resets the group's positions and fences its members. Then the
+        parked events are forgotten, and the group resumes. The call does not wait for the replay, which the
+        running members do, or else the next `run`.
 
         If it is interrupted, the group may stay paused: call it again. If events of the group's streams
         were deleted, it raises `EventsDeleted` and changes nothing, unless `on_deleted` is `"skip"`.
@@ -319,9 +325,7 @@ class Consumer(Generic[_H]):
         self._options = self._options.for_handler(self.handler)
         self._is_running = True
         self.member = self.member or _new_name()
-        self._shared = SharedState(
-            self._options, self._positions_of(self._options, self._probed), _store_of(self._access)
-        )
+        self._shared = self._new_state()
         self._handle = self._shared.positions.handle_with(self._adapted_handler(), self._event_calls())
         watching = asyncio.create_task(self._shared.watch(self._troubles, self._backlogs))
         probing = asyncio.create_task(self._shared.database.watch())
@@ -335,6 +339,8 @@ class Consumer(Generic[_H]):
             for task in self._worker_tasks.values():
                 task.cancel()
             await asyncio.gather(watching, probing, *self._worker_tasks.values(), return_exceptions=True)
+            for probe in self._shared.calls.probes:
+                probe.cancel()
             self._worker_tasks.clear()
             self._held.clear()
             self._stop, self._wakeup = asyncio.Event(), asyncio.Event()  # the next loop may be another
@@ -372,9 +378,10 @@ class Consumer(Generic[_H]):
         position = handled_position(self, partition)
         if position is None or newest <= position:
             return None
+        call = self._shared.calls.describe(partition)
         if awaited := waits_for(self):
-            return Backlog(position, f"the member waits for {awaited}")
-        return Backlog(position, self._held[0 if self._options.ordered else partition].activity)
+            return Backlog(position, f"the member waits for {awaited}{call}")
+        return Backlog(position, self._held[0 if self._options.ordered else partition].activity + call)
 
     async def _work(self) -> None:
         options = self._options
@@ -543,15 +550,20 @@ class Consumer(Generic[_H]):
 
     def _event_calls(self) -> EventCalls:
         options, on_call = self._options, self._on_call
+        calls, running = self._shared.calls, self._shared.calls.coroutines
 
         async def call(
             handler: Callable[[Event], Awaitable[object]], event: Event, context: Context
         ) -> None:
             token, is_replay = CONTEXT.set(_context_of(event, options)), type(context) is ReplayContext
+            call = HandlerCall(context.group, event.partition, [event], True, is_replay)
             try:
-                with HandlerCall(context.group, event.partition, [event], is_parked=is_replay):
-                    await (handler(event) if on_call is None else _timed(on_call, handler, event))
+                with call:
+                    work = handler(event) if on_call is None else _timed(on_call, handler, event)
+                    running[call] = work
+                    await (calls.with_timeout(call) if calls.cancels else work)
             finally:
+                running.pop(call, None)
                 CONTEXT.reset(token)
 
         in_thread = getattr(self.handler, "__in_thread__", None)
@@ -560,6 +572,7 @@ class Consumer(Generic[_H]):
     def _adapted_handler(self) -> Handle:
         """The handler, adapted to take a list of events."""
         handler, options = self.handler, self._options
+        calls, running = self._shared.calls, self._shared.calls.coroutines
 
         def call_of(events: list[Event], context: Context) -> HandlerCall:
             flags = options.concurrency == 1, type(context) is ReplayContext
@@ -570,11 +583,14 @@ class Consumer(Generic[_H]):
         async def batch(events: list[Event], context: Context) -> None:
             with batch_handler(), only(CONTEXT.get() or NO_CONTEXT), call_of(events, context) as call:
                 try:
-                    await handler(events, context)
+                    running[call] = work = handler(events, context)
+                    await (calls.with_timeout(call) if calls.cancels else work)
                 except Exception as error:
                     if call.must_divide:
                         raise LastAttempt(_OVERLAPS, context.attempt, parks=False) from error
                     raise
+                finally:
+                    running.pop(call, None)
                 if call.must_divide and not await self._shared.positions.may_have_committed(context):
                     raise LastAttempt(_OVERLAPS, context.attempt, parks=False)
                 if call.must_divide:
@@ -582,10 +598,13 @@ class Consumer(Generic[_H]):
 
         async def singly(events: list[Event], context: Context) -> None:
             token = CONTEXT.set(_context_of(events[0], options))  # `only` would add a microsecond
+            call = call_of(events, context)
             try:
-                with call_of(events, context):
-                    await handler(events[0], context)
+                with call:
+                    running[call] = work = handler(events[0], context)
+                    await (calls.with_timeout(call) if calls.cancels else work)
             finally:
+                running.pop(call, None)
                 CONTEXT.reset(token)
 
         handle = batch if options.batch else singly

@@ -144,6 +144,8 @@ class Options(NamedTuple):
     """False makes a temporary error of the store an attempt, for a test that has injected it."""
     is_read_model: bool = False
     """Whether the member opens the transactions, and passes the handler one event and a connection."""
+    handler_timeout_s: float | None = None
+    clear: Callable[[Any], Any] | None = None
 
     def for_handler(self, handler: object) -> Options:
         """The options with the former names that the handler knows. Raises `InvalidRequest`.
@@ -199,6 +201,8 @@ class Options(NamedTuple):
         whole_number("retry.attempts", self.retry.attempts)
         seconds("retry.first_s", self.retry.first_s, 3600)
         seconds("retry.most_s", self.retry.most_s, 86_400)
+        if self.handler_timeout_s is not None:
+            seconds("handler_timeout_s", self.handler_timeout_s, 86_400)
         if flag("ordered", self.ordered) and self.concurrency > 1:
             raise InvalidRequest(
                 "an ordered group handles one event or batch at a time: leave concurrency at 1"

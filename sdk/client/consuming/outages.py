@@ -21,6 +21,9 @@ periodically. After a restart or an outage, the database may lack commits, and a
 
 A pool also blocks while healthy handlers hold all its connections. So a probe's timeout proves nothing: it
 cancels no handler, gives only bounded free attempts, and is void if a handler has committed meanwhile.
+
+A call that its `handler_timeout_s` has cancelled does not count if a probe fails. If the store or the
+database has only responded late, the handler's own load can be the cause, so few such calls are free.
 """
 
 from __future__ import annotations
@@ -36,13 +39,14 @@ from enum import Enum, auto
 from functools import partial
 from math import inf
 from random import SystemRandom
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from allsource.client.consuming.database_errors import (
     Cause,
     ReadOnlyDatabase,
     RestoreInProgress,
     cause_of,
+    error_chain,
     is_timeout,
     kind_of,
     may_be_overload,
@@ -63,6 +67,8 @@ PROBE_EVERY_S, PROBE_TIMEOUT_S = 5.0, 30.0
 """A probe keeps its place in the queue of a busy pool until its timeout."""
 SLOW_S = 5.0
 """A probe that takes this long has met a busy pool or a short outage."""
+LATE_S, FREE_TIMEOUTS = 1.0, 3
+"""A response that takes this long can explain a handler's timeout, this many times for one call."""
 FIRST_S, MOST_S = 0.05, 2.0
 """The delays between probes."""
 REMIND_S = 60.0
@@ -104,6 +110,21 @@ def waiting_for(error: BaseException) -> str:
     return f"the member waits for its database: {kind_of(error)}"
 
 
+class Probed(NamedTuple):
+    """What a member has found at a handler's timeout."""
+
+    refusal: AllsourceError | None
+    """The store's temporary error."""
+    was_late: bool
+    """Whether the store or the database has responded late since the call began."""
+
+
+class HandlerTimeout(TimeoutError):
+    """The error of a call that its `handler_timeout_s` has cancelled."""
+
+    probe: Awaitable[Probed]
+
+
 class Allowance:
     """The free attempts that one call has left."""
 
@@ -112,6 +133,8 @@ class Allowance:
         """How often it was repeated for a cause that has no bound."""
         self.refusals = 0
         """How often in a row it may have overloaded the store."""
+        self.timeouts = 0
+        """How many of its timeouts a late response has explained."""
         self.outcomes: Outcomes | None = None
         """Those of the requests in its last repetition after a refusal."""
         self.renew()
@@ -199,6 +222,8 @@ class Database:
             self._probe = None
         self._connections = connections
         self._replaced_at = -inf
+        self._late_at = -inf
+        """The end of the last probe that has failed, or has taken `LATE_S`."""
         self._successes = 0
         """Counts the commits and the probes that have succeeded."""
         self._is_sqlite = connections is not None and connections.is_sqlite
@@ -325,6 +350,13 @@ class Database:
             return True
         return False
 
+    async def was_late_since(self, since: float) -> bool:
+        """Probe, and return whether a probe has failed or was late since this time of the event loop."""
+        if self._probe is not None:
+            with suppress(InvalidRequest):
+                await self._probe_once(self._probes)
+        return self._late_at >= since
+
     async def _probe_once(self, after: float = inf) -> Exception | None:
         """Probe once and return the error, unless a probe later than number `after` has succeeded."""
         assert self._probe is not None
@@ -332,7 +364,8 @@ class Database:
             if self._probes == self._last_good_probe > after:
                 return None
             self._probes += 1
-            successes = self._successes
+            now = asyncio.get_running_loop().time
+            successes, late_at = self._successes, now() + LATE_S
             try:
                 async with asyncio.timeout(PROBE_TIMEOUT_S):
                     server = await self._probe()
@@ -347,6 +380,8 @@ class Database:
             else:
                 self._last_good_probe = self._probes
                 self._note_success(server)
+            if self.error is not None or now() >= late_at:
+                self._late_at = now()
             return self.error
 
     async def _replace_connections(self) -> None:
@@ -424,10 +459,7 @@ async def wait_out(
         allowance.refusals = 0
         return None
     if probe_store is None or (refusal := store_outage_in(error, sys.exception())) is None:
-        if await database.wait_if_at_fault(error, allowance, report, given_up):
-            return Outage.DATABASE
-        allowance.refusals = 0
-        return None
+        return await _wait_if_probes_fail(error, database, allowance, report, given_up, wait)
     await wait(refusal)
     if not may_be_overload(refusal):
         return Outage.STORE
@@ -442,6 +474,40 @@ async def wait_out(
         return Outage.STORE
     allowance.refusals += 1
     return Outage.STORE if allowance.refusals <= FREE_REFUSALS else None
+
+
+async def _wait_if_probes_fail(
+    error: BaseException,
+    database: Database,
+    allowance: Allowance,
+    report: Report,
+    given_up: asyncio.Event,
+    wait_for_store: Callable[[AllsourceError], Awaitable[None]],
+) -> Outage | None:
+    """`wait_out`, for an error that is not the store's."""
+    probed = await _probed_at_timeout(error, given_up)
+    if probed.refusal is not None:
+        await wait_for_store(probed.refusal)
+        return Outage.STORE
+    if await database.wait_if_at_fault(error, allowance, report, given_up):
+        return Outage.DATABASE
+    if probed.was_late and allowance.timeouts < FREE_TIMEOUTS:
+        allowance.timeouts += 1
+        database.repeats.log("the store or the database has responded late", error)
+        return Outage.DATABASE
+    allowance.refusals = 0
+    return None
+
+
+async def _probed_at_timeout(error: BaseException, given_up: asyncio.Event) -> Probed:
+    """The error of a rollback can have replaced the timeout. Raises `RetryAbandoned`."""
+    earlier = list(error_chain(outer)) if (outer := sys.exception()) else []  # see `store_outage_in`
+    for each in error_chain(error):
+        if isinstance(each, HandlerTimeout) and each not in earlier:
+            if (probed := await unless_given_up(each.probe, given_up)) is None:
+                raise RetryAbandoned
+            return probed
+    return Probed(None, was_late=False)
 
 
 def _waiting_for_store(error: AllsourceError) -> str:

@@ -352,6 +352,9 @@ class PartitionWorker:
                     work.create_task(self._keep_marking()),
                     work.create_task(self._replay_when_asked(links_read, work)),
                     work.create_task(self._position.watch(self._claim)),
+                    work.create_task(
+                        self._shared.calls.report_overdue(self.source.partition, self._reports)
+                    ),
                 ]
                 following = work.create_task(self._follow_and_finish(work))
                 try:

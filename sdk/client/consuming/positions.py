@@ -69,7 +69,7 @@ class Positions:
         self,
         access: Access,
         options: Options,
-        clear: Callable[[Any], Any],
+        clear: Callable[[Any], Any] | None,
         on_deleted: OnDeleted,
         release_s: float,
     ) -> None:

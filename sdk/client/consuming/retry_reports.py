@@ -74,6 +74,7 @@ class _Failing(NamedTuple):
     attempt: int
     events: tuple[Event, ...]
     delay: Delay | None
+    is_overdue: bool = False
 
 
 class RetryReports:
@@ -97,7 +98,7 @@ class RetryReports:
     @property
     def is_retrying(self) -> bool:
         """Whether a call has failed, and is to be repeated."""
-        return bool(self._failing)
+        return any(not each.is_overdue for each in self._failing.values())
 
     async def open(self, generation: int) -> None:
         """Begin the claim with this generation, and read what the previous claims have left."""
@@ -136,6 +137,15 @@ class RetryReports:
             if not is_interrupted:
                 self._failing.pop(call, None)
 
+    @contextmanager
+    def overdue(self, error: str, events: Iterable[Event]) -> Iterator[None]:
+        """Surrounds the time for which a call runs beyond its timeout. It is shown before any retry."""
+        self._add(call := object(), _Failing(time.monotonic(), error, 1, tuple(events), None, True))
+        try:
+            yield
+        finally:
+            del self._failing[call]
+
     async def hand_over(self) -> None:
         """Store the retry that a successor continues, or that there is none."""
         self.close()
@@ -159,7 +169,10 @@ class RetryReports:
             attempt, events, delay = before.attempt, before.events, before.delay
         if delay is not None and delay.since is not None:
             since = delay.since
-        self._failing[call] = _Failing(since, error, attempt, events, delay)
+        self._add(call, _Failing(since, error, attempt, events, delay))
+
+    def _add(self, call: object, failing: _Failing) -> None:
+        self._failing[call] = failing
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._keep_storing())
 
@@ -194,11 +207,12 @@ class RetryReports:
         await persist(lambda: self._store.append(self._stream, event, marks=[fence]))
 
     async def _record_of(self, failing: _Failing) -> RetryRecord:
-        since, error, attempt, events, delay = failing
+        since, error, attempt, events, delay, is_overdue = failing
         error = (await self._redact(error, *events))[:ERROR_CHARACTERS_MAX]
         error = error.encode(errors="backslashreplace").decode()
         elapsed_ms = int(1000 * (time.monotonic() - since))
         record = RetryRecord(self.generation, attempt, error, elapsed_ms, len(events), self._partition)
+        record.is_overdue = is_overdue
         for first in events[:1]:
             record.partition, record.position = first.partition, first.position
             record.stream, record.version = first.stream, first.version
@@ -209,4 +223,4 @@ class RetryReports:
 
 
 def _oldest(calls: Iterable[_Failing]) -> _Failing | None:
-    return min(calls, key=lambda call: call.since, default=None)
+    return min(calls, key=lambda call: (not call.is_overdue, call.since), default=None)

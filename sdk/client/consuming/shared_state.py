@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
 from itertools import count
 from typing import NamedTuple
 
@@ -16,6 +17,8 @@ from allsource.client.consuming.options import Options
 from allsource.client.consuming.overload import Overload
 from allsource.client.consuming.positions import Positions
 from allsource.client.consuming.retry import RetryAbandoned
+from allsource.client.consuming.running_calls import RunningCalls
+from allsource.client.consuming.store import Access
 from allsource.storage.groups.group_records import GroupReader, read_definition
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.events import Event
@@ -29,14 +32,6 @@ LATE_TICKS = 5
 """An outage, or a handler without `advance`, is reported after this many ticks."""
 REMINDER_TICKS = 60
 """How often a lasting outage, or a partition without progress, is logged."""
-
-
-def named(event: Event) -> str:
-    """An event as messages name it."""
-    return (
-        f"version {event.version} of stream {event.stream!r}"
-        f" (position {event.position} of partition {event.partition})"
-    )
 
 
 class SaveBudget:
@@ -198,13 +193,16 @@ class Definitions:
 class SharedState:
     """The shared state of one run of a member."""
 
-    def __init__(self, options: Options, positions: Positions, store: str) -> None:
+    def __init__(
+        self, options: Options, positions: Positions, store: str, access: Access, handler: object
+    ) -> None:
         self.early_saves = SaveBudget()
         self.positions = positions
         self.outages = OutageLog(options.group, store)
         self.stalls = StallLog(options.group)
         self.database = positions.database
         self.overload = Overload(options.group)
+        self.calls = RunningCalls(options, handler, self.database, partial(self.overload.probe, access))
         self.losses = Losses()
         self.definitions = Definitions(options.group)
         self.uncounted = UncountedFailures()

@@ -15,5 +15,5 @@ hooks             runs what the application has left for the end of a transactio
 row_locks         ends the transaction of a frozen member; held_positions notices a restore of the table
 search_path       decides whether a connection to PostgreSQL already has a table
 conversion        converts a table's positions after `allsource move`
-rebuild           empties a projection and its table's positions together
+rebuild           empties a projection and its table's positions together; declared_clear runs its `clear`
 """

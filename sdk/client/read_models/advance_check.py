@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from allsource.client.consuming.log import LOG
+from allsource.client.consuming.log import LOG, named
 from allsource.client.consuming.options import Context, Options, ParkingTable
-from allsource.client.consuming.shared_state import LATE_TICKS, named
+from allsource.client.consuming.shared_state import LATE_TICKS
 from allsource.storage.model.events import Event
 from allsource.storage.model.printable import pluralize
 

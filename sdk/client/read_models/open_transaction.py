@@ -8,8 +8,8 @@ the cursor, so closing it also proves that the transaction is still the same. SQ
 from __future__ import annotations
 
 import inspect
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -133,3 +133,10 @@ def _is_in_transaction(driver: Any) -> bool:
     if hasattr(driver, "_transaction_status"):  # pg8000
         return bool(driver._transaction_status == b"T")
     return getattr(getattr(driver, "info", None), "transaction_status", None) not in (_IDLE, _IN_ERROR)
+
+
+def run_blocking(transaction: Coroutine[Any, Any, None]) -> None:
+    """Run a coroutine that never suspends."""
+    with suppress(StopIteration):
+        transaction.send(None)
+        raise AssertionError("the transaction of a blocking table has suspended")

@@ -19,6 +19,7 @@ from allsource.client.consuming.positions import cannot_rebuild
 from allsource.client.consuming.store import Access
 from allsource.client.errors import PartitionLost
 from allsource.client.read_models.blocking_tables import OwnTable
+from allsource.client.read_models.declared_clear import DeclaredClear
 from allsource.client.read_models.tables import RebuildableTable, SqlTable, rows_of
 from allsource.storage.groups.group_control import ABOVE_CLAIMS
 from allsource.storage.groups.group_records import read_definition
@@ -33,11 +34,15 @@ _POLL_S = 0.05
 
 
 async def rebuild(
-    access: Access, options: Options, clear: Callable[[Any], Any], on_deleted: OnDeleted, release_s: float
+    access: Access,
+    options: Options,
+    clear: Callable[[Any], Any] | None,
+    on_deleted: OnDeleted,
+    release_s: float,
 ) -> None:
     """See `Consumer.rebuild`. Members get `release_s` to finish their events in progress."""
     check_on_deleted(on_deleted)
-    name, table = options.group, checked_table(options, clear)
+    name, (table, clear) = options.group, table_and_clear(options, clear)
     partitions = range(access.feed.partition_count)
     if on_deleted == "raise":
         await check_nothing_deleted(access, options)
@@ -78,18 +83,22 @@ async def store_progress(access: Access, options: Options) -> None:
                 await table.begin(name, partition, mark.generation, mark.position)
 
 
-def checked_table(options: Options, clear: object) -> RebuildableTable:
-    """The consumer's table. Raises `InvalidRequest` unless it can be rebuilt with `clear`."""
+def table_and_clear(options: Options, clear: object) -> tuple[RebuildableTable, Callable[[Any], Any]]:
+    """The consumer's table, and what empties it. Raises `InvalidRequest` unless they can rebuild it."""
     table = options.table
     if not _can_rebuild(table):
         raise cannot_rebuild(options.group)
+    if options.clear is not None and clear in (None, options.clear):
+        return table, DeclaredClear(options.clear)
+    if clear is None:
+        raise InvalidRequest(f"group {options.group!r} declares no `clear`, so pass one to `rebuild`")
     rows = rows_of(table) if isinstance(table, SqlTable) else None
     is_awaited = rows is not None and rows.driver.is_awaited
     is_known = rows is not None or isinstance(table, OwnTable)  # another class decides how it calls `clear`
     if not callable(clear) or (is_known and is_async(clear) != is_awaited):
         kind = "an `async def`" if is_awaited else "a plain function"
         raise InvalidRequest(f"clear must be {kind} that takes the connection, not {describe_value(clear)}")
-    return table
+    return table, clear
 
 
 def _can_rebuild(table: object) -> TypeGuard[RebuildableTable]:

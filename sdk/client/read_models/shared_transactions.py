@@ -19,20 +19,18 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
-from collections.abc import Coroutine
-from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
-from typing import Any
 
 from allsource.client.consuming.attempts import PartlyHandled
 from allsource.client.consuming.database_errors import LOCK_NOT_AVAILABLE, Cause, cause_of, sqlstate_of
 from allsource.client.consuming.options import Context, ReplayContext
 from allsource.client.consuming.positions import EventCalls
 from allsource.client.consuming.retry import RetryAbandoned
+from allsource.client.read_models.declared_clear import check_clear
 from allsource.client.read_models.last_commit import LastCommit
-from allsource.client.read_models.open_transaction import CannotShare, OpenTransaction
+from allsource.client.read_models.open_transaction import CannotShare, OpenTransaction, run_blocking
 from allsource.client.read_models.tables import TableRows, standard_rows
 from allsource.client.read_models.transaction import Share, Transaction
 from allsource.storage.model.arguments import describe_value
@@ -53,8 +51,8 @@ BLOCKED_S = 10.0
 _IN_FAILED_TRANSACTION = "25P02"
 
 
-def check_table(table: object, *, in_threads: bool) -> None:
-    """Raise `InvalidRequest` unless a read model can open transactions on this table."""
+def check_table(table: object, clear: object, *, in_threads: bool) -> None:
+    """Raise `InvalidRequest` unless a read model can open transactions on this table, and call `clear`."""
     if (rows := standard_rows(table)) is None:
         raise InvalidRequest(
             "read_model needs a SqliteTable, PostgresTable, PsycopgTable, SqlAlchemyTable or DjangoTable"
@@ -62,6 +60,8 @@ def check_table(table: object, *, in_threads: bool) -> None:
         )
     if obstacle := rows.driver.read_model_obstacle(in_threads=in_threads):
         raise InvalidRequest(f"this {type(table).__name__} {obstacle}")
+    if clear is not None:
+        check_clear(clear, rows.driver, in_threads=in_threads)
 
 
 @dataclass(eq=False)
@@ -164,7 +164,7 @@ class SharedTransactions:
 
     def _start(self, transaction: Transaction) -> asyncio.Future[None]:
         if (in_thread := self._calls.in_thread) is not None:
-            return in_thread(lambda: _run_blocking(transaction.run()))
+            return in_thread(lambda: run_blocking(transaction.run()))
         return asyncio.create_task(self._table.driver.in_turn(transaction.run(), writes=True))
 
     async def _call_handler(self, opened: OpenTransaction, event: Event, context: Context) -> None:
@@ -231,10 +231,3 @@ def _error_of(running: asyncio.Future[None]) -> BaseException | None:
     except BaseException as error:  # a call of the member raises it
         return error
     return None
-
-
-def _run_blocking(transaction: Coroutine[Any, Any, None]) -> None:
-    """Run a coroutine that never suspends."""
-    with suppress(StopIteration):
-        transaction.send(None)
-        raise AssertionError("the transaction of a blocking table has suspended")

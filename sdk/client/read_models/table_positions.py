@@ -102,7 +102,7 @@ class TablePositions(Positions):
         self,
         access: Access,
         options: Options,
-        clear: Callable[[Any], Any],
+        clear: Callable[[Any], Any] | None,
         on_deleted: OnDeleted,
         release_s: float,
     ) -> None:

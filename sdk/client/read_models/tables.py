@@ -36,6 +36,7 @@ from allsource.client.consuming.database_errors import (
 from allsource.client.consuming.options import BatchContext, Context, parts_of, replay_row
 from allsource.client.errors import HandlerFailed, PartitionLost
 from allsource.client.read_models.asyncpg_driver import AsyncpgDriver
+from allsource.client.read_models.declared_clear import DeclaredClear
 from allsource.client.read_models.driver import Driver, Outcome, Statement, commits_each
 from allsource.client.read_models.last_commit import LastCommit
 from allsource.client.read_models.row_locks import (
@@ -338,7 +339,10 @@ class SqlTable:
         if self._sql_driver.is_sqlite:
             lock = [(_SQLITE_ADD, group, partition, 0, generation) for partition in range(partitions)]
         rewind = _REWIND, group, generation, replay_row(group), len(group) + 1, f"{group}/"
-        await self._sql_driver.transact([*lock, rewind], clear)
+        if isinstance(clear, DeclaredClear):
+            await clear.transact(self._sql_driver, [*lock, rewind])
+        else:
+            await self._sql_driver.transact([*lock, rewind], clear)
 
 
 def rows_of(table: object) -> TableRows | None:

@@ -75,6 +75,14 @@ def read_model():
 def clear(connection):
     connection.execute("DELETE FROM seen")
 
+def declared():
+    db, table = opened()
+    seen = connect(BlockingClient).read_model("seen", table=table, clear=clear)
+    try:
+        yield seen(lambda event, connection: connection.execute("INSERT INTO seen VALUES (1)"))
+    finally:
+        db.close()
+
 def broken(connection):
     clear(connection)
     raise KeyError("no such tenant")
@@ -248,6 +256,15 @@ def test_the_flag_overrides_a_consumer_that_stops_at_deleted_events(node, allsou
         with worker():
             client.group("seen").caught_up(timeout_s=60)
     assert sorted(query("SELECT * FROM seen")) == [(1,), (2,), (4,)]
+
+
+def test_a_declared_clear_needs_no_option_and_the_option_replaces_it(allsource):
+    for _ in range(2):
+        allsource("rebuild shop:declared --yes")
+    said = allsource("rebuild shop:declared --clear shop:broken --yes", 1)
+    assert "no such tenant" in said
+    assert "replaces" in said
+    assert query("SELECT * FROM seen") == [(1,)] * 3
 
 
 def test_wrong_arguments_change_nothing(node, allsource):

@@ -498,3 +498,50 @@ async def test_awaits_outside_sqlite_transactions_still_overlap(clients, mode):
 async def test_a_table_without_transactions_for_this_client_is_refused(table):
     with pytest.raises(InvalidRequest, match=r"read.model"):
         Client("127.0.0.1:1", secret="s" * 32).read_model("g", table=table)(asyncio.sleep)
+
+
+@on_every_kind
+async def test_a_declared_clear_is_part_of_the_rebuilds_transaction(view, clients):
+    def clear(connection):
+        for sql in statements:
+            view.run(connection, sql)
+
+    async def clear_async(connection):
+        for sql in statements:
+            await view.run(connection, sql)
+
+    right, wrong = (clear_async, clear) if view.table._sql_driver.is_awaited else (clear, clear_async)
+    for bad in (wrong, "DELETE FROM applied"):
+        with pytest.raises(InvalidRequest, match="clear"):
+            view.read_model(*clients, clear=bad)
+    with pytest.raises(InvalidRequest, match="clear"):
+        await view.read_model(*clients).rebuild()
+    view.query("INSERT INTO applied VALUES (7)")
+    member, statements = view.read_model(*clients, clear=right), ["DELETE FROM applied", "COMMIT"]
+    with pytest.raises(InvalidRequest, match="commit"):
+        await member.rebuild()
+    assert (view.applied, view.query("SELECT position FROM allsource_marks")) == ([7], [])
+    statements.pop()
+    await member.rebuild()
+    assert (view.applied, view.query("SELECT position FROM allsource_marks")) == ([], [(0,), (0,)])
+
+
+@pytest.mark.parametrize("view", ["sqlalchemy-sqlite", "async-aiosqlite"], indirect=True)
+async def test_a_declared_clear_gets_a_session_if_the_handler_does(view, clients):
+    @registry().mapped
+    class Row:
+        __tablename__ = "applied"
+        number = sqlalchemy.Column(sqlalchemy.Integer, primary_key=True)
+
+    def clear(session):
+        session.add(Row(number=7))
+        sqlalchemy.event.listen(session, "after_commit", lambda _: committed.extend(view.applied))
+
+    async def clear_async(session):
+        await session.run_sync(clear)
+
+    view.table, committed = SqlAlchemyTable(view.table._engine, session=True), []
+    await view.read_model(
+        *clients, clear=clear_async if view.table._sql_driver.is_awaited else clear
+    ).rebuild()
+    assert committed == [7]

@@ -2,17 +2,18 @@
 
 import { lineChart } from "../../lib/chart.js";
 import { h, name } from "../../lib/dom.js";
-import { count, plural, time } from "../../lib/format.js";
+import { count, plural } from "../../lib/format.js";
 import { go, href } from "../../lib/router.js";
-import { can, isReadOnly } from "../../lib/session.js";
-import { button, card, empty, facts, loading, notice, page, table, update } from "../../lib/ui.js";
+import { isReadOnly } from "../../lib/session.js";
+import { card, empty, facts, loading, page, table, update } from "../../lib/ui.js";
 import { controlsOf } from "./controls.js";
+import { failureBanner } from "./failures.js";
 import { parkedEvents } from "./parked.js";
-import { errorText, failed, oldestOf, statusBadge, streamLink } from "./parts.js";
+import { failed, oldestOf, statusBadge } from "./parts.js";
 import { follow, getGroup, HISTORY_MS, record, watch } from "./sampling.js";
 
 const MEANINGS = {
-  failing: "A worker has stopped or waits at an event that is still not handled. Fix the handler, or skip the event.",
+  failing: "Workers are running, but cannot get past the error below.",
   stopped: "No worker holds a partition. The group continues when one starts.",
   paused: "The workers start no events until the group is resumed.",
 };
@@ -26,14 +27,14 @@ export function renderGroup(root, params, signal) {
   if (!id) return go("/groups", null, { replace: true });
 
   const [problem, summary, bars, positions, members, buttons] = Array.from({ length: 6 }, () => h("div"));
-  const failures = h("div", { class: "stack group-failures" });
   const chart = lineChart({ label: "Lag over time", format: count, minStep: 1 });
   const controls = controlsOf(id, () => refresh());
+  const failures = failureBanner(controls);
   const parked = parkedEvents(id, params.get("after"), controls, () => refresh(), signal);
   const sampled = `Sampled by this tab while the console is open, for up to ${HISTORY_MS / 60_000} minutes.`;
   const content = h("div", { class: "stack" },
     card(null, summary),
-    failures,
+    failures.element,
     h("div", { class: "columns" },
       card({ title: "Lag over time", hint: sampled }, chart.element),
       card({ title: "Lag by partition", hint: "Stored events that pass the group's filter and are not handled yet." },
@@ -52,7 +53,7 @@ export function renderGroup(root, params, signal) {
       controls.setGroup(group);
       chart.update([{ name: "Lag", color: "var(--accent)", points: record(group) }]);
       update(summary, summaryOf(group));
-      update(failures, group.failures.map((failure) => failureNotice(failure, controls)), retryNotices(group.retries ?? []));
+      failures.show(group);
       update(bars, lagBars(group.partitions));
       update(positions, partitionTable(group.partitions));
       update(members, memberTable(group));
@@ -94,37 +95,6 @@ function filterOf({ prefix, prefixes, types, not_types: excluded, notices }) {
     starts[0] ? [" in streams that begin with ", list(starts)] : " in all streams",
     notices && ", and notices of deletions",
   ];
-}
-
-function failureNotice({ partition, position, stream, error, time: at }, controls) {
-  const box = notice("bad",
-    h("p", null,
-      h("strong", null, "A worker stopped"),
-      ` at ${time(at)} in partition ${partition}`,
-      position !== null && [", at ", eventLink(partition, position), stream !== null && [" (", streamLink(stream), ")"]],
-      "."),
-    errorText(error));
-  if (position !== null && controls.isAllowed) box.append(button("Skip this event…", () => controls.skip(partition, position)));
-  return box;
-}
-
-/** The members' database fails in all their partitions at once, so each of its errors is shown once. */
-function retryNotices(retries) {
-  const isNew = (retry, at) => retry.stream !== null || retries.findIndex((other) => other.error === retry.error) === at;
-  return retries.filter(isNew).map(({ stream, version, events, attempt, error, since }) =>
-    notice("warn",
-      h("p", null,
-        h("strong", null, "A worker is retrying"),
-        events > 1 && ` a batch of ${plural(events, "event")} from`,
-        stream !== null && [" ", streamLink(stream, version)],
-        ` since ${time(since)}, with ${plural(attempt, "attempt")} so far.`),
-      errorText(error)));
-}
-
-/** A failure has no version, so only a user who may read the whole partition gets a link to its event. */
-function eventLink(partition, position) {
-  const label = `position ${count(position)}`;
-  return can("read", "*") ? h("a", { href: href("/partition", { id: partition, from: position, open: position }) }, label) : label;
 }
 
 function lagBars(partitions) {

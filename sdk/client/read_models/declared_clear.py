@@ -1,0 +1,54 @@
+"""The `clear` of `read_model`. It runs in a transaction like the handler's, so it gets the same kind of
+connection or session, and cannot commit."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from allsource.client.read_models.driver import Driver, Statement
+from allsource.client.read_models.open_transaction import ended_by_handler, run_blocking
+from allsource.storage.model.arguments import describe_value, is_async
+from allsource.storage.model.errors import InvalidRequest
+
+_NO_EVENT: Any = None
+
+
+def check_clear(clear: object, driver: Driver, *, in_threads: bool) -> None:
+    """Raise `InvalidRequest` unless it can be called. SQLite in the event loop takes both kinds."""
+    if not callable(clear) or (in_threads if is_async(clear) else driver.is_awaited):
+        kind = "a plain function" if in_threads else "an `async def`"
+        raise InvalidRequest(f"clear must be {kind}, as the handler is, not {describe_value(clear)}")
+
+
+class DeclaredClear:
+    """A table's `rebuild` gets it in place of the function. An overriding method can still call it."""
+
+    def __init__(self, clear: Callable[[Any], Any]) -> None:
+        self._clear = clear
+
+    def __call__(self, connection: Any) -> Any:
+        return self._clear(connection)
+
+    async def transact(self, driver: Driver, statements: Sequence[Statement]) -> None:
+        """Run the statements and then the function, in one transaction."""
+        if driver.threads is None or is_async(self._clear):
+            await driver.in_turn(self._transact(driver, statements), writes=True)
+        else:
+            await driver.threads.call(lambda: run_blocking(self._transact(driver, statements)))
+
+    async def _transact(self, driver: Driver, statements: Sequence[Statement]) -> None:
+        has_cleared = False
+        async with driver.open() as opened:
+            for statement in statements:
+                await opened.send(statement)
+            async with opened.guarded(is_sqlite=driver.is_sqlite):
+                await opened.call(self._as_handler, _NO_EVENT)
+            has_cleared = True
+        if not has_cleared:  # the library has swallowed the exception, as psycopg does with its `Rollback`
+            raise ended_by_handler()
+
+    async def _as_handler(self, _: object, connection: Any) -> None:
+        if inspect.isawaitable(pending := self._clear(connection)):
+            await pending

@@ -1,0 +1,339 @@
+"""The guarantees of `handler_timeout_s`, and the warning about a long call."""
+
+import asyncio
+import os
+import signal
+import threading
+import time
+from contextlib import ExitStack, contextmanager, suppress
+
+import psycopg
+import pytest
+
+from allsource import Backoff, Client, HandlerFailed, InvalidRequest, NewEvent
+from allsource.cli.consumers.stuck_work import stuck_in
+from allsource.client.consuming import consumer, outages, retry_reports, running_calls, shared_state
+from allsource.cluster.consumer_groups import coordinator
+from tests.client.consuming.members import caught_up, running, until_state
+from tests.support.databases import InThread, projection
+from tests.support.stores import Database, on_a_node
+from tests.waiting import DEADLINE_S, until
+
+TIMEOUT_S = 0.05
+TWICE = Backoff(2, 0.01, 0.01)
+
+
+def on_tables(*kinds):
+    marked = [
+        kind if "sqlite" in kind else pytest.param(kind, marks=pytest.mark.postgres) for kind in kinds
+    ]
+    return pytest.mark.parametrize("view", marked, indirect=True)
+
+
+@pytest.fixture
+def store(new_store, monkeypatch):
+    monkeypatch.setattr(consumer, "BEAT_S", 0.1)
+    monkeypatch.setattr(coordinator, "SETTLING_US", 50_000)
+    monkeypatch.setattr(retry_reports, "QUIET_S", 0.02)
+    monkeypatch.setattr(running_calls, "POLL_S", 0.02)
+    with new_store(partitions=2) as store:
+        yield store
+
+
+@pytest.fixture
+async def client(store):
+    async with store.client(timeout_s=60) as client:
+        await client.append("s", [NewEvent.json("T", number) for number in (1, 2)])
+        yield client
+
+
+@pytest.fixture
+def blocking(store):
+    with store.blocking_client(timeout_s=60) as blocking:
+        yield blocking
+
+
+@pytest.fixture
+async def view(request, tmp_path):
+    server = None if "sqlite" in request.param else request.getfixturevalue("postgres_server")
+    async with projection(request.param, tmp_path / "view.db", server) as view:
+        yield view
+    for table in ("applied", "allsource_marks"):
+        view.query(f"DROP TABLE {table}")
+
+
+async def hang():
+    await asyncio.Event().wait()
+
+
+@contextmanager
+def set_afterwards(event):
+    try:
+        yield
+    finally:
+        event.set()
+
+
+@pytest.mark.parametrize("value", [0, -1, True, "5", float("nan"), float("inf")])
+def test_a_bad_timeout_is_rejected(value):
+    with pytest.raises(InvalidRequest, match="handler_timeout_s"):
+        Client("127.0.0.1:1", secret="s" * 32).consumer("g", handler_timeout_s=value)
+
+
+# 1. An async call is cancelled, and counts as a failed attempt.
+
+
+@pytest.mark.parametrize("caught", [(), asyncio.CancelledError], ids=["cancelled", "returns"])
+async def test_a_long_call_is_a_failed_attempt(client, caught):
+    attempts = set()
+
+    @client.consumer("g", retry=TWICE, handler_timeout_s=TIMEOUT_S)
+    async def handle(event, context):
+        attempts.add((event.version, context.attempt))
+        with suppress(caught):
+            await hang()
+
+    with pytest.raises(HandlerFailed, match=r"py:\d+ in handle > .* in hang") as raised:
+        await asyncio.wait_for(handle.run(), DEADLINE_S)
+    assert isinstance(raised.value.__cause__, TimeoutError)
+    assert attempts == {(1, 1), (1, 2)}
+
+
+@on_a_node
+@pytest.mark.parametrize("ordered", [False, True])
+async def test_a_batch_is_divided_and_only_the_slow_event_is_parked(client, ordered):
+    @client.consumer("g", batch=5, ordered=ordered, retry=TWICE, poison="park", handler_timeout_s=TIMEOUT_S)
+    async def handle(events, context):
+        while events[-1].version == 2:  # requests to a healthy store do not excuse it
+            await client.read_stream("s")
+
+    async with running(handle):
+        await until_state(client, lambda state: state.parked)
+    assert [each.version for each in await client.group("g").parked()] == [2]
+
+
+@on_tables("asyncpg", "async-asyncpg", "async-psycopg", "async-aiosqlite")
+async def test_a_read_models_transaction_is_rolled_back(client, view):
+    async def then(number, connection):
+        if number == 2:
+            await (
+                hang() if view.table._sql_driver.is_sqlite else view.run(connection, "SELECT pg_sleep(60)")
+            )
+
+    async with running(view.read_model(client, None, then, poison="park", handler_timeout_s=1.5)):
+        await until_state(client, lambda state: state.parked)
+    (parked,) = await client.group("g").parked()
+    assert (view.applied, parked.version) == ([1], 2)
+    assert "HandlerTimeout" in parked.error
+
+
+@on_a_node
+@on_tables("sqlite3")
+async def test_a_stop_waits_only_until_the_timeout_and_commits_nothing(client, view):
+    @client.read_model("g", table=view.table, retry=Backoff(1), poison="park", handler_timeout_s=TIMEOUT_S)
+    async def handle(event, connection):
+        connection.execute("INSERT INTO applied VALUES (1)")
+        handle.stop()
+        with suppress(asyncio.CancelledError):
+            await hang()
+
+    await asyncio.wait_for(handle.run(), DEADLINE_S)
+    state = await client.group("g").state()
+    assert (view.applied, state.parked, state.lag) == ([], 0, 2)
+
+
+@on_a_node
+@on_tables("asyncpg")
+async def test_a_read_models_wait_for_its_transaction_is_not_timed(client, view):
+    versions = []
+
+    @client.read_model("g", table=view.table, retry=Backoff(1), poison="stop", handler_timeout_s=TIMEOUT_S)
+    async def handle(event, connection):
+        versions.append(event.version)
+
+    async with running(handle):
+        await caught_up(client)
+        async with view.begin() as (execute, _):
+            await execute("LOCK allsource_marks IN EXCLUSIVE MODE")
+            await client.append("s", NewEvent.json("T"))
+            await until(
+                lambda: view.query("SELECT 1 FROM pg_locks WHERE waitstart < now() - interval '0.3 s'")
+            )
+        await caught_up(client)
+    assert versions == [1, 2, 3]
+
+
+# 2. A call that cannot be cancelled makes its group stuck, and is not repeated while it runs.
+
+
+async def until_stuck(client):
+    state = await until_state(client, lambda state: state.failures and state.retries[0].version == 2)
+    assert (state.status, [each.kind for each in stuck_in([state])]) == ("failing", ["failed"])
+    assert __file__ in state.last_error
+    assert not state.failures[0].position  # a skip would pass over uncommitted events
+
+
+@pytest.mark.parametrize("kind", ["consumer", "read_model", "catches"])
+async def test_a_call_that_continues_is_stuck_until_it_returns(client, blocking, tmp_path, kind):
+    calls, may_end = [], threading.Event()
+
+    def block(number, connection=None):
+        calls.append(number)
+        assert number == 1 or may_end.wait(DEADLINE_S)
+
+    async def catch(event, context):
+        calls.append(event.json())
+        while event.json() == 2 and not may_end.is_set():
+            with suppress(asyncio.CancelledError):
+                await asyncio.sleep(0.01)
+
+    options = {"handler_timeout_s": TIMEOUT_S, "retry": TWICE}
+    async with projection("sqlite3", tmp_path / "view.db", None) as view:
+        member = {
+            "consumer": InThread(blocking.consumer("g", **options)(lambda event, _: block(event.json()))),
+            "read_model": view.read_model(client, blocking, block, **options),
+            "catches": client.consumer("g", **options)(catch),
+        }[kind]
+        async with running(member):
+            with set_afterwards(may_end):
+                await until_stuck(client)
+                assert calls == [1, 2]
+            await until_state(client, lambda state: not (state.lag or state.failures or state.retries))
+    assert calls == ([1, 2, 2] if kind == "catches" else [1, 2])
+
+
+@on_a_node
+async def test_a_new_claim_waits_for_the_thread_of_the_old_one(client, blocking):
+    calls, may_end = [], threading.Event()
+
+    @blocking.consumer("g", handler_timeout_s=TIMEOUT_S)
+    def handle(event, context):
+        calls.append(event.version)
+        assert event.version == 1 or may_end.wait(DEADLINE_S)
+
+    async with running(InThread(handle)):
+        with set_afterwards(may_end):
+            await until_stuck(client)
+            await client.group("g").reset()
+            await until(lambda: len(calls) > 2)
+            await until_stuck(client)
+            assert calls == [1, 2, 1]
+        await caught_up(client)
+    assert calls == [1, 2, 1, 2]
+
+
+# 3. An outage counts no attempt.
+
+
+@contextmanager
+def hung(store):
+    """Appends get no response."""
+    if not isinstance(store, Database):
+        with store.away():
+            yield
+        return
+    url, _, schema = store.address.rpartition("schema=")
+    with psycopg.connect(url[:-1]) as connection:
+        connection.execute(f"LOCK {schema}.partitions, {schema}.marks IN EXCLUSIVE MODE")
+        yield
+
+
+@pytest.mark.parametrize("probe", ["is late", "fails"])
+async def test_an_outage_of_the_store_counts_no_attempt(store, client, monkeypatch, caplog, probe):
+    attempts, is_over = [], asyncio.Event()
+
+    @client.consumer("g", prefix="s", retry=Backoff(1), handler_timeout_s=TIMEOUT_S)
+    async def handle(event, context):
+        if not attempts:
+            outage.enter_context(hung(store))
+            if probe == "fails":
+                monkeypatch.setattr(outages, "FREE_TIMEOUTS", 0)
+                outage.enter_context(monkeypatch.context()).setattr(client, "_timeout_s", 0.3)
+        try:
+            if not is_over.is_set():
+                await client.append("out", NewEvent.json("T"), timeout_s=60)
+        finally:
+            attempts.append(context.attempt)
+
+    async with running(handle):
+        with ExitStack() as outage:
+            await until(lambda: attempts)
+            is_over.set()
+            if probe == "fails":
+                await until(lambda: any("waits for the store" in line for line in caplog.messages))
+            else:
+                await asyncio.sleep(1.5 * outages.LATE_S)  # the length of the outage
+        await caught_up(client)
+    assert set(attempts) == {1}
+
+
+@on_a_node
+async def test_a_request_that_is_always_late_gets_few_free_attempts(client):
+    attempts = []
+
+    @client.consumer("g", prefix="s", retry=Backoff(1), handler_timeout_s=TIMEOUT_S)
+    async def handle(event, context):
+        attempts.append(context.attempt)
+        asyncio.get_running_loop().call_soon(time.sleep, TIMEOUT_S)  # delays the response
+        await client.append("out", NewEvent.json("T"))
+        await hang()
+
+    with pytest.raises(HandlerFailed):
+        await asyncio.wait_for(handle.run(), DEADLINE_S)
+    assert attempts == [1] * (outages.FREE_TIMEOUTS + 1)
+
+
+@on_tables("asyncpg")
+async def test_a_database_that_hangs_until_the_rollback_counts_no_attempt(client, view):
+    frozen, is_cancelled = [], asyncio.Event()
+
+    @client.read_model("g", table=view.table, retry=Backoff(1), poison="stop", handler_timeout_s=TIMEOUT_S)
+    async def handle(event, connection):
+        if not frozen:
+            frozen.extend(sessions)
+            for pid in frozen:
+                os.kill(pid, signal.SIGSTOP)
+            with set_afterwards(is_cancelled):
+                await connection.execute("INSERT INTO applied VALUES (1)")
+
+    pool = view.table._pool
+    connections = [await pool.acquire() for _ in range(pool.get_max_size())]
+    sessions = [each.get_server_pid() for each in connections]
+    await asyncio.gather(*map(pool.release, connections))
+    async with running(handle):
+        try:
+            await until(is_cancelled.is_set)
+            await asyncio.sleep(1.5 * outages.LATE_S)  # the length of the outage
+        finally:
+            for pid in frozen:
+                os.kill(pid, signal.SIGCONT)
+        await caught_up(client)
+    assert view.applied == []
+
+
+# The warning needs no timeout.
+
+
+@on_a_node
+@on_tables("sqlite3")
+@pytest.mark.parametrize("method", ["consumer", "read_model"])
+@pytest.mark.parametrize("blocks", [False, True])
+async def test_the_warning_names_the_event_and_the_line(
+    client, blocking, view, caplog, monkeypatch, method, blocks
+):
+    monkeypatch.setattr(shared_state, "TICK_S", 0.02)
+    monkeypatch.setattr(shared_state, "REMINDER_TICKS", 4)
+    may_end = threading.Event() if blocks else asyncio.Event()
+
+    def block(event, _):
+        assert event.version == 1 or may_end.wait(DEADLINE_S)
+
+    async def wait(event, _):
+        assert event.version == 1 or await may_end.wait()
+
+    handler = block if blocks else wait
+    member = getattr(blocking if blocks else client, method)("g", table=view.table)(handler)
+    parts = "group g", "version 2 of stream 's'", f"{__file__}:{handler.__code__.co_firstlineno + 1} "
+    async with running(InThread(member) if blocks else member):
+        with set_afterwards(may_end):
+            await until(lambda: any(all(part in line for part in parts) for line in caplog.messages))
