@@ -83,7 +83,7 @@ def test_an_erasure_does_not_change_the_revenue(ada, workers):
     assert not any(b"Ada" in event.data or b"ada@" in event.data for event in get_client().scan())
     assert figures() == [(1, 500, 500)]
 
-    workers["revenue"].rebuild(consumers.clear_revenue)
+    workers["revenue"].rebuild()
     until(lambda: figures() == [(1, 500, 500)])
 
 

@@ -26,7 +26,8 @@ from tests.support import toolchains
 from tests.waiting import DEADLINE_S
 
 PAGES = "".join(map(page, re.findall(r"\]\(([\w/-]+)\.md\)", page("README").split("\n## ")[1])))
-BLOCKS = fenced(PAGES, "python")
+REBUILDING = page("guides/rebuilding")
+BLOCKS = fenced(PAGES + REBUILDING, "python")
 MODULES = {block.split()[1]: block for block in BLOCKS if block.startswith("# ")}
 SESSION = "".join(block for block in BLOCKS if not block.startswith("# "))
 (CLUSTER_SETTINGS,) = fenced(page("operating/deploy"), "python")
@@ -94,8 +95,25 @@ def test_the_shop_runs_on_one_database(database, postgres_server, capsys):
         return postgres_server.psql(f"\\connect manual\n{sql}").split()
 
     assert query("SELECT * FROM totals ORDER BY stream") == ["order-0|7", "order-1|42", "order-2|3"]
-    (set_position,) = fenced(page("guides/rebuilding"), "sql")
+    (set_position,) = fenced(REBUILDING, "sql")
     assert query(f"{set_position} RETURNING position") == ["120"]
+    follow_the_guide_to_rebuilding(database, query)
+
+
+def follow_the_guide_to_rebuilding(database, query):
+    commands = replaced("".join(fenced(REBUILDING, "sh")), {"$DATABASE_URL": database, "30m": "120s"})
+    work, gate, delete_old, rebuild = map(shlex.split, commands.splitlines())
+    query(__import__("totals_v2").SCHEMA)
+    with subprocess.Popen([sys.executable, "-m", *work]) as worker:
+        try:
+            assert run_command(gate[1:]) == 0
+            built = query("SELECT stream, paid FROM totals_v2 ORDER BY stream")
+            assert built == query("SELECT * FROM totals ORDER BY stream")
+            query("UPDATE totals_v2 SET paid = 1")
+            assert [run_command(command[1:]) for command in (delete_old, rebuild)] == [0, 0]
+        finally:
+            worker.terminate()
+    assert query("SELECT stream, paid FROM totals_v2 ORDER BY stream") == built
 
 
 @pytest.mark.postgres

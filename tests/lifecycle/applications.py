@@ -128,6 +128,7 @@ class Group:
     def _read_model(self, client: Client, wanted: Filter) -> Consumer:
         options = {key: value for key, value in self.options.items() if key != "batch"}
         options |= {"table": self._table, "retry": Backoff(1), "on_empty_table": "replay"}
+        options |= {"clear": self.clear, "handler_timeout_s": 600}
 
         @client.read_model(self.name, prefix=wanted.prefix or None, types=wanted.types, **options)
         async def handle(event: Event, connection: sqlite3.Connection) -> None:

@@ -10,7 +10,11 @@ client = new_client()
 table = DjangoTable()
 
 
-@client.read_model("revenue", table=table, types=["OrderPlaced", "OrderPaid"], poison="park")
+def clear(connection):
+    Revenue.objects.all().delete()
+
+
+@client.read_model("revenue", table=table, types=["OrderPlaced", "OrderPaid"], poison="park", clear=clear)
 def revenue(event, connection):
     order = event.json()
     Revenue.objects.get_or_create(country=order["country"])
@@ -29,10 +33,6 @@ def timeouts(event, connection):
 @client.consumer("erasures", types=["CustomerForgotten"], poison="park")
 def erasures(event, context):
     get_client().erase(event.stream)
-
-
-def clear_revenue(connection):
-    Revenue.objects.all().delete()
 
 
 ALL = [revenue, timeouts, erasures]

@@ -1,10 +1,8 @@
-"""`allsource rebuild` and `allsource groups wait`, and the guide that uses them."""
+"""`allsource rebuild` and `allsource groups wait`."""
 
-import ast
 import asyncio
 import json
 import sqlite3
-import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -19,7 +17,6 @@ from allsource.client import Backoff, NewEvent, SqliteTable
 from allsource.client.consuming import consumer, retry_reports
 from allsource.cluster.consumer_groups import coordinator
 from allsource.testing.node import MemoryNode
-from tests.examples import fenced, page, replaced
 from tests.waiting import until
 
 APPLICATION = """
@@ -285,37 +282,3 @@ def test_a_gate_reports_progress_until_its_time_is_up(allsource, monkeypatch):
     said = allsource("groups wait seen --within 1s", 1)
     assert "3 events behind" in said
     assert "wait_timeout" in said
-
-
-def test_the_guide(node, allsource, capsys):
-    guide = page("guides/rebuilding")
-    module, wait, rebuild = fenced(guide, "python")
-    work, gate, delete_old, rebuild_in_place = fenced(guide, "sh")
-    Path("totals_v2.py").write_text(replaced(module, {"127.0.0.1:7101": node.address}))
-
-    def forget_module():
-        if loaded := sys.modules.pop("totals_v2", None):
-            loaded.db.close()
-
-    def check(step):
-        try:
-            step()
-        finally:
-            forget_module()
-        assert query("SELECT * FROM totals_v2", "totals.db") == [("EUR", 6)]
-        query("UPDATE totals_v2 SET paid = 0", "totals.db")
-
-    def run_snippet(snippet):
-        asyncio.run(eval(compile(snippet, "snippet", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), {}))
-
-    sys.path.insert(0, str(Path.cwd()))
-    with subprocess.Popen([sys.executable, "-m", *work.split()]) as worker:
-        try:
-            allsource(replaced(gate, {"30m": "60s"}))
-            check(lambda: run_snippet(wait))
-            assert capsys.readouterr().out == "[('EUR', 6)]\n"
-            check(lambda: allsource(rebuild_in_place))
-            check(lambda: run_snippet(replaced(rebuild, {"1800": "60"})))
-        finally:
-            worker.terminate()
-    allsource(replaced(delete_old, {"totals": "totals-v2"}))

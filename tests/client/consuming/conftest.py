@@ -10,6 +10,7 @@ from tests.support.stores import sample_on_a_database
 
 def pytest_itemcollected(item):
     sample_on_a_database(item, "view", "asyncpg")
+    sample_on_a_database(item, "overdue", "consumer")
 
 
 @pytest.fixture

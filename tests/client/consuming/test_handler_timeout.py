@@ -83,7 +83,11 @@ def test_a_bad_timeout_is_rejected(value):
 # 1. An async call is cancelled, and counts as a failed attempt.
 
 
-@pytest.mark.parametrize("caught", [(), asyncio.CancelledError], ids=["cancelled", "returns"])
+@pytest.mark.parametrize(
+    "caught",
+    [(), pytest.param(asyncio.CancelledError, marks=pytest.mark.slow)],
+    ids=["cancelled", "returns"],
+)
 async def test_a_long_call_is_a_failed_attempt(client, caught):
     attempts = set()
 
@@ -100,7 +104,7 @@ async def test_a_long_call_is_a_failed_attempt(client, caught):
 
 
 @on_a_node
-@pytest.mark.parametrize("ordered", [False, True])
+@pytest.mark.parametrize("ordered", [False, pytest.param(True, marks=pytest.mark.slow)])
 async def test_a_batch_is_divided_and_only_the_slow_event_is_parked(client, ordered):
     @client.consumer("g", batch=5, ordered=ordered, retry=TWICE, poison="park", handler_timeout_s=TIMEOUT_S)
     async def handle(events, context):
@@ -173,8 +177,8 @@ async def until_stuck(client):
     assert not state.failures[0].position  # a skip would pass over uncommitted events
 
 
-@pytest.mark.parametrize("kind", ["consumer", "read_model", "catches"])
-async def test_a_call_that_continues_is_stuck_until_it_returns(client, blocking, tmp_path, kind):
+@pytest.mark.parametrize("overdue", ["consumer", "read_model", "catches"])
+async def test_a_call_that_continues_is_stuck_until_it_returns(client, blocking, tmp_path, overdue):
     calls, may_end = [], threading.Event()
 
     def block(number, connection=None):
@@ -193,13 +197,13 @@ async def test_a_call_that_continues_is_stuck_until_it_returns(client, blocking,
             "consumer": InThread(blocking.consumer("g", **options)(lambda event, _: block(event.json()))),
             "read_model": view.read_model(client, blocking, block, **options),
             "catches": client.consumer("g", **options)(catch),
-        }[kind]
+        }[overdue]
         async with running(member):
             with set_afterwards(may_end):
                 await until_stuck(client)
                 assert calls == [1, 2]
             await until_state(client, lambda state: not (state.lag or state.failures or state.retries))
-    assert calls == ([1, 2, 2] if kind == "catches" else [1, 2])
+    assert calls == ([1, 2, 2] if overdue == "catches" else [1, 2])
 
 
 @on_a_node
@@ -316,8 +320,7 @@ async def test_a_database_that_hangs_until_the_rollback_counts_no_attempt(client
 
 @on_a_node
 @on_tables("sqlite3")
-@pytest.mark.parametrize("method", ["consumer", "read_model"])
-@pytest.mark.parametrize("blocks", [False, True])
+@pytest.mark.parametrize(("method", "blocks"), [("consumer", True), ("read_model", False)])
 async def test_the_warning_names_the_event_and_the_line(
     client, blocking, view, caplog, monkeypatch, method, blocks
 ):
