@@ -32,7 +32,10 @@ def read_model(billing: Billing) -> Consumer[Any]:
     table = SqlAlchemyTable(billing.engine)
     wanted = types.event_types(InvoiceIssued, InvoicePaid)
 
-    @billing.client.read_model(invoices.name, table=table, types=wanted)
+    async def clear(connection: AsyncConnection) -> None:
+        await connection.execute(invoices.delete())
+
+    @billing.client.read_model(invoices.name, table=table, types=wanted, clear=clear, handler_timeout_s=30)
     async def project(event: Event, connection: AsyncConnection) -> None:
         match types.to_value(event):
             case InvoiceIssued() as issued:

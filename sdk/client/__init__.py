@@ -8,6 +8,7 @@ group_names            finds the groups of a store
 asgi                   `ContextMiddleware`, which gives each web request its own context
 errors                 the client's own errors
 arguments              validates a call's arguments and builds its request, or a TLS context
+keywords               declares and checks the further arguments of consumers
 calls                  decides what one attempt's error means for the whole call (pure)
 call_tracking          starts and completes calls, on a cluster and on a database
 outcomes               records which clients have had requests accepted or refused

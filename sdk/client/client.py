@@ -24,7 +24,7 @@ from dataclasses import replace
 from functools import partial
 from importlib import import_module
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self, TypeVar, Unpack
 
 from allsource.client import arguments, paging
 from allsource.client.cluster_map import Address
@@ -37,6 +37,7 @@ from allsource.client.consuming.store import Access
 from allsource.client.dialler import Dialler
 from allsource.client.dispatch import Dispatcher
 from allsource.client.inflight import InflightLimit
+from allsource.client.keywords import ConsumerKeywords, ReadModelKeywords, takes
 from allsource.client.older_nodes import OlderNodes
 from allsource.client.opening import (
     SameCluster,
@@ -264,6 +265,7 @@ class Client(ClientWrites):
 
     # -- consumer groups
 
+    @takes(ConsumerKeywords)
     def consumer(  # noqa: PLR0913
         self,
         group: str,
@@ -283,7 +285,7 @@ class Client(ClientWrites):
         prefetch_bytes: int = PREFETCH_BYTES,
         ordered: bool = False,
         on_empty_table: OnEmptyTable = "replay",
-        handler_timeout_s: float | None = None,
+        **more: Unpack[ConsumerKeywords],
     ) -> Callable[[_H], Consumer[_H]]:
         """Make a function the handler of a consumer group. The group's members share the events, and each
         stream is handled in order::
@@ -327,11 +329,12 @@ class Client(ClientWrites):
             ordered,
             on_empty_table,
             self._causation,
-            handler_timeout_s=handler_timeout_s,
+            **more,
         ).check()
         return partial(self._member, options)
 
-    def read_model(  # noqa: PLR0913
+    @takes(ReadModelKeywords)
+    def read_model(
         self,
         group: str,
         *,
@@ -346,8 +349,7 @@ class Client(ClientWrites):
         notices: bool = False,
         ordered: bool = False,
         on_empty_table: OnEmptyTable = "raise",
-        handler_timeout_s: float | None = None,
-        clear: Callable[[Any], Any] | None = None,
+        **more: Unpack[ReadModelKeywords],
     ) -> Callable[[_H], Consumer[_H]]:
         """Make a function the handler of a read model, in which each event takes effect exactly once::
 
@@ -376,8 +378,7 @@ class Client(ClientWrites):
             on_empty_table=on_empty_table,
             causation=self._causation,
             is_read_model=True,
-            handler_timeout_s=handler_timeout_s,
-            clear=clear,
+            **more,
         ).check()
         return partial(self._member, options)
 

@@ -352,8 +352,16 @@ WRONG = {
         )
         for name in (
             *("group", "prefix", "types", "not_types", "start", "retry"),
-            *("poison", "on_deleted", "notices", "ordered", "on_empty_table"),
+            *("poison", "on_deleted", "notices", "ordered", "on_empty_table", "clear"),
         )
+    },
+    **{
+        f"{method} handler_timeout_s": Wrong(
+            lambda c, v, method=method: getattr(c, method)("g", table=None, handler_timeout_s=v),
+            "handler_timeout_s",
+            [0, -1, True, "5", float("nan"), float("inf")],
+        )
+        for method in ("consumer", "read_model")
     },
     "consumer handler": Wrong(lambda c, v: c.consumer("g")(v), "BlockingClient", [print, lambda *_: None]),
     "subscribe on_deleted": Wrong(lambda c, v: c.subscribe(on_deleted=v), "on_deleted", [None, "stop", 1]),

@@ -203,6 +203,8 @@ class Options(NamedTuple):
         seconds("retry.most_s", self.retry.most_s, 86_400)
         if self.handler_timeout_s is not None:
             seconds("handler_timeout_s", self.handler_timeout_s, 86_400)
+        if not (self.clear is None or callable(self.clear)):
+            raise InvalidRequest(f"clear must be a function, not {describe_value(self.clear)}")
         if flag("ordered", self.ordered) and self.concurrency > 1:
             raise InvalidRequest(
                 "an ordered group handles one event or batch at a time: leave concurrency at 1"

@@ -17,7 +17,7 @@ _NO_EVENT: Any = None
 
 def check_clear(clear: object, driver: Driver, *, in_threads: bool) -> None:
     """Raise `InvalidRequest` unless it can be called. SQLite in the event loop takes both kinds."""
-    if not callable(clear) or (in_threads if is_async(clear) else driver.is_awaited):
+    if in_threads if is_async(clear) else driver.is_awaited:
         kind = "a plain function" if in_threads else "an `async def`"
         raise InvalidRequest(f"clear must be {kind}, as the handler is, not {describe_value(clear)}")
 

@@ -10,7 +10,7 @@ from contextlib import ExitStack, contextmanager, suppress
 import psycopg
 import pytest
 
-from allsource import Backoff, Client, HandlerFailed, InvalidRequest, NewEvent
+from allsource import Backoff, BlockingClient, Client, HandlerFailed, NewEvent
 from allsource.cli.consumers.stuck_work import stuck_in
 from allsource.client.consuming import consumer, outages, retry_reports, running_calls, shared_state
 from allsource.cluster.consumer_groups import coordinator
@@ -74,10 +74,11 @@ def set_afterwards(event):
         event.set()
 
 
-@pytest.mark.parametrize("value", [0, -1, True, "5", float("nan"), float("inf")])
-def test_a_bad_timeout_is_rejected(value):
-    with pytest.raises(InvalidRequest, match="handler_timeout_s"):
-        Client("127.0.0.1:1", secret="s" * 32).consumer("g", handler_timeout_s=value)
+@pytest.mark.parametrize("kind", [Client, BlockingClient])
+@pytest.mark.parametrize("name", ["handler_timeout", "clear", "is_read_model"])
+def test_an_unknown_keyword_is_a_type_error(kind, name):
+    with pytest.raises(TypeError, match=name):
+        kind("127.0.0.1:1", secret="s" * 32).consumer("g", **{name: 1})
 
 
 # 1. An async call is cancelled, and counts as a failed attempt.
