@@ -36,6 +36,7 @@ from allsource.cluster.transport.server import OUTGOING_BYTES_MAX, Server, worke
 from allsource.config.listening import http_listen_address, listen_address
 from allsource.config.schema import Limits, Settings
 from allsource.config.values import file_of, written_address
+from allsource.node.activity.recorder import ActivityRecorder
 from allsource.node.admission.accounts import Accounts
 from allsource.node.admission.pipeline import Admission
 from allsource.node.admission.users import User
@@ -200,7 +201,11 @@ class Parts:
         members = max(len(settings.nodes), len(bootstrap.map.members))
         caps = caps_for(descriptors, with_growth(members, descriptors))
         self.load = LoadRecorder(
-            settings.partitions, self._instruments, self._member, self.participation.view.describe, clock_us
+            settings.partitions,
+            self._instruments,
+            self._activity,
+            self.participation.view.describe,
+            clock_us,
         )
         admission = Admission(
             self._shares,
@@ -401,7 +406,7 @@ class Parts:
                 answered=self._instruments.http_answered,
                 batched=self._instruments.http_batched,
                 load=self.load,
-                activity=lambda: member.activity if (member := self._member()) else None,
+                activity=self._activity,
             ),
             access=access_of(
                 settings,
@@ -436,6 +441,9 @@ class Parts:
 
     def _member(self) -> ServingNode | None:
         return self.participation.member
+
+    def _activity(self) -> ActivityRecorder | None:
+        return member.activity if (member := self._member()) else None
 
     def _log_ends(self) -> Sequence[LogEnd]:
         if (member := self._member()) is not None:

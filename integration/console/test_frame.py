@@ -117,7 +117,7 @@ def test_no_view_scrolls_sideways_in_a_narrow_window(page: Page, cluster: Nodes)
     page.set_viewport_size({"width": 390, "height": 800})
     tabs = ("membership", "retention", "scavenging", "backups", "audit", "delete")
     routes = ["/", "/timeline", "/streams?prefix=narrow-", f"/stream?id={stream}&open=1", "/groups"]
-    routes += ["/events", f"/find?label={labels[0]}", "/id", "/timers"]
+    routes += ["/events", f"/find?label={labels[0]}", "/id", "/timers", "/top"]
     for route in [*routes, *(f"/operations?tab={tab}" for tab in tabs)]:
         page.goto(cluster.url(route))
         page.evaluate("new Promise(requestAnimationFrame)")  # after the `hashchange` event

@@ -196,6 +196,10 @@ class ActivityRecorder:
             if core.detector.state(peer) != DOWN
         }
 
+    def sync_running_us(self) -> int:
+        """For how long the present sync has been running; 0 if none is."""
+        return self._replica.sync_running_us()
+
     def _read_totals(self, now: int) -> Totals:
         snapshot, empty = self._instruments.snapshot(), Histogram()
         appends, reads, syncs = (

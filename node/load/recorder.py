@@ -13,13 +13,13 @@ from operator import sub
 from typing import Any, NamedTuple
 
 from allsource.cluster.transport.server import worked_us
+from allsource.node.activity.recorder import ActivityRecorder
 from allsource.node.activity.traffic import quantile_us
 from allsource.node.load.report import ClusterLoad, NodeLoad
 from allsource.node.load.sampler import WINDOW_US, RequestSampler
 from allsource.node.observe.histogram import Histogram
 from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.metrics import COMMIT, FSYNC
-from allsource.node.replica.member import ServingNode
 
 PERIOD_US = 1_000_000
 _TOTALS_US = 5_000_000
@@ -35,20 +35,20 @@ class _Totals(NamedTuple):
 
 
 class LoadRecorder:
-    """`member` returns None until the node has joined. `describe` returns its view of the cluster."""
+    """`activity` returns None until the node has joined. `describe` returns its view of the cluster."""
 
     def __init__(
         self,
         partitions: int,
         instruments: Instruments,
-        member: Callable[[], ServingNode | None],
+        activity: Callable[[], ActivityRecorder | None],
         describe: Callable[[], dict[str, Any]],
         now_us: Callable[[], int],
     ) -> None:
         self.sampler = RequestSampler(partitions, now_us)
         self.describe = describe
         self._instruments = instruments
-        self._member = member
+        self._activity = activity
         self._now_us = now_us
         self._totals: deque[_Totals] = deque(maxlen=WINDOW_US // _TOTALS_US)
         self._delays_us: deque[int] = deque(maxlen=WINDOW_US // PERIOD_US)
@@ -81,9 +81,9 @@ class LoadRecorder:
         first, recent, now = self._totals[0], list(self._totals)[-2:][0], self._read_totals()
         # A disk that has just become slow completes too few syncs to move the quantiles of a minute.
         sync_now_ms, round_trips_us = _quantile_ms(recent.syncs, now.syncs, 0.5), {}
-        if (member := self._member()) is not None:
-            round_trips_us = member.activity.round_trips_us()
-            if (running_us := member.replica.sync_running_us()) > _HANGS_US:
+        if (activity := self._activity()) is not None:
+            round_trips_us = activity.round_trips_us()
+            if (running_us := activity.sync_running_us()) > _HANGS_US:
                 sync_now_ms = max(sync_now_ms or 0, running_us / 1000)
         node = NodeLoad(
             node_id,
