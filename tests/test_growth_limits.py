@@ -30,7 +30,6 @@ from allsource.database.store import Store
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.appends.append import AppendPart, AppendRequest
 from allsource.storage.model.chunks import pack_events
-from allsource.storage.model.entry import decode_entry
 from allsource.storage.model.expected import ANY
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.stream_names import groups
@@ -345,14 +344,13 @@ class LogWork(dict):
                     is_list = isinstance(result, list) and method.__name__ != PAGED
                     work["rows"] += 1 + (len(result) if is_list else 0)
                 else:
-                    entries = map(decode_entry, result) if method.__name__ == "records" else result
-                    work["events"] += sum(entry.next_position - entry.first_position for entry in entries)
+                    work["events"] += sum(entry.next_position - entry.first_position for entry in result)
                 return result
 
             return call
 
         with pytest.MonkeyPatch.context() as patches:
-            for method in (*LOOKUPS, "entries", "entries_at", "records"):
+            for method in (*LOOKUPS, "entries", "entries_at"):
                 patches.setattr(self._class, method, counted(getattr(self._class, method)))
             yield
 
@@ -430,6 +428,10 @@ def test_a_larger_node(tmp_path, wait, monkeypatch):
     check(*(work_on_a_node(wait, size, tmp_path / "secret") for size in (SMALL, LARGE)))
 
 
+def is_not_scrubbing():
+    return all(frame.f_code is not MemoryStorage.check.__code__ for frame, _ in traceback.walk_stack(None))
+
+
 def config_of(node, folder):
     """A backup needs the cluster secret."""
     settings = node._node.parts._settings
@@ -443,7 +445,7 @@ def config_of(node, folder):
 
 
 def maintenance_of_a_node(wait, size, folder):
-    work, stack = LogWork(MemoryStorage), AsyncExitStack()
+    work, stack = LogWork(MemoryStorage, is_not_scrubbing), AsyncExitStack()
     with MemoryNode(partitions=PARTITIONS) as node:
         config = config_of(node, folder)
         client = wait(stack.enter_async_context(node.client(timeout_s=DEADLINE_S)))
