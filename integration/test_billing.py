@@ -162,7 +162,7 @@ def test_each_invoice_exists_once_after_kills_a_restore_a_move_and_a_new_read_mo
             until(lambda: not sql(server, "SELECT 1 FROM allsource_outbox"), "an empty outbox")
             old.stop("api")
             old.stop("worker")
-            groups = [client.group(name) for name in ("renewals", "invoices_v1", "webhook")]
+            groups = [client.group(name) for name in ("renewals", "invoices_v1", "reports", "webhook")]
             until(lambda: not any(group.state().members for group in groups), "the members to leave")
         nodes = enter(running(tmp_path, 3, partitions=4))
         client = enter(BlockingClient(nodes.process.addresses, secret=CLIENT_SECRET, timeout_s=PATIENCE_S))

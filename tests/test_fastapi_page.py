@@ -63,7 +63,7 @@ def test_the_plumbing_has_fewer_than_50_lines() -> None:
 
 
 def test_the_tests_of_the_example_pass() -> None:
-    assert "8 passed" in shell("python -m pytest -p pytest_asyncio.plugin -p no:cacheprovider")
+    assert "9 passed" in shell("python -m pytest -p pytest_asyncio.plugin -p no:cacheprovider")
 
 
 def test_the_commands(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,7 +7,7 @@ import re
 import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from datetime import datetime, timedelta
+from datetime import timedelta
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -18,7 +18,7 @@ from aiohttp.test_utils import TestServer as Server
 
 import allsource.client
 from allsource.cli.app import run as run_command
-from allsource.client import Backoff, Client, Context, Event, NewEvent, TimerFired
+from allsource.client import Backoff, Client, Context, Event, NewEvent
 from allsource.testing.node import MemoryNode
 from tests.examples import fenced, page, replaced, run
 
@@ -195,34 +195,12 @@ async def test_consumer_groups(load: Load, capsys: pytest.CaptureFixture[str]) -
     assert capsys.readouterr().out == "order-1 OrderPaid\n"
 
 
-async def test_a_recurring_timer(
-    names: dict[str, Any], load: Load, capsys: pytest.CaptureFixture[str]
-) -> None:
-    module, start, end = snippets("timers")[3:]
-    reports = load("reports", module)
-    await run(start, names)
-    days = [names["due"] + timedelta(days=number) for number in range(4)]
-    async with reports.client as client:
-
-        async def pending() -> list[datetime]:
-            return [timer.due for timer in await client.timers("report-sales")]
-
-        names["node"].advance(days[2] - names["node"].now() + timedelta(hours=1))
-        with pytest.raises(TimerFired):
-            await run(end, names)
-        running = asyncio.create_task(reports.report.run())
-        async with asyncio.timeout(60):
-            while await pending() != days[3:] and not running.done():  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
-        reports.report.stop()
-        await running
-        assert capsys.readouterr().out.splitlines() == [f"report for {day.date()}" for day in days[:3]]
-
-        await run(end, names)
-        await client.group("reports").reset()
-        await consume(reports.report, client, "reports")
-        assert await pending() == []
-        assert await types_of(client, "report-sales") == ["ReportDue"] * 3
+async def test_a_schedule(names: dict[str, Any], load: Load, capsys: pytest.CaptureFixture[str]) -> None:
+    reports = load("reports", snippets("timers")[3])
+    async with names["node"].working([reports.nightly, reports.report]) as app:
+        await app.advance(timedelta(hours=26))
+        page = await reports.client.read_stream("schedule-nightly-report")
+    assert capsys.readouterr().out.splitlines() == [f"report for {e.json()['due']}" for e in page.events]
 
 
 async def test_a_webhook_repeats_its_key_until_it_is_refused(

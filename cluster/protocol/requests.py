@@ -219,9 +219,10 @@ class DescribeCluster:
     """What `GET /v1/cluster` shows, as the asked node sees it."""
 
 
-@dataclass(slots=True, frozen=True)
-class Ping:
-    """A keepalive, for a connection that carries only long polls."""
+class Ping(NamedTuple):
+    """A keepalive, for a connection that carries only long polls, or a request for the store's time."""
+
+    wants_time: bool = False
 
 
 @dataclass(slots=True, frozen=True)
@@ -381,9 +382,11 @@ class ClusterView:
     value: dict[str, Any]
 
 
-@dataclass(slots=True, frozen=True)
-class Pong:
-    """The response to `Ping`."""
+class Pong(NamedTuple):
+    """The response to `Ping`. `time_us` is the time by which timers fire, or 0 if the node cannot tell it
+    or was not asked."""
+
+    time_us: Natural = 0
 
 
 class Failure(NamedTuple):

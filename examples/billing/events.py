@@ -69,6 +69,12 @@ class InvoicePaid:
     invoice: UUID
 
 
+@types.register("ReportDue")
+@dataclass(frozen=True)
+class ReportDue:
+    due: datetime
+
+
 BillingEvent = (
     EmailChanged
     | SubscriptionStarted
@@ -77,6 +83,7 @@ BillingEvent = (
     | RenewalDue
     | InvoiceIssued
     | InvoicePaid
+    | ReportDue
 )
 
 

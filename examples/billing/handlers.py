@@ -1,11 +1,13 @@
 """What the service does in reaction to events."""
 
+import logging
 from dataclasses import asdict
 from typing import Any
 
-from events import InvoiceIssued, InvoicePaid, RenewalDue, SubscriptionStarted, types
+from events import InvoiceIssued, InvoicePaid, RenewalDue, ReportDue, SubscriptionStarted, types
 from httpx import AsyncClient
 from service import Billing
+from sqlalchemy import func, select
 from sqlalchemy.ext.asyncio import AsyncConnection
 from tables import invoices
 
@@ -45,6 +47,19 @@ def read_model(billing: Billing) -> Consumer[Any]:
                 await connection.execute(row.values(paid=True))
 
     return project
+
+
+def report(billing: Billing) -> list[object]:
+    nightly = billing.client.schedule("unpaid", "30 2 * * *", zone="Europe/Berlin", type="ReportDue")
+
+    @billing.client.consumer("reports", types=types.event_types(ReportDue), retry=RETRY, poison="wait")
+    async def log_unpaid(event: Event, context: Context) -> None:
+        async with billing.engine.connect() as connection:
+            cents = await connection.scalar(select(func.sum(invoices.c.cents)).where(~invoices.c.paid))
+        if cents and isinstance(value := types.to_value(event), ReportDue):
+            logging.getLogger("billing").warning("%s: %d cents are unpaid", value.due.date(), cents)
+
+    return [nightly, log_unpaid]
 
 
 def webhook(billing: Billing, http: AsyncClient, url: str) -> Consumer[Any]:

@@ -81,6 +81,14 @@ async def test_a_year_has_twelve_invoices(api, worker):
     assert await invoices(api, "month") == list(range(1, 13))
 
 
+async def test_unpaid_invoices_are_reported_every_night(api, worker, allsource_node, caplog):
+    await subscribe(api)
+    await worker.settle()
+    async with allsource_node.working(handlers.report(app.state.billing)) as reporting:
+        await reporting.advance(timedelta(hours=26))
+    assert "900 cents are unpaid" in caplog.text
+
+
 async def test_a_change_needs_the_current_version(api, worker):
     subscription = await subscribe(api)
     await worker.settle()

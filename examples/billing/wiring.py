@@ -33,8 +33,8 @@ async def lifespan(app: FastAPI) -> AsyncIterator[None]:
 async def worker() -> AsyncIterator[list[object]]:
     async with lifespan(app), AsyncClient() as http:
         billing, url = app.state.billing, os.environ.get("WEBHOOK_URL")
-        webhooks = [handlers.webhook(billing, http, url)] if url else []
-        yield [handlers.renewals(billing), handlers.read_model(billing), *webhooks]
+        hooks = [handlers.webhook(billing, http, url)] if url else []
+        yield [handlers.renewals(billing), handlers.read_model(billing), handlers.report(billing), *hooks]
 
 
 def in_request(scope: Scope) -> AbstractContextManager[None]:

@@ -183,6 +183,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
     service, pages = requests.service, requests.pages
     reconciler = _build_reconciler(context, local, driver, pages, damage)
     base = _Base(context, driver, service, reconciler, cluster_clock, Background(storage))
+    service.earliest_us = base.earliest_us
     disk = DiskWatch(storage, core, driver.yield_leadership, context.clocks.steady, log)
     hung_disks = HungDisks(driver.replica, context.network.send_beat, driver.resign, log)
     clock = _build_clock_watch(base)

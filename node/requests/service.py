@@ -126,10 +126,17 @@ class Service:
         self.now_us = now_us
         self._partition_count = partition_count
         self._describe = describe
+        self.earliest_us: Callable[[], int] = lambda: 0
+        """Returns the time by which timers fire, or 0 while it is unknown."""
         self._deadlines = Deadlines()
         self._timer: asyncio.TimerHandle | None = None
         self._sweeps_soon = False
         """Whether the timer is due within `SWEEP_S`."""
+
+    def _about_node(self, request: Ping | DescribeCluster) -> Pong | ClusterView:
+        if isinstance(request, Ping):
+            return Pong(self.earliest_us() if request.wants_time else 0)
+        return ClusterView(self._describe())
 
     # -- incoming requests
 
@@ -170,8 +177,7 @@ class Service:
         try:
             if type(request) in _WITHOUT_PARTITION:
                 if isinstance(request, Ping | DescribeCluster):
-                    result = Pong() if isinstance(request, Ping) else ClusterView(self._describe())
-                    respond(reply, request_id, result)
+                    respond(reply, request_id, self._about_node(request))
                     return
                 if not forwarded:
                     raise InvalidRequest("only a node can ask another node to forward a request")

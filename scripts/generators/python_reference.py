@@ -69,7 +69,7 @@ PAGES = {
         "[subscriptions](../../guides/subscriptions.md) and "
         "[consumer groups](../../guides/consumer-groups.md). `run_worker` is in `allsource.worker`.",
         """Subscription Batch Notice Consumer Context Backoff Park RetryAfter SqliteTable PostgresTable
-        PsycopgTable SqlAlchemyTable run_worker ConsumerGroup
+        PsycopgTable SqlAlchemyTable run_worker Schedule ConsumerGroup
         GroupState GroupPartition GroupFailure GroupRetry GroupFilter ParkedEvent DiscardedEvent
         StreamStanding UnavailablePartition""",
     ),
@@ -128,6 +128,7 @@ INTERNAL = {
     "BlockingApplication": "__init__ settle advance",
     "Codec": "__init__",
     "Consumer": "__init__",
+    "Schedule": "__init__",
     "ConsumerGroup": "__init__",
     "DjangoTable": _TABLE,
     "ErasedEvent": "__init__",

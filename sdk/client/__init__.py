@@ -4,6 +4,7 @@ client                 `Client`, the asynchronous API: opening, closing and cons
 writes, reads, base    the classes that `Client` inherits its other calls from
 blocking               `BlockingClient`, the same API without `await`
 consuming/             consumer groups
+schedules, due_times   append the events of a schedule, and compute when (pure)
 group_names            finds the groups of a store
 asgi                   `ContextMiddleware`, which gives each web request its own context
 errors                 the client's own errors
@@ -58,6 +59,7 @@ from allsource.client.errors import (
 from allsource.client.read_models.blocking_tables import PsycopgTable
 from allsource.client.read_models.sqlalchemy_table import SqlAlchemyTable
 from allsource.client.read_models.tables import PostgresTable, SqliteTable
+from allsource.client.schedules import Schedule
 from allsource.client.unpacking import PartitionEvents, StreamEvents, TagEvents
 from allsource.cluster.protocol.requests import MarkState
 from allsource.storage.appending.contexts import context
@@ -167,6 +169,7 @@ __all__ = [
     "Rejected",
     "RetentionPolicy",
     "RetryAfter",
+    "Schedule",
     "ShuttingDown",
     "SqlAlchemyTable",
     "SqliteTable",

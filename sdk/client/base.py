@@ -14,6 +14,7 @@ from allsource.client.inflight import InflightLimit
 from allsource.client.older_nodes import OlderNodes
 from allsource.cluster.protocol.requests import (
     DescribeCluster,
+    Ping,
     ReadRequest,
 )
 from allsource.storage.model.clock import HybridClock
@@ -34,14 +35,14 @@ class ClientBase:
     _dispatcher: CallTracker | None
 
     async def _fetch(
-        self, request: ReadRequest | DescribeCluster, kind: type[_T], timeout_s: float | None = None
+        self, request: ReadRequest | DescribeCluster | Ping, kind: type[_T], timeout_s: float | None = None
     ) -> _T:
         """Send a read, and return its result, which has the type `kind`."""
         call = await self._start(request, arguments.timeout(timeout_s, self._timeout_s))
         result: _T = await call.future
         return result
 
-    def _start_at_once(self, request: ReadRequest | DescribeCluster, wait_s: float) -> Call | None:
+    def _start_at_once(self, request: ReadRequest | DescribeCluster | Ping, wait_s: float) -> Call | None:
         """Send a read, unless it has to wait for the in-flight limit."""
         dispatcher = self._open_dispatcher()
         partition, local = arguments.route_of(request, dispatcher.partitions)
@@ -49,7 +50,7 @@ class ClientBase:
             return None
         return dispatcher.start(request, partition, wait_s, _READ_BYTES, local=local)
 
-    async def _start(self, request: ReadRequest | DescribeCluster, wait_s: float) -> Call:
+    async def _start(self, request: ReadRequest | DescribeCluster | Ping, wait_s: float) -> Call:
         """Send a read, as soon as the in-flight limit admits it."""
         if (call := self._start_at_once(request, wait_s)) is not None:
             return call

@@ -24,6 +24,7 @@ from allsource.client.consuming.group import ConsumerGroup
 from allsource.client.consuming.running_calls import CallThreads
 from allsource.client.read_models.blocking_tables import TableThreads
 from allsource.client.read_models.threads import START_GREENLET
+from allsource.client.schedules import Schedule
 from allsource.cluster.protocol.requests import AppendResult
 from allsource.config import compat
 from allsource.storage.appending.causes import current_call
@@ -40,7 +41,7 @@ from allsource.storage.concurrency.lazy_thread import LazyThread
 from allsource.storage.concurrency.loop_thread import LoopThread
 from allsource.storage.concurrency.threads import greenlet_starter
 from allsource.storage.model.arguments import describe_value, is_async
-from allsource.storage.model.errors import InvalidRequest, Unavailable
+from allsource.storage.model.errors import AllsourceError, InvalidRequest, Unavailable
 from allsource.storage.model.events import Event, Events
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.labels import Condition
@@ -246,6 +247,44 @@ class BlockingConsumer(Generic[_H]):
             self._consumer.stop()
 
 
+class BlockingSchedule:
+    """`Schedule` without `await`."""
+
+    def __init__(self, client: BlockingClient, schedule: Schedule) -> None:
+        self.name, self.stream = schedule.name, schedule.stream
+        self._client, self._schedule = client, schedule
+        self._owes_stop = False
+        """Whether `stop` was called, and no loop has passed that on yet."""
+
+    def _copy_on(self, client: BlockingClient) -> BlockingSchedule:
+        own = self._schedule
+        return BlockingSchedule(client, Schedule(client._target, own.name, own._times, None, own._event))
+
+    @property
+    def last_error(self) -> AllsourceError | None:
+        """See `Schedule`."""
+        return self._schedule.last_error
+
+    def run(self) -> None:
+        """Run until another thread calls `stop()`, or until Ctrl-C."""
+
+        async def run() -> None:
+            await self._pass_on_stop()
+            await self._schedule.run()
+
+        self._client._thread.connected().wait(run())
+
+    def stop(self) -> None:
+        """Let `run` return."""
+        self._owes_stop = True
+        self._client._thread.finish(self._pass_on_stop())
+
+    async def _pass_on_stop(self) -> None:
+        if self._owes_stop:
+            self._owes_stop = False
+            self._schedule.stop()
+
+
 class BlockingGroup(Blocking):
     """`ConsumerGroup` without `await`."""
 
@@ -416,6 +455,11 @@ class BlockingClient(Blocking):
         """See `Client.read_model`. The handler is a plain function that runs in a thread. The `table` is a
         `SqliteTable`, `PsycopgTable`, `SqlAlchemyTable` or `DjangoTable`."""
         return self._decorator(arguments, options, is_read_model=True)
+
+    @parameters_of(Client.schedule)
+    def schedule(self, *arguments: Any, **options: Any) -> BlockingSchedule:
+        """See `Client.schedule`. `event` must not block."""
+        return BlockingSchedule(self, self._target.schedule(*arguments, **options))
 
     def _decorator(
         self, arguments: tuple[Any, ...], options: dict[str, Any], *, is_read_model: bool

@@ -21,6 +21,7 @@ import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 from copy import copy
 from dataclasses import replace
+from datetime import datetime
 from functools import partial
 from importlib import import_module
 from types import TracebackType
@@ -36,6 +37,7 @@ from allsource.client.consuming.saves import Saves
 from allsource.client.consuming.store import Access
 from allsource.client.dialler import Dialler
 from allsource.client.dispatch import Dispatcher
+from allsource.client.due_times import DueTimes
 from allsource.client.inflight import InflightLimit
 from allsource.client.keywords import ConsumerKeywords, ReadModelKeywords, takes
 from allsource.client.older_nodes import OlderNodes
@@ -51,6 +53,7 @@ from allsource.client.paging import PAGE_EVENTS as PAGE_EVENTS
 from allsource.client.read_models.shared_transactions import CALL_EVENTS_MAX, check_table
 from allsource.client.read_models.table_positions import positions_of
 from allsource.client.reads import PACKED_PAGE_EVENTS as PACKED_PAGE_EVENTS
+from allsource.client.schedules import Schedule
 from allsource.client.writes import ClientWrites
 from allsource.cluster.protocol.handshake import DiallerConfig
 from allsource.cluster.protocol.handshake_frames import WireLimits
@@ -75,7 +78,7 @@ from allsource.storage.model.appends.append import partition_of_append
 from allsource.storage.model.arguments import flag, whole_number
 from allsource.storage.model.clock import HybridClock
 from allsource.storage.model.errors import InvalidRequest
-from allsource.storage.model.events import Event
+from allsource.storage.model.events import Event, NewEvent
 from allsource.storage.model.reads.subscriptions import Types, selection_of
 from allsource.storage.model.stream_names.group_filter import GroupFilter
 from allsource.storage.subscriptions import searches
@@ -391,6 +394,19 @@ class Client(ClientWrites):
     def group(self, name: str) -> ConsumerGroup:
         """Return a handle to inspect, pause, reset or replay a consumer group."""
         return ConsumerGroup(self._access, name)
+
+    def schedule(
+        self,
+        name: str,
+        cron: str,
+        *,
+        zone: str = "UTC",
+        type: str | None = None,
+        event: Callable[[datetime], NewEvent] | None = None,
+    ) -> Schedule:
+        """Declare a recurring event, for workers to run. Give its `type`, or a function `event` of the due
+        time. Raises `InvalidRequest` for a wrong expression or zone."""
+        return Schedule(self, name, DueTimes(cron, zone), type, event)
 
     async def cluster(self, *, timeout_s: float | None = None) -> dict[str, Any]:
         """Return the cluster's status as one node sees it, in the form of `GET /v1/cluster`."""

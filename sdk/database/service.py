@@ -50,6 +50,7 @@ READS: dict[type, Callable[[Store, Any], Coroutine[Any, Any, Result]]] = {
     requests.FindEvents: pages.found_page,
     requests.ListStreams: Store.streams_page,
     requests.LookupIds: Store.ids_page,
+    requests.Ping: Store.pong,
     requests.ReadDeleted: listings.deleted_page,
     requests.ReadLag: count_lag,
     requests.ReadStats: Store.stats_page,

@@ -18,6 +18,8 @@ from allsource.cluster.protocol.requests import (
     LookupIds,
     MarkState,
     PageRead,
+    Ping,
+    Pong,
     ReadPartition,
     ReadStats,
     ReadStream,
@@ -282,6 +284,12 @@ class Store(PostgresEventStreamRepository):
             return await self._append_own(request)
         return await self._append_and_notify(partition, request, checked)
 
+    def _within_limit(self, partition: int, request: AppendRequest) -> AppendRequest:
+        """A time that the server has reached is not ahead, even if this process's clock is behind."""
+        if self._server_clock.bounded(request.after_us) == request.after_us:
+            return request
+        return super()._within_limit(partition, request)
+
     async def _append_in_turn(
         self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
     ) -> AppendResult:
@@ -375,6 +383,11 @@ class Store(PostgresEventStreamRepository):
         if may_have_moved:
             await self.check_not_moved()
         return ClusterView(self._identity_of(replica_id))
+
+    async def pong(self, _: Ping) -> Pong:
+        """The server's time."""
+        self._server_clock.set(time_us := await self._server_us())
+        return Pong(time_us)
 
     async def identity(self) -> dict[str, Any]:
         """The fields of `describe`, also of a store that has moved."""

@@ -16,7 +16,7 @@ from django.db import connections, router
 from django.test import override_settings
 
 from allsource.client import InvalidRequest
-from allsource.client.blocking import BlockingConsumer
+from allsource.client.blocking import BlockingConsumer, BlockingSchedule
 from allsource.client.consuming.consumer import has_start
 from allsource.django.clients import get_client
 from allsource.django.conf import database_url
@@ -39,11 +39,11 @@ class _Node(Protocol):
 
 @contextmanager
 def working(
-    node: _Node, *consumers: BlockingConsumer[Any], using: str = "default"
+    node: _Node, *consumers: BlockingConsumer[Any] | BlockingSchedule, using: str = "default"
 ) -> Iterator[dict[str, BlockingConsumer[Any]]]:
     """For tests: point the setting `ALLSOURCE` at `node`, such as the fixture `allsource_node`, and run a
     relay and copies of the consumers in threads. It yields the copies by the names of their groups. At the
-    end it stops them, and raises the error with which one has failed.
+    end it stops them, and raises the error with which one has failed. Schedules run too.
 
     For each new node, it first empties allsource's tables in the database `using`. So it raises
     `ImproperlyConfigured` unless that is a test database. If one node serves several tests, the consumers
@@ -51,13 +51,13 @@ def working(
     `TransactionTestCase` or pytest-django's `transactional_db`.
     """
     for consumer in consumers:
-        if not isinstance(consumer, BlockingConsumer):
+        if not isinstance(consumer, BlockingConsumer | BlockingSchedule):
             raise InvalidRequest(
-                f"working takes consumers of a BlockingClient, not {describe_value(consumer)}"
+                f"working takes schedules and consumers of a BlockingClient, not {describe_value(consumer)}"
             )
     url = database_url(using)
     _check_database(connections[using])
-    tables = [each._threads.table for each in consumers]
+    tables = [each._threads.table for each in consumers if isinstance(each, BlockingConsumer)]
     kept = {k: v for k, v in getattr(settings, "ALLSOURCE", {}).items() if k not in _OF_THE_CLUSTER}
     with (
         _tables_of(node, using, {table._using for table in tables if isinstance(table, DjangoTable)}),
@@ -76,12 +76,18 @@ def working(
         stack.callback(threads.submit(client._thread.wait, relay.run()).result)
         stack.callback(lambda: client._thread.wait(stop_relay()))
         for copy in copies:
+            if isinstance(copy, BlockingSchedule):  # the test can move the node's clock at any time
+                copy._schedule._poll_s, copy._schedule._grace_s = 0.02, 0.0
             running = threads.submit(copy.run)
             stack.callback(running.result)
             stack.callback(copy.stop)
-            while not (has_start(copy._consumer) or running.done()):
+            while not (_has_started(copy) or running.done()):
                 wait([running], timeout=0.005)
-        yield {copy._consumer._options.group: copy for copy in copies}
+        yield {copy._consumer._options.group: copy for copy in copies if isinstance(copy, BlockingConsumer)}
+
+
+def _has_started(job: BlockingConsumer[Any] | BlockingSchedule) -> bool:
+    return job._schedule._has_started if isinstance(job, BlockingSchedule) else has_start(job._consumer)
 
 
 @contextmanager

@@ -106,11 +106,11 @@ class MemoryNode:
         """Run consumers during an `async with` block, which gets an `Application`, or during a plain
         `with` block, which gets a `BlockingApplication`.
 
-        `consumers` is a target of `run_worker`: a consumer, a list or a factory. Their clients must have
-        this node's `address`, or else it raises `InvalidRequest`. `relay` is the URL of an outbox, whose
-        relay then runs too. `timeout_s` bounds the start, each `settle`, and the stop. The end of the block
-        raises a handler's error that `settle` has not raised. With `real_retries`, the consumers keep their
-        `retry` and `poison`, and `settle` waits out their delays.
+        `consumers` is a target of `run_worker`: a consumer, a schedule, a list or a factory. Their clients
+        must have this node's `address`, or else it raises `InvalidRequest`. `relay` is the URL of an
+        outbox, whose relay then runs too. `timeout_s` bounds the start, each `settle`, and the stop. The
+        end of the block raises a handler's error that `settle` has not raised. With `real_retries`, the
+        consumers keep their `retry` and `poison`, and `settle` waits out their delays.
         """
 
         async def to_next_timer(most_us: int) -> int:

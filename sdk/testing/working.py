@@ -2,6 +2,7 @@
 
 Work moves in a cycle: a handler writes to the outbox, the relay sets a timer, and the timer appends an
 event for a handler. `settle` waits for the three in that order, until a whole round has added no event.
+Schedules have no tasks here: each round appends their due events.
 
 Unless the test keeps their real retries, the consumers get one attempt and `poison="stop"`. So the member
 itself decides what counts as a failure, as it does in production, and ends with the handler's error.
@@ -10,7 +11,7 @@ itself decides what counts as a failure, as it does in production, and ends with
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import (
     AbstractAsyncContextManager,
     AsyncContextDecorator,
@@ -20,11 +21,13 @@ from contextlib import (
     suppress,
 )
 from datetime import timedelta
-from typing import Any
+from typing import Any, TypeVar
 
 from allsource.client import Client
+from allsource.client.blocking import BlockingSchedule
 from allsource.client.consuming.consumer import has_group
 from allsource.client.errors import EventNotHandled, HandlerFailed, WaitTimeout
+from allsource.client.schedules import Series
 from allsource.outbox import HeldRows, Relay
 from allsource.outbox.databases import database_of
 from allsource.outbox.schema import HELD, READY
@@ -37,6 +40,7 @@ from allsource.worker.targets import Job, load, start
 
 TIMEOUT_MAX_S = 86_400
 _POLL_S = 0.005
+_T = TypeVar("_T")
 
 ToNextTimer = Callable[[int], Awaitable[int]]
 """Moves the node's clock to the next due time, but by at most these microseconds. It waits until the due
@@ -50,7 +54,11 @@ class Application:
         self, client: Client, to_next_timer: ToNextTimer, jobs: list[Job], url: str | None, timeout_s: float
     ) -> None:
         self._client, self._feed = client, client.group("any")._access.feed
-        self._to_next_timer, self._jobs, self._url, self._timeout_s = to_next_timer, jobs, url, timeout_s
+        self._to_next_timer, self._url, self._timeout_s = to_next_timer, url, timeout_s
+        self._jobs = [job for job in jobs if job.schedule is None]
+        self._series = [(job, Series(job.schedule)) for job in jobs if job.schedule is not None]
+        self._due_in_us: list[int] = []
+        """For each schedule, the time from the last round to its next event."""
         self._consumers = [job.consumer for job in jobs if job.consumer is not None]
         self._outbox = None if url is None else database_of(url)
         self._tasks: dict[int, asyncio.Task[None]] = {}
@@ -74,7 +82,7 @@ class Application:
         left_us = microseconds_of(delta)
         await self.settle()
         while left_us:
-            left_us -= await self._to_next_timer(left_us)
+            left_us -= await self._to_next_timer(min([left_us, *self._due_in_us]))
             await self.settle()
 
     # -- the jobs
@@ -134,6 +142,9 @@ class Application:
         self._waits_for = "the consumers to join their groups"
         while not all(map(has_group, self._consumers)):  # noqa: ASYNC110 (they may be in other threads)
             await asyncio.sleep(_POLL_S)
+        self._waits_for = "the schedules"
+        for job, series in self._series:
+            await _in_loop_of(job, series.start())
 
     async def _rounds(self) -> None:
         before, ends = None, await self._ends()
@@ -148,6 +159,8 @@ class Application:
                 await asyncio.sleep(_POLL_S)
             self._waits_for = "the timers"
             await self._to_next_timer(0)
+            self._waits_for = "the schedules"
+            self._due_in_us = [await _in_loop_of(job, series.append_due()) for job, series in self._series]
             before, ends = ends, await self._ends()
         if self._url is not None and await self._has_rows(HELD):
             row, *_ = await HeldRows(self._url).list()
@@ -166,6 +179,12 @@ class Application:
     async def _has_rows(self, state: int) -> bool:
         query = f"SELECT id FROM allsource_outbox WHERE state = {state:d} LIMIT 1"
         return self._outbox is not None and bool(await self._outbox.run((query, ())))
+
+
+def _in_loop_of(job: Job, call: Coroutine[Any, Any, _T]) -> Awaitable[_T]:
+    if isinstance(job.value, BlockingSchedule):
+        return job.value._client._thread.connected().wait_async(call)
+    return call
 
 
 class BlockingApplication(Blocking):
@@ -222,10 +241,10 @@ async def working(
     """`MemoryNode.working`. `client` is a new client of the node."""
 
     def check(job: Job) -> None:
-        own = None if job.consumer is None else job.consumer._access.store
+        own, kind = job.store, "group" if job.schedule is None else "job"
         if isinstance(own, Client) and own._seeds != client._seeds:
             raise InvalidRequest(
-                f"the client of group {job.name!r} is not one of the test's node. Declare the consumer in a"
+                f"the client of {kind} {job.name!r} is not one of the test's node. Declare it in a"
                 " function, on a client with the node's `address` and `secret`"
             )
 

@@ -19,8 +19,8 @@ from contextlib import (
 from importlib import import_module
 from typing import Any, NamedTuple
 
-from allsource.client import BlockingClient, Client, Consumer
-from allsource.client.blocking import BlockingConsumer
+from allsource.client import BlockingClient, Client, Consumer, Schedule
+from allsource.client.blocking import BlockingConsumer, BlockingSchedule
 from allsource.storage.concurrency.threads import in_own_thread
 from allsource.storage.model.arguments import describe_value, is_async
 from allsource.storage.model.errors import InvalidRequest
@@ -37,6 +37,19 @@ class Job(NamedTuple):
         """The member of a group, if the job is one."""
         value = self.value._consumer if isinstance(self.value, BlockingConsumer) else self.value
         return value if isinstance(value, Consumer) else None
+
+    @property
+    def schedule(self) -> Schedule | None:
+        """The schedule, if the job is one."""
+        value = self.value._schedule if isinstance(self.value, BlockingSchedule) else self.value
+        return value if isinstance(value, Schedule) else None
+
+    @property
+    def store(self) -> object:
+        """The asynchronous client of a consumer or a schedule, and otherwise None."""
+        if self.consumer is not None:
+            return self.consumer._access.store
+        return None if self.schedule is None else self.schedule._client
 
     async def run(self) -> None:
         """Run the job, in a thread if it blocks."""
@@ -68,6 +81,7 @@ async def start(
     jobs: dict[int, Job] = {}
     for job in await _call_factories(loaded, stack):
         name = job.name if job.consumer is None else job.consumer._options.group
+        name = name if job.schedule is None else job.schedule.stream
         if jobs.setdefault(id(job.value), new := Job(name, job.value)) is not new:
             raise InvalidRequest(f"the targets name {name} twice")
     for job in jobs.values():
@@ -158,8 +172,8 @@ async def _call_factories(loaded: list[Job], stack: AsyncExitStack) -> list[Job]
 
 
 async def _open_client(job: Job, stack: AsyncExitStack) -> None:
-    client = None if job.consumer is None else job.consumer._access.store
-    if isinstance(job.value, BlockingConsumer):
+    client = job.store
+    if isinstance(job.value, BlockingConsumer | BlockingSchedule):
         blocking = job.value._client
         if not blocking._thread.is_connected:  # not closed afterwards, because a module may share it
             stack.push_async_callback(in_own_thread, blocking._thread.disconnect)

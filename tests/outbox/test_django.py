@@ -397,6 +397,10 @@ def test_working_needs_a_test_database_and_reports_a_failed_consumer(
                 paid = get_client().append("order-1", NewEvent.json("Paid"))
                 get_client().group("new").wait_for(paid, timeout_s=60)
         assert counted == [2, 3]
+
+        with working(node, new_client().schedule("tick", "* * * * * *", type="Tick")):
+            with get_client().subscribe(stream="schedule-tick") as ticks:
+                assert next(iter(ticks)).type == "Tick"
         """
     )
     assert stored(node) == ["Placed", "Paid", "Paid"]

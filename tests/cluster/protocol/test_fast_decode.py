@@ -36,8 +36,6 @@ from allsource.cluster.protocol.requests import (
     OnBehalf,
     PartitionPage,
     PassOn,
-    Ping,
-    Pong,
     ReadStream,
     Request,
     StreamPage,
@@ -49,10 +47,8 @@ from tests.memory import at_most
 
 APPENDS = [request for request in REQUESTS if isinstance(request, AppendRequest)]
 READS = [request for request in REQUESTS if isinstance(request, ReadStream)]
-QUICK_REQUESTS = [
-    one for one in REQUESTS if not isinstance(one, DescribeCluster | Ping | PassOn | OnBehalf)
-]
-QUICK = tuple({type(one) for one in RESULTS if not isinstance(one, ClusterView | Pong | AllsourceError)})
+QUICK_REQUESTS = [one for one in REQUESTS if not isinstance(one, DescribeCluster | PassOn | OnBehalf)]
+QUICK = tuple({type(one) for one in RESULTS if not isinstance(one, ClusterView | AllsourceError)})
 
 
 def requests_of(*requests: Request) -> bytes:
