@@ -517,6 +517,7 @@ async def test_nodes_at_ipv6_addresses_are_found_by_all(tmp_path: Path) -> None:
             await client.append("a", [NewEvent.json("T", 1)])
             (row,) = (await client.cluster())["nodes"]
         assert members_in({"nodes": [row]}) == {"n1": ("::1", settings.nodes[0].port)}
+        await until(lambda: not node.parts.participation.waits_for())
         url = web_of(settings).url(row["http_address"], "/health/ready")
         async with aiohttp.ClientSession() as session, session.get(url) as answer:
             assert answer.status == 200
