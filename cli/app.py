@@ -87,6 +87,7 @@ _SECTIONS = {
             "Create, list or remove checkpoints on the nodes' disks.",
         ),
         "restore": ("recovery.restore:restore", "Restore a backup or checkpoints into a new cluster."),
+        "extract": ("extract.command:extract", "Copy deleted events from backups into files to import."),
         "verify": ("recovery.verify:verify", "Check stored data for corruption."),
         "unsafe-recover": (
             "recovery.recover:unsafe_recover",

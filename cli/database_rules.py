@@ -19,7 +19,9 @@ ONLY_READ = frozenset(
     }
 )
 """These commands, and all with `--dry-run`, get read-only sessions."""
-_ONLY_READ_NODES = frozenset({"backup", "backup create", "backup status", "checkpoint list", "top"})
+_ONLY_READ_NODES = frozenset(
+    {"backup", "backup create", "backup status", "checkpoint list", "extract", "top"}
+)
 
 _NO_PROCESS = "A database needs no node: pass its address to `Client`, or to `allsource serve`"
 _DUMP = "Back up a database with pg_dump"
@@ -36,6 +38,7 @@ NEED_NODES = {
     "backup": _DUMP,
     "checkpoint": _DUMP,
     "restore": "Restore a database with pg_restore",
+    "extract": "Restore a dump into another database, export its streams, and import them with --undelete",
     "verify": "Check a database with pg_amcheck, and its streams with the view stream_health",
     "unsafe-recover": "To recover a database, promote a standby or use pg_restore",
     "drill": "To test a database's failover, promote a standby with pg_ctl",

@@ -37,7 +37,7 @@ EVERY_STEP = parse("""
     react(); subscribe('ordered'); migrate(True); subscribe('ordered'); subscribe('ordered');
     schedule('order-2', 'set cancel', 5, False); cancel_timer('log-1'); pass_time();
     take_seat('order-b-{hall}', 'delete'); remove_policy(0); import_overlap('log-2', False, False);
-    apply_to_new_machines(); undo_deletion('order-4', 'delete', False)
+    apply_to_new_machines(); undo_deletion('order-4', 'delete', False); undo_prefix('log-', True)
 """)
 
 

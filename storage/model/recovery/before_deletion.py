@@ -42,13 +42,13 @@ def user_deletions(entry: Entry, stream: str) -> Iterator[UserDeletion]:
         if append.parts and append.parts[0].stream.startswith(DELETIONS) and append.parts[0].chunks:
             chunks_of_first_part = entry.content(ordinal)[0]
             command, state = record_in(chunks_of_first_part[0])
-            if command.stream == stream and _is_by_user(command, state):
+            if command.stream == stream and is_by_user(command, state):
                 yield UserDeletion(
                     entry.timestamp_us, entry.index, ordinal, state.first_version, command.operation
                 )
 
 
-def _is_by_user(command: Deletion, state: DeletionState) -> bool:
+def is_by_user(command: Deletion, state: DeletionState) -> bool:
     """Whether a user has deleted events with this record. A record of release 0.8 or earlier does not say,
     and counts as a user's if it may have deleted any (rule 109)."""
     if state.by_user is not None or state.by_retention:

@@ -1,16 +1,9 @@
-"""The manual's recipe that brings one deleted stream back into a running cluster."""
+"""Deletions wait for a backup, and a restore can end just before one."""
 
 from __future__ import annotations
 
 import asyncio
-import json
-import os
-import shlex
-import subprocess
-import sys
-from contextlib import AsyncExitStack
 from datetime import timedelta
-from pathlib import Path
 
 import msgspec
 import pytest
@@ -27,10 +20,9 @@ from allsource.storage.model.events import new_event_id
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.recovery.before_deletion import user_deletions
 from allsource.storage.model.times import read_time, rfc3339
-from tests.examples import fenced, page
 from tests.node.appends import append
 from tests.node.appends import events as packed
-from tests.support.backups import Site, events_of, logs_in, restore_write_by_write
+from tests.support.backups import Site, logs_in, restore_write_by_write
 from tests.support.trading import PARTITIONS, command, running
 
 pytestmark = pytest.mark.long
@@ -69,65 +61,6 @@ async def delete_by_mistake(site):
     moment = await fill_around_backup(site)
     await site.client.delete("order-1")
     return moment
-
-
-async def follow_recipe(site, *, is_deleted=True):
-    recipe, imports = [
-        one for one in fenced(page("operating/backup-and-restore"), "console") if "order-1.jsonl" in one
-    ]
-    recipe += imports.splitlines()[2] if is_deleted else imports
-    exported = {**os.environ, "ALLSOURCE_SECRET": load_settings(site.old).client_secret}
-    recipe = recipe.replace("backups/shop", str(site.dest))
-    async with AsyncExitStack() as stack:
-        for line in recipe.splitlines():
-            variables, _, arguments = line.removeprefix("$ ").partition("allsource ")
-            env = exported | dict(each.split("=") for each in variables.split())
-            typed, _, output = arguments.partition(" > ")
-            words = shlex.split(typed, comments=True)
-            if words[0] == "launch":
-                await stack.enter_async_context(running(load_settings(Path(words[1]))))
-                continue
-            patience = [] if words[0] in ("init", "restore") else ["--timeout", "60"]
-            program = [sys.executable, "-m", "allsource", *words, *patience]
-            done = await asyncio.to_thread(
-                subprocess.run, program, env=env, capture_output=True, timeout=280
-            )
-            assert done.returncode == 0, done.stderr
-            if output:
-                (site.dest.parent / output).write_bytes(done.stdout)
-            if words[0] == "init":
-                file = site.dest.parent / "side/allsource.yaml"
-                file.write_text(file.read_text().replace("partitions: 32", f"partitions: {PARTITIONS}"))
-
-
-@pytest.mark.process
-@pytest.mark.parametrize("is_scavenged", [pytest.param(False, marks=pytest.mark.slow), True])
-async def test_one_stream_comes_back_and_the_others_do_not_change(site, is_scavenged):
-    await delete_by_mistake(site)
-    await site.client.delete("order-10")
-    await site.fill(2, "order-2")
-    if is_scavenged:
-        site.scavenge()
-    others = await events_of(site.client)
-    await follow_recipe(site)
-    events = (await site.client.read_stream("order-1")).events
-    assert [(e.type, e.data, e.labels) for e in events[:2]] == [
-        (e.type, e.data, ("customer:7",)) for e in NIGHTLY
-    ]
-    assert [e.data for e in events[2:]] == ([b""] * 4 if is_scavenged else [b"1", b"2"] * 2)
-    assert [one for one in await events_of(site.client) if one[2] != "order-1"] == others
-    assert json.loads((site.dest.parent / "timers.jsonl").read_text())["name"] == "payment"
-
-
-@pytest.mark.process
-@pytest.mark.slow
-async def test_a_truncated_stream_comes_back_in_its_order(site):
-    await fill_around_backup(site)
-    await site.client.truncate("order-1", before=4)
-    await site.client.append("order-1", [NewEvent.json("Paid", 3)])
-    await follow_recipe(site, is_deleted=False)
-    events = (await site.client.read_stream("order-1")).events
-    assert [e.data for e in events] == [*(e.data for e in NIGHTLY), b"1", b"2", b"1", b"2", b"3"]
 
 
 async def test_a_restore_names_only_the_lost_versions_and_can_resume_among_them(site, monkeypatch):

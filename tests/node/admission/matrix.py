@@ -447,6 +447,7 @@ COMMANDS = [
     Command("relay OUTBOX --once", CONSUME_ALL),  # it has no rows, so the relay only moves its marks
     Command("backup DEST", ADMIN),
     Command("backup create DEST --full", ADMIN),
+    Command("extract DEST --out NEW --stream order-1", READ_ORDERS, error="invalid"),
     Command("retention list", DELETE_ORDERS | OPS),
     Command("retention set order- --max-age 1d --dry-run", DELETE_ORDERS),
     Command("retention set order --max-age 1d --dry-run", DELETE_ALL),

@@ -1,0 +1,168 @@
+"""Reads a partition's deleted events from the backups.
+
+Scavenging has removed other events and records from each chain, so all chains contribute. The first pass
+reads only the files with deletion records. The second ends when it has found every wanted event.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from allsource.cli.backup.archive import Archive
+from allsource.cli.backup.manifest import Manifest, Segment
+from allsource.cli.backup.stores import Archived
+from allsource.cli.extract.spool import Recorded, Spool
+from allsource.cli.output import note
+from allsource.client import PendingTimer
+from allsource.storage.model.deletion.deletions import DeletionState, record_in
+from allsource.storage.model.entry import Entry
+from allsource.storage.model.errors import Corrupt, InvalidRequest
+from allsource.storage.model.events import JSON, Event
+from allsource.storage.model.partition import DELETIONS
+from allsource.storage.model.recovery.before_deletion import is_by_user
+from allsource.storage.model.timer_state.timer_records import listed, stream_mark, timers_in
+
+
+@dataclass(slots=True)
+class Undo:
+    """What comes back of one stream."""
+
+    deletion: Recorded
+    versions: range
+    """From the stream's first version before that deletion, to its last version that is deleted now."""
+    timers: Sequence[PendingTimer] = ()
+    """Those that the deletion has cancelled."""
+
+
+class BackedUpLog:
+    """One partition in `manifests`, which are ordered newest first. `erased` has the erasures of each
+    selected stream that the cluster knows. `progress` receives the number of positions in each file."""
+
+    def __init__(
+        self,
+        archive: Archive,
+        manifests: Sequence[Manifest],
+        partition: int,
+        erased: Mapping[str, DeletionState],
+        spool: Spool,
+        progress: Callable[[int], None],
+    ) -> None:
+        self._archive, self._spool, self._progress = archive, spool, progress
+        self._erased = dict(erased)
+        self._newest = manifests[0].logs[partition]
+        # A forced recovery reuses versions, so a backup of an earlier history may have other events there.
+        history = manifests[0].end(partition).history
+        logs = [each.logs[partition] for each in manifests if each.end(partition).history == history]
+        self._segments = list(dict.fromkeys(segment for log in logs for segment in log))
+
+    async def _read(self, segment: Segment, *, is_required: bool = False) -> Iterator[Entry]:
+        try:
+            return await asyncio.to_thread(self._archive.entries, segment)
+        except (Corrupt, Archived) as error:
+            if is_required:
+                raise InvalidRequest(f"{error}. Take a backup with --full, and try again") from None
+            note(f"warning: {error}; continuing without that file")
+            return iter(())
+
+    async def find_deletions(
+        self, states: Mapping[str, DeletionState], since_us: int | None
+    ) -> dict[str, Undo]:
+        """What to undo in the streams that now have these states. Raises `InvalidRequest`."""
+        for segment in self._segments:
+            if segment.has_deletion:
+                for entry in await self._read(segment, is_required=segment in self._newest):
+                    self._add_records(entry)
+        undos = {}
+        for stream, state in states.items():
+            backed_up = max((each.first_version for each in self._spool.records(stream)), default=1)
+            # Only retention may have deleted more since the backup.
+            if not (state.expired_from or state.first_version) <= backed_up <= state.first_version:
+                raise InvalidRequest(
+                    f"the backups lack the last deletion from stream {stream!r}. Take a backup first"
+                )
+            if undo := _choose(self._spool.records(stream), since_us, state.first_version):
+                undos[stream] = undo
+        return undos
+
+    def _add_records(self, entry: Entry) -> None:
+        for ordinal, append in enumerate(entry.appends if entry.needs_deletions else ()):
+            if not (
+                append.parts and append.parts[0].stream.startswith(DELETIONS) and append.parts[0].chunks
+            ):
+                continue
+            command, state = record_in(entry.content(ordinal)[0][0])
+            if (stream := command.stream) not in self._erased:
+                continue
+            erased = state.erased
+            if command.operation == "erase" and state.first_version > 1:  # a state omits deleted versions
+                erased += command.versions or ((1, state.first_version - 1),)
+            self._erased[stream] = self._erased[stream].with_erased(erased)
+            record = Recorded(
+                append.parts[0].first_version,
+                entry.timestamp_us,
+                state.first_version,
+                is_by_user(command, state),
+                timers_in(append.timers[0].content).revision - 1 if append.timers else 0,
+            )
+            self._spool.add_record(stream, record)
+
+    async def find_events(self, undos: Mapping[str, Undo]) -> None:
+        """Add the deleted events to the spool, and the cancelled timers to `undos`."""
+        wanted = sum(len(undo.versions) for undo in undos.values())
+        with_timers = {
+            stream_mark(name): undo for name, undo in undos.items() if undo.deletion.timer_revision
+        }
+        for segment in self._segments:
+            if not (wanted or with_timers):
+                return
+            positions = 0
+            for entry in await self._read(segment):
+                positions += entry.count
+                if events := list(self._events_in(entry, undos)):
+                    wanted -= self._spool.add_events(events)
+                if with_timers and entry.needs_deletions:  # set on every entry with a timer record
+                    _take_timers(entry, with_timers)
+            self._progress(positions)
+
+    def _events_in(self, entry: Entry, undos: Mapping[str, Undo]) -> Iterator[Event]:
+        for located in entry.located_parts():
+            if (undo := undos.get(located.part.stream)) is None:
+                continue
+            for event in entry.events_of(located):
+                if event.version not in undo.versions:
+                    continue
+                if self._erased[event.stream].blanks(event.version, event.version):
+                    yield event._replace(data=b"", metadata=b"", encoding=JSON)
+                # Scavenging leaves blank events where a truncation ends inside a chunk.
+                elif not (event.erased and entry.needs_deletions):
+                    yield event.with_labels(located.part.labels)
+
+
+def _choose(records: Iterable[Recorded], since_us: int | None, end: int) -> Undo | None:
+    """Undo a user's first deletion since that time, or without a time the newest. The stream now begins
+    at version `end`."""
+    chosen, first, was_user = None, 1, False
+    for record in records:
+        if record.first_version > first:
+            was_user = record.by_user
+            if was_user and record.timestamp_us >= (since_us or 0):
+                chosen = Undo(record, range(first, end))
+                if since_us is not None:
+                    break
+            first = record.first_version
+        elif record.by_user and not was_user:  # retention had left nothing to delete
+            chosen = None
+    return chosen
+
+
+def _take_timers(entry: Entry, by_mark: dict[str, Undo]) -> None:
+    """Complete and remove the items whose timer record is in this entry. An earlier revision is no
+    substitute, because its timers may have been cancelled or erased."""
+    for append in entry.appends:
+        for mark, content in append.timers:
+            if mark in by_mark:
+                timers = timers_in(content)
+                if timers.revision == by_mark[mark].deletion.timer_revision:
+                    by_mark.pop(mark).timers = listed(timers.stream, timers.pending)

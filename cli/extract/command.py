@@ -1,0 +1,254 @@
+"""The command `extract`."""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+import time
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+from typing import NamedTuple
+
+import click
+
+from allsource.cli.backup.archive import Archive
+from allsource.cli.backup.command import microseconds_of, showing
+from allsource.cli.backup.manifest import Manifest
+from allsource.cli.backup.stores import Archived
+from allsource.cli.extract.backed_up import BackedUpLog, Undo
+from allsource.cli.extract.files import TIME_KEY, Files, new_files, with_original_time
+from allsource.cli.extract.live import LivePartition
+from allsource.cli.extract.spool import Spool
+from allsource.cli.loop import run_loop
+from allsource.cli.options import PREFIX
+from allsource.cli.output import note, say
+from allsource.cli.targets import Target, target_options
+from allsource.cli.transfer.destination import Destination
+from allsource.cli.transfer.export_format.lines import DeletionLine
+from allsource.cli.transfer.temporary import explaining_disk_errors
+from allsource.client import Client, Event, InvalidRequest
+from allsource.client.client import limits_of
+from allsource.storage.model.deletion.deletions import DeletionState
+from allsource.storage.model.errors import Corrupt
+from allsource.storage.model.events import NewEvent, new_event_id
+from allsource.storage.model.packing import new_tuple
+from allsource.storage.model.partition import check_beginning, check_stream_id, partition_of
+from allsource.storage.model.printable import pluralize, printable
+from allsource.storage.model.stream_names.snapshots import is_snapshot_stream
+from allsource.storage.model.times import rfc3339
+
+
+class _Request(NamedTuple):
+    stream: str | None
+    prefix: str | None
+    since_us: int | None
+    unverified: bool
+
+    def selects(self, stream: str) -> bool:
+        is_named = stream.startswith(self.prefix) if self.prefix else stream == self.stream
+        return is_named and not is_snapshot_stream(stream)
+
+
+@click.command()
+@target_options
+@click.argument("source", metavar="DEST")
+@click.option("--out", "directory", type=click.Path(path_type=Path), required=True, help="A new directory.")
+@click.option("--stream", help="One stream.")
+@click.option("--prefix", type=PREFIX, help="All streams with this prefix. Needs --since.")
+@click.option(
+    "--since",
+    "since_us",
+    metavar="TIME",
+    callback=microseconds_of,
+    help="Undo all deletions since then, instead of the newest.",
+)
+@click.option(
+    "--undelete-unverified", "unverified", is_flag=True, help="Accept events that an erasure may cover."
+)
+def extract(
+    target: Target,
+    directory: Path,
+    source: str,
+    stream: str | None,
+    prefix: str | None,
+    since_us: int | None,
+    unverified: bool,
+) -> int:
+    """Copy deleted events from backups into files to import."""
+    if (stream is None) == (prefix is None) or prefix == "":
+        raise click.UsageError("specify either --stream, or a --prefix that is not empty")
+    if stream is not None:
+        check_stream_id(stream)
+    elif prefix is not None:
+        check_beginning(prefix, "--prefix")
+        if since_us is None:
+            raise click.UsageError(
+                "--prefix needs --since with a time just before the mistake, so that earlier deletions stay"
+            )
+    request = _Request(stream, prefix, since_us, unverified)
+    with showing("read", "positions") as line:
+        extraction = _Extraction(Archive(source), request, line.passed)
+        try:
+            files = run_loop(extraction.run(target, directory))
+        except InvalidRequest as error:  # caused by the backups or the cluster, not by the arguments
+            raise click.ClickException(f"{error.message}. Nothing was changed [{error.code}]") from None
+    _report(extraction, files, directory, "--undelete-unverified" if unverified else "--undelete")
+    return int(extraction.is_incomplete)
+
+
+def _report(extraction: _Extraction, files: Files, directory: Path, flag: str) -> None:
+    for line in sorted(extraction.streams):
+        say(printable(line))
+    if extraction.undated:
+        note(
+            f"warning: the metadata of {pluralize(extraction.undated, 'event')} is too large or no JSON"
+            f" object, and gets no {TIME_KEY}. events.jsonl has all times"
+        )
+    say("To bring them back, keep their writers stopped, and pass each of these to `allsource import`:")
+    for name, option, effect in (
+        ("delete", "", f"deletes {pluralize(files.delete.counts['deletions'], 'stream')}"),
+        ("events", f" {flag}", f"appends {pluralize(files.events.counts['events'], 'event')}"),
+        ("timers", "", f"sets {pluralize(files.timers.counts['timers'], 'timer')}"),
+    ):
+        say(f"  {shlex.quote(str(directory / name))}.jsonl{option}  # {effect}")
+
+
+def _manifests(archive: Archive) -> list[Manifest]:
+    """The newest readable backup of each chain, newest first."""
+    by_chain: dict[str, Manifest] = {}
+    for backup_id in reversed(archive.complete()):
+        try:
+            manifest = archive.manifest(backup_id)
+            by_chain.setdefault(manifest.chain, manifest)
+        except (Corrupt, Archived) as error:
+            note(f"warning: {error}; continuing without backup {backup_id}")
+    return list(by_chain.values())
+
+
+class _Extraction:
+    """One run of the command. It handles one partition at a time."""
+
+    def __init__(self, archive: Archive, request: _Request, progress: Callable[[int, float], None]) -> None:
+        self._archive, self._request, self._progress = archive, request, progress
+        self._manifests: list[Manifest] = []
+        self.streams: list[str] = []
+        """A line of the report for each extracted stream."""
+        self.undated = 0
+        self.is_incomplete = False
+
+    async def run(self, target: Target, directory: Path) -> Files:
+        """Write the files. Raises `InvalidRequest`, and then leaves none."""
+        stream = self._request.stream
+        async with target.connect() as client:
+            view = await client.cluster()
+            identity, count = (view["cluster_id"], view.get("founding_id", "")), len(view["partitions"])
+            # These raise `AccessDenied`. The deletion records would only omit the unreadable streams.
+            if stream:
+                await Destination(client, count).head(stream)
+            else:
+                await client.list_streams(prefix=self._request.prefix or "", limit=1)
+            manifests = await asyncio.to_thread(_manifests, self._archive)
+            self._manifests = [each for each in manifests if each.is_of(*identity)]
+            if not self._manifests:
+                raise InvalidRequest(
+                    f"{self._archive.destination} holds no readable backup of this cluster"
+                )
+            with new_files(directory, *identity, count) as files, explaining_disk_errors():
+                for partition in [partition_of(stream, count)] if stream else range(count):
+                    with closing(Spool()) as spool:
+                        await self._extract(client, partition, count, spool, files)
+                if not self.streams:
+                    raise InvalidRequest("found no events to bring back from a user's delete or truncate")
+        return files
+
+    async def _extract(
+        self, client: Client, partition: int, count: int, spool: Spool, files: Files
+    ) -> None:
+        request = self._request
+        live = LivePartition(client, count, unverified=request.unverified)
+        await live.load(partition)
+        states = {name: state for name, state in live.deletions.states.items() if request.selects(name)}
+        if not states:
+            return
+        log = BackedUpLog(
+            self._archive,
+            self._manifests,
+            partition,
+            {name: live.deletions.erased_in(name) for name in states},
+            spool,
+            lambda positions: self._progress(positions, 0 if request.stream else partition / count),
+        )
+        undos = await log.find_deletions(states, request.since_us)
+        for name in [name for name in undos if states[name].forever]:
+            self._leave_out(name, "all events, because it is deleted forever")
+            del undos[name]
+        await log.find_events(undos)
+        for name, undo in undos.items():
+            if await self._complete(name, undo, live, spool, files):
+                await self._add_timers(name, undo, live, files)
+            else:
+                spool.drop(name)
+        bytes_max = (await limits_of(client)).event_bytes_max
+        for event in spool.events():
+            await live.check_event(event)
+            files.events.add_event(self._dated(event, bytes_max))
+
+    async def _complete(
+        self, name: str, undo: Undo, live: LivePartition, spool: Spool, files: Files
+    ) -> bool:
+        """Add the events that the stream has now, and its deletion. Returns False to leave it out."""
+        head, last = await live.cluster.head(name), spool.last_event(name)
+        if head is None or last is None:
+            self._leave_out(name, "all events, because they were removed for good")
+            return False
+        async for event in live.cluster.events(name, head.first_version, head.version):
+            spool.add_events([last := event])
+        if spool.has_undeleted_copy(name):
+            self._leave_out(
+                name,
+                "all events, because an import has already brought some back. Repeat that import if it was"
+                " interrupted, or pass a later --since",
+            )
+            return False
+        for low, high in spool.missing(name, undo.versions.start, head.version):
+            self._leave_out(name, f"versions {low}-{high}, which no readable backup holds")
+        live.note_end(last, head.version)
+        if not head.deleted_at:
+            await live.check_rights(name)
+            if head.has_events:
+                files.delete.add_event(last)  # its id identifies the stream (rule 138)
+            state = DeletionState(head.version + 1, deleted_at=head.version)
+            files.delete.add_deletion(DeletionLine.of(name, state, time.time_ns() // 1000))
+            # An imported deletion spares the timers that follow it in the file.
+            files.delete.add_timers(list((await live.cluster.timers(name)).values()))
+        deleted_at = rfc3339(undo.deletion.timestamp_us)
+        self.streams.append(
+            f"{name}: from version {undo.versions.start}, which was deleted at {deleted_at}"
+        )
+        return True
+
+    async def _add_timers(self, name: str, undo: Undo, live: LivePartition, files: Files) -> None:
+        pending = await live.cluster.timers(name) if undo.timers else {}
+        for timer in undo.timers:
+            if await live.may_be_erased(timer, undo.deletion.first_version - 1):
+                note(f"stream {name!r}: leaving out a timer that an erasure may cover")
+            elif timer.name in pending:
+                note(f"stream {name!r}: leaving out timer {timer.name!r}, which was set again")
+            else:  # the stream remembers that the timer with the old id has ended
+                event = new_tuple(NewEvent, (new_event_id(), *timer.event[1:]))
+                files.timers.add_timers([timer._replace(event=event)])
+
+    def _dated(self, event: Event, bytes_max: int) -> Event:
+        if len(event.data) + len(event.metadata) > bytes_max:
+            raise InvalidRequest(
+                f"version {event.version} of stream {event.stream!r} exceeds limits.event_bytes_max. Raise"
+                " that limit"
+            )
+        dated = with_original_time(event, bytes_max)
+        self.undated += dated is None
+        return dated or event
+
+    def _leave_out(self, stream: str, what: str) -> None:
+        self.is_incomplete = True
+        note(f"warning: stream {stream!r}: leaving out {what}")

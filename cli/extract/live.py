@@ -1,0 +1,93 @@
+"""Asks the cluster what no backup can know, and makes the import's checks before anything is deleted."""
+
+from __future__ import annotations
+
+from collections import deque
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from allsource.cli.event_text.records import Place, Record
+from allsource.cli.transfer.destination import Destination, StreamMismatch
+from allsource.cli.transfer.export_format.lines import Stored, lines_of
+from allsource.cli.transfer.importer.known_deletions import KnownDeletions
+from allsource.cli.transfer.records import DeletionRecords
+from allsource.cli.transfer.stream_state.erasures import Erasures
+from allsource.cli.transfer.stream_state.later_lines import LaterLines
+from allsource.client import (
+    Client,
+    Event,
+    InvalidRequest,
+    NewEvent,
+    PendingTimer,
+    StoredBatch,
+    WrongExpectedVersion,
+)
+from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.storage.model.deletion.deletions import DeletionState
+from allsource.storage.model.expected import NEVER_MET
+
+
+class _AfterDeletion(Destination):
+    """The cluster as the import of the events will see it. By then, a new deletion has superseded each
+    truncation, whose record repeats the earlier erasures. Their own records stay (rule 114)."""
+
+    async def records(self, partition: int, first: int = 1, until_us: int = NUMBER_MAX) -> DeletionRecords:
+        found = await super().records(partition, first, until_us)
+        records = [
+            each if each.state.by_user is None else each._replace(state=replace(each.state, erased=()))
+            for each in found.records
+        ]
+        return found._replace(records=records)
+
+
+class LivePartition:
+    """One partition of the running cluster. With `unverified`, the user accepts data that an erasure may
+    cover. Call `load` first."""
+
+    def __init__(self, client: Client, partitions: int, *, unverified: bool) -> None:
+        self.cluster = _AfterDeletion(client, partitions)
+        self._later = LaterLines(notes_events=True)
+        self.deletions = KnownDeletions(self.cluster, self._later, by_version=True)
+        self._erasures = Erasures(self.cluster)
+        self._unverified = unverified
+        self._emptied: dict[str, DeletionState] = {}
+
+    async def load(self, partition: int) -> None:
+        await self.deletions.refresh(partition)
+        if self.deletions.is_denied:
+            raise InvalidRequest("this user may not read the deletion records")
+
+    def note_end(self, last: Event, version: int) -> None:
+        """Note a stream's last extracted event, and the version at which it will be deleted."""
+        deque(self._later.noting([Record(lines_of(StoredBatch.of_events([last])), Place(0))]))
+        self._emptied[last.stream] = DeletionState(version + 1, deleted_at=version)
+
+    async def check_event(self, event: Event) -> None:
+        """After `note_end`, raise `InvalidRequest` if `import --undelete` would stop at this event."""
+        row = Stored(event.stream, event.version, NewEvent.again(event), labels=event.labels)
+        try:
+            state = self._emptied[event.stream]
+            await self.deletions.checked_for_erasure(row, state, unverified=self._unverified)
+        except StreamMismatch:
+            raise InvalidRequest(
+                f"an erasure, such as one by label, may cover version {event.version} of stream"
+                f" {event.stream!r}. To bring back all such events, pass --undelete-unverified to this"
+                " command and to the import of the events, and then repeat the erasure"
+            ) from None
+
+    async def check_rights(self, stream: str) -> None:
+        """Raise `AccessDenied` unless the user may delete the stream, and then append to it."""
+        client = self.cluster.client
+        with suppress(WrongExpectedVersion):
+            await self.cluster.retrying(client.append, stream, NewEvent.json("Probe", 0), NEVER_MET)
+        with suppress(WrongExpectedVersion):
+            await self.cluster.retrying(client.delete, stream, expected_version=NEVER_MET)
+
+    async def may_be_erased(self, timer: PendingTimer, last_deleted: int) -> bool:
+        """Whether an erasure would have removed this timer, had a deletion not cancelled it first."""
+        if self.deletions.erased_in(timer.stream).blanks_all(1, last_deleted):
+            return True
+        if self._unverified or not timer.labels:
+            return False
+        return last_deleted <= await self._erasures.missed_by_label(timer.stream)

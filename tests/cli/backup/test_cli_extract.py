@@ -1,0 +1,310 @@
+"""`allsource extract`, and the manual's recipe that brings deleted streams back."""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+import shutil
+import time
+from contextlib import closing
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+import structlog
+
+from allsource import Timer
+from allsource.cli.app import run
+from allsource.cli.backup.archive import Archive
+from allsource.cli.extract.files import with_original_time
+from allsource.client import BINARY, Event, NewEvent
+from allsource.config.load import load_settings
+from allsource.storage.model.answers import removals_of
+from allsource.storage.model.appends.append import deletion_request
+from allsource.storage.model.deletion.deletions import DeletionState, expiry
+from allsource.storage.model.events import JSON, new_event_id
+from allsource.storage.model.partition import partition_of
+from allsource.storage.model.times import rfc3339
+from tests.examples import fenced, page
+from tests.support.backups import Site, events_of
+from tests.support.s3 import FakeS3, use_endpoint
+from tests.support.trading import PARTITIONS, running
+
+pytestmark = pytest.mark.long
+
+
+class Shop(Site):
+    """A cluster in which the commands of the recipe run."""
+
+    async def type(self, line, status=0):
+        self._capsys.readouterr()
+        actual = await asyncio.to_thread(run, [*shlex.split(line), "--timeout", "60"])
+        said = "".join(self._capsys.readouterr())
+        assert actual == status, said
+        return said
+
+    def recipe(self):
+        blocks = fenced(page("operating/backup-and-restore"), "console")
+        (block,) = [one for one in blocks if "allsource extract" in one]
+        return block.replace("$ allsource ", "").replace("backups/shop", "dest").splitlines()
+
+    async def extract(self, options="--stream order-1", status=0):
+        shutil.rmtree("undo", ignore_errors=True)
+        return await self.type(f"extract dest --out undo {options}", status)
+
+    async def load(self):
+        for line in self.recipe()[2:]:
+            await self.type(line)
+
+    async def undo(self, options="--stream order-1", status=0):
+        await self.backup()
+        said = await self.extract(options, status)
+        await self.load()
+        return said
+
+    async def add(self, *values, stream="order-1", **options):
+        await self.client.append(stream, [NewEvent.json("Paid", value) for value in values], **options)
+
+    async def events(self, stream="order-1"):
+        return (await self.client.read_stream(stream)).events
+
+    async def values(self, stream="order-1"):
+        return [event.json() for event in await self.events(stream)]
+
+    async def expire(self, before):
+        await self.submit(deletion_request(expiry("order-1", before), new_event_id(), PARTITIONS))
+
+    def extracted(self):
+        return b"".join(path.read_bytes() for path in Path("undo").glob("*"))
+
+
+@pytest.fixture
+async def shop(tmp_path, capsys, monkeypatch):
+    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
+    shop = Shop(tmp_path, capsys)
+    monkeypatch.delenv("ALLSOURCE_SECRET", raising=False)
+    monkeypatch.setenv("ALLSOURCE_CONFIG", str(shop.old))
+    monkeypatch.chdir(tmp_path)
+    for module in ("backup.command", "extract.command", "transfer.importer.load"):
+        monkeypatch.setattr(f"allsource.cli.{module}.run_loop", asyncio.run)  # a thread has no signals
+    async with running(load_settings(shop.old)) as shop.nodes, shop.nodes.client() as shop.client:
+        await shop.fill(1, "other")
+        await shop.backup()  # from now on, deleted events wait for the next
+        yield shop
+
+
+def timer(name, data=0, labels=()):
+    return Timer(name, timedelta(days=1), NewEvent.json("TimedOut", data), labels)
+
+
+async def time_between_writes(shop):
+    """A time after all earlier records, and before all later ones."""
+    newest = [event.timestamp_us async for event in shop.client.scan()]
+    moment = max(time.time_ns() // 1000, *newest) + 20_000
+    await asyncio.sleep((moment + 20_000) / 1e6 - time.time())
+    return rfc3339(moment)
+
+
+async def test_the_recipe_brings_back_a_prefix_and_changes_nothing_else(shop, monkeypatch):
+    monkeypatch.setattr("allsource.cli.extract.files._SECTION_BYTES", 500)
+    client, names = shop.client, ["order-1", "order-{2}", "order-3", "order-4"]
+    odd = [NewEvent("Placed", b'{"n":\n1.10}', b'{"by":7}'), NewEvent("Scanned", b"\xff", encoding=BINARY)]
+    for name in (*names, "order-old", "order-kept"):
+        await shop.add(1, 2, stream=name, labels=["customer:7"], timers=[timer("payment")])
+    await client.append("order-1", odd)
+    await client.delete("order-old")
+    before = {name: await shop.events(name) for name in names}
+    since = await time_between_writes(shop)
+    await client.delete("order-1")
+    await client.delete("order-{2}")
+    await client.truncate("order-3", before=2)
+    await client.truncate("order-4", before=3)
+    await shop.add(3, 4, stream="order-{2}", timers=[timer("newer")])
+    before["order-{2}"] += await shop.events("order-{2}")
+    others = [one for one in await events_of(client) if one[2] not in names]
+
+    for line in shop.recipe():
+        await shop.type(line.replace("2026-01-31T12:00:00Z", since))
+    await shop.load()  # a repetition changes nothing
+    for name, old in before.items():
+        assert [(e.type, e.data, e.labels, e.metadata_json()) for e in await shop.events(name)] == [
+            (
+                e.type,
+                e.data,
+                e.labels,
+                {**(e.metadata_json() or {}), "original_timestamp": rfc3339(e.timestamp_us)},
+            )
+            for e in old
+        ]
+        assert not removals_of(await client.stream_info(name)).is_truncated
+    assert [one for one in await events_of(client) if one[2] not in names] == others
+    assert {(each.stream, each.name) async for each in client.scan_timers()} == {
+        ("order-{2}", "newer"),
+        *((name, "payment") for name in (*names, "order-kept")),
+    }
+
+
+async def test_no_erased_event_returns_whenever_it_was_erased(shop):
+    await shop.add(*[f"secret-{n}" for n in range(4)], "late", "kept")
+    await shop.backup()
+    await shop.client.erase("order-1", [1])
+    await shop.client.delete("order-1")
+    await shop.client.erase("order-1", [2])
+    await shop.backup()
+    await shop.client.erase("order-1", [3])
+    await shop.add("newer")
+    shop.scavenge()
+    await shop.backup(full=True)
+    await shop.client.erase("order-1", [4])
+    await shop.extract()
+    assert b"secret" not in shop.extracted()
+    await shop.client.erase("order-1", [5])
+    await shop.load()
+    assert await shop.values() == [*[None] * 5, "kept", "newer"]
+
+
+@pytest.mark.parametrize("by_label", [False, True])
+async def test_no_erased_timer_returns(shop, by_label):
+    await shop.add(1, timers=[timer("payment", "secret", ("customer:7",))])
+    await shop.client.delete("order-1")
+    await shop.backup()
+    await (shop.client.erase_by_label(["customer:7"]) if by_label else shop.client.erase("order-1"))
+    assert "a timer" in await shop.extract()
+    assert b"secret" not in shop.extracted()
+
+
+@pytest.mark.parametrize("by_label", [False, True])
+async def test_a_refusal_of_the_import_comes_before_any_deletion(shop, by_label):
+    await shop.add(1, labels=["customer:7"])
+    await shop.client.delete("order-1")
+    await shop.add(2, 3)
+    await shop.backup()
+    await (shop.client.erase_by_label(["customer:7"]) if by_label else shop.client.erase("order-1", [2]))
+    assert "--undelete-unverified" in await shop.extract(status=1)
+    assert not shop.extracted()
+    await shop.extract("--stream order-1 --undelete-unverified")
+    await shop.type("import undo/delete.jsonl")
+    await shop.type("import undo/events.jsonl --undelete", status=1)
+    await shop.type("import undo/events.jsonl --undelete-unverified")
+    assert await shop.values() == [1, 2 if by_label else None, 3]
+
+
+async def test_what_retention_deleted_before_a_truncation_stays_deleted(shop):
+    await shop.add(1, 2, 3, 4, 5, 6)
+    await shop.client.erase("order-1", [6])
+    await shop.backup()
+    await shop.expire(2)
+    await shop.extract(status=1)
+    await shop.client.truncate("order-1", before=4)
+    assert "Take a backup" in await shop.extract(status=1)
+    await shop.backup()
+    await shop.expire(5)
+    shop.scavenge()
+    await shop.backup(full=True)  # its events are blank
+    await shop.undo()
+    assert await shop.values() == [2, 3, 4, 5, None]
+
+
+@pytest.mark.parametrize(("since", "expected"), [("", [2]), ("--since 2020-01-01T00:00:00Z", [1, 2])])
+async def test_a_stream_that_was_deleted_twice_comes_back_once(shop, since, expected):
+    for value in (1, 2):
+        await shop.add(value)
+        await shop.client.delete("order-1")
+    await shop.undo(f"--stream order-1 {since}")
+    assert "already" in await shop.extract(f"--stream order-1 {since}", status=1)
+    metadata = [event.metadata for event in await shop.events()]
+    await shop.client.delete("order-1")
+    await shop.undo()
+    assert await shop.values() == expected
+    assert [event.metadata for event in await shop.events()] == metadata
+
+
+async def test_what_cannot_come_back_is_named(shop):
+    await shop.add(1)
+    await shop.add(1, stream="order-2")
+    await shop.backup()
+    await shop.add(2, 3)
+    await shop.client.delete("order-1")
+    await shop.client.delete("order-2", forever=True)
+    await shop.add(4)
+    shop.scavenge()
+    said = await shop.undo("--prefix order- --since 2020-01-01T00:00:00Z", status=1)
+    assert "versions 2-3" in said
+    assert "'order-2'" in said
+    assert await shop.values() == [1, 4]
+
+
+async def test_records_without_an_author_count_as_those_of_a_user(shop, monkeypatch):
+    encode = DeletionState.encode
+    monkeypatch.setattr(
+        DeletionState, "encode", lambda state: encode(DeletionState(state.first_version, state.deleted_at))
+    )
+    await shop.add(1, 2, 3)
+    for before in (2, 3, 3):
+        await shop.client.truncate("order-1", before=before)
+    await shop.undo()
+    assert await shop.values() == [2, 3]
+
+
+async def test_only_the_needed_partition_is_read_and_another_chain_replaces_a_damaged_file(
+    shop, monkeypatch
+):
+    await shop.fill(8, "order-{}")
+    await shop.backup()
+    partition = partition_of("order-1", PARTITIONS)
+    damaged = (await shop.backup(full=True)).manifest.logs[partition][0]
+    await shop.client.delete("order-1")
+    await shop.backup()
+    (shop.dest / damaged.name).write_bytes(b"damaged")
+    read, entries = [], Archive.entries
+    monkeypatch.setattr(Archive, "entries", lambda self, one: read.append(one.name) or entries(self, one))
+    assert damaged.name in await shop.extract("--prefix order- --since 2020-01-01T00:00:00Z")
+    assert {int(name.split("-")[2]) for name in read} == {partition}
+    await shop.type("extract dest --out undo --stream order-1", status=1)  # it keeps existing files
+    await shop.load()
+    assert await shop.values() == [1]
+
+
+async def test_an_event_that_is_appended_after_the_extraction_is_not_lost(shop):
+    await shop.add(1, 2)
+    await shop.client.truncate("order-1", before=2)
+    await shop.backup()
+    await shop.extract()
+    await shop.add(3)
+    await shop.load()
+    assert sorted(await shop.values()) == [1, 2, 3]
+
+
+@pytest.mark.slow
+async def test_the_backups_can_be_in_s3(shop, monkeypatch, tmp_path):
+    await shop.add(1)
+    await shop.client.delete("order-1")
+    with closing(FakeS3()) as s3:
+        use_endpoint(monkeypatch, s3.endpoint, tmp_path)
+        await shop.type("backup s3://bucket/shop")
+        await shop.type("extract s3://bucket/shop --out undo --stream order-1")
+    await shop.load()
+    assert await shop.values() == [1]
+
+
+async def test_the_largest_event_comes_back(shop):
+    data = bytes(load_settings(shop.old).limits.event_bytes_max)
+    await shop.client.append("order-1", NewEvent("Scanned", data, encoding=BINARY))
+    await shop.client.delete("order-1")
+    assert "original_timestamp" in await shop.undo()
+    assert [event.data for event in await shop.events()] == [data]
+
+
+@pytest.mark.parametrize(
+    "options", ["", "--prefix a", "--prefix= --since 2020-01-01", "--stream a --prefix a"]
+)
+def test_the_selection_must_be_explicit(options, tmp_path, capsys):
+    config = str(Site(tmp_path, capsys).old)
+    assert (
+        run(["extract", "dest", "--out", str(tmp_path / "undo"), "--config", config, *options.split()]) == 2
+    )
+
+
+@pytest.mark.parametrize("metadata", [b"\xff", b"[1]", b"null", b" ", b'{"a":1,"a":2}'])
+def test_metadata_that_is_no_object_gets_no_time(metadata):
+    assert with_original_time(Event("s", 1, 0, 1, 0, bytes(16), "T", b"1", metadata, JSON), 100) is None

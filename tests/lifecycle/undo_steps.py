@@ -1,0 +1,69 @@
+"""The step that follows the manual's recipe after a wrong `delete --prefix`."""
+
+from __future__ import annotations
+
+import shutil
+
+from allsource.storage.model.times import rfc3339
+from tests.lifecycle import oracle, timers
+from tests.lifecycle.model import Stored, Stream
+from tests.lifecycle.steps import STREAMS, append, backup, needs_nodes, only_if, remove, step
+from tests.lifecycle.world import World, require
+
+
+@step(1, prefix=("log-", "order-eu-"), is_written_again=(False, True))
+async def undo_prefix(world: World, prefix: str, is_written_again: bool) -> None:
+    """Delete a prefix, erase one of its deleted events, and bring the streams back with `extract`."""
+    needs_nodes(world)
+    model, names = world.model, [name for name in STREAMS if name.startswith(prefix)]
+    only_if(world.cluster.is_complete and not (world.wrong_clock or model.may_be_postdated))
+    only_if(model.suspended or not any(map(model.policy_of, names)))
+    only_if(all(model.streams.get(name, Stream()).state != "closed" for name in names))
+    for name in names:
+        await append(world, name, 2)
+    await oracle.check(world)
+    await backup(world, full=False)
+
+    since, lost = rfc3339(world.now_us()), model.live(prefix)
+    cancelled = {name: model.timers[name] for name in names if name in model.timers}
+    await remove(world, lost, "delete", "--prefix", prefix)
+    for event in lost:
+        event.deleted, model.streams[event.stream].state = True, "deleted"
+        timers.note_removed(world, event.stream)
+    if is_written_again:
+        await append(world, names[0], 1)
+    await oracle.check(world)
+    await backup(world, full=False)
+    await world.client.erase(lost[-1].stream, [lost[-1].version])
+    lost[-1].erased = True
+
+    undo, flag = world.directory / "undo", "--undelete"
+    extract = "extract", world.cluster.backups, "--out", undo, "--prefix", prefix, "--since", since
+    if "an erasure" in (await world.run(*extract, may_fail=True)).text:
+        flag = "--undelete-unverified"
+        shutil.rmtree(undo, ignore_errors=True)
+        await world.run(*extract, flag)
+    await world.run("import", undo / "delete.jsonl")
+    await world.run("import", undo / "events.jsonl", flag)
+    await world.run("import", undo / "timers.jsonl")
+    shutil.rmtree(undo)
+
+    await _note_copies(world, lost + model.live(prefix))
+    for name, timer in cancelled.items():
+        model.timers[name] = timer
+        model.removed_timers.remove(timer.data)
+        del model.ended[name]
+    world.cluster.export.unlink(missing_ok=True)  # as after `import_undelete`
+
+
+async def _note_copies(world: World, originals: list[Stored]) -> None:
+    """Replace the events by their copies in the model. The oracle then compares their content."""
+    model = world.model
+    copies = {(event.stream, event.version): event async for event in world.client.scan()}
+    for old in originals:
+        version = model.streams[old.stream].version + 1
+        require(copy := copies.get((old.stream, version)), f"{old} was not brought back")
+        place = copy.partition, copy.position
+        new = Stored(copy.id, old.stream, version, old.type, old.data, *place, world.now_us(), world.step)
+        old.deleted, new.erased, new.labels = True, old.erased, old.labels
+        model.events[new.key], model.streams[old.stream] = new, Stream(version)
