@@ -195,6 +195,13 @@ async def test_a_failed_section_loses_its_figures_and_the_run_goes_on(manual, re
     assert "--only subscriptions\n" in capsys.readouterr().err
 
 
+async def test_a_null_figure_fails_only_its_section(manual):
+    command.SECTIONS["subscriptions"] = Section("first", views.growth, "", "")
+    manual.results["first"] = '{"growth": [{"events": 1, "append_server_cpu_s_per_1000": null}]}', ""
+    assert await manual.run() == 1
+    assert "123,000" in manual.page.read("other")
+
+
 async def test_a_missing_peer_and_a_bad_status_stand_beside_the_figures(manual):
     manual.missing, manual.results["second"] = ["no Redis"], (REPLAY, "status 1")
     assert await manual.run() == 1

@@ -102,7 +102,7 @@ def _viewed(section: Section, commands: Sequence[str], outputs: Sequence[str]) -
     """The commands and their figures, or nothing if the figures are not there."""
     try:
         figures = section.view(*outputs)
-    except (LookupError, ValueError) as error:
+    except (LookupError, TypeError, ValueError) as error:  # a figure is null if no request finished
         note(f"cannot read the figures: {error!r}")
         return []
     return ["\n".join(["```text", *commands, "```"]), figures]
