@@ -22,10 +22,10 @@ from allsource.storage.model.times import as_microseconds
 from allsource.storage.postgres import repository
 from allsource.testing.node import MemoryNode
 from allsource.typed import EventTypes
+from tests.node.users import grant, listed, token_of, write_users
 from tests.seeds import draw_seed
 from tests.support.nodes import Nodes, _quiet, settings_in  # noqa: F401
 from tests.support.stores import new_store, on_a_node  # noqa: F401
-from tests.node.users import grant, listed, token_of, write_users
 
 STREAM, HOURLY, BERLIN = "schedule-job", "0 * * * *", "Europe/Berlin"
 START = datetime(2100, 3, 26, tzinfo=UTC)

@@ -22,7 +22,7 @@ EVERY_STEP = parse("""
     set_policy('order-', 'age', False); erase('log-1', 0); truncate('log-2', 1); delete('order-2', False);
     start_member('totals', 'orders'); restore_table(); delete_group('totals');
     erase_by_label(0, False); retry_append(0, False); backup(False); import_again(False);
-    pass_time(); pass_time();
+    run_schedule(); pass_time();
     cancel_timer('order-1'); schedule('log-1', 'set cancel', 2, True); set_timer('log-1', 1.5);
     set_timer('order-1', 0.5);
     replay('ledger', True); subscribe('orders'); backup(False); prune(1); remove_policy(0);
@@ -35,7 +35,7 @@ EVERY_STEP = parse("""
     relay_outbox(False); stop_member('search', True); subscribe('ordered');
     resume_policies(); delete_group('search'); move_partitions(1); migrate(); subscribe('orders');
     react(); subscribe('ordered'); migrate(True); subscribe('ordered'); subscribe('ordered');
-    schedule('order-2', 'set cancel', 5, False); cancel_timer('log-1'); pass_time();
+    schedule('order-2', 'set cancel', 5, False); cancel_timer('log-1'); run_schedule();
     take_seat('order-b-{hall}', 'delete'); remove_policy(0); import_overlap('log-2', False, False);
     apply_to_new_machines(); undo_deletion('order-4', 'delete', False); undo_prefix('log-', True)
 """)
@@ -53,6 +53,7 @@ def test_a_run_of_every_step_holds(backend: str) -> None:
     assert outcome.seen["write rejected by the quota"]
     assert outcome.seen["change of a timer redelivered"]
     assert outcome.seen["timer fired"] == 3
+    assert outcome.seen["due time"]
 
 
 @pytest.mark.slow  # the same steps as above, in another order
@@ -70,10 +71,10 @@ def test_a_run_begins_on_a_database_and_moves_to_a_cluster() -> None:
         command('order-1', 'first'); command('order-1', 'first'); relay_outbox(True); subscribe('orders');
         break_handler('ledger', 'order-eu-1'); append('order-eu-1', 2); erase('order-eu-1', 3);
         stop_member('ledger', False); append('order-eu-2', 3); set_policy('order-eu-', 'count', False);
-        pass_time(); delete('log-2', False); erase_by_label(0, False); load_states('log-1', 2); export();
+        run_schedule(); delete('log-2', False); erase_by_label(0, False); load_states('log-1', 2); export();
         scavenge(); move(); append_everywhere(); remove_policy(0); command('order-1', 'first');
         command('order-2', 'second');
-        pass_time(); subscribe('orders')
+        run_schedule(); subscribe('orders')
     """)
     outcome = run(0, steps, backend="database")
     assert not outcome.failure, outcome.report("scripts/lifecycle --backend database")
