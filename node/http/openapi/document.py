@@ -200,9 +200,8 @@ def _types(operation: Operation) -> Iterator[Any]:
 
 def _in_force(schemas: dict[str, Any], limits: Limits, partitions: int) -> dict[str, Any]:
     """Add this node's limits to the schemas, and the constraints that types cannot express."""
-    for name in schemas.keys() & {
-        part.__name__ for part in (*Status.__subclasses__(), LoadRates, NodeLoad)
-    }:
+    complete: list[type] = [*Status.__subclasses__(), LoadRates, NodeLoad]
+    for name in schemas.keys() & {part.__name__ for part in complete}:
         schema = schemas[name]  # its defaults are for reading; this node sends every field
         schema["required"] = sorted(schema["properties"])
         for field in schema["properties"].values():
