@@ -101,6 +101,7 @@ class BackedUpLog:
             self._erased[stream] = self._erased[stream].with_erased(erased)
             record = Recorded(
                 append.parts[0].first_version,
+                entry.index,
                 entry.timestamp_us,
                 state.first_version,
                 is_by_user(command, state),
@@ -120,23 +121,24 @@ class BackedUpLog:
             positions = 0
             for entry in await self._read(segment):
                 positions += entry.count
-                if events := list(self._events_in(entry, undos)):
+                if events := list(self._events_in(segment, entry, undos)):
                     wanted -= self._spool.add_events(events)
                 if with_timers and entry.needs_deletions:  # set on every entry with a timer record
                     _take_timers(entry, with_timers)
             self._progress(positions)
 
-    def _events_in(self, entry: Entry, undos: Mapping[str, Undo]) -> Iterator[Event]:
+    def _events_in(self, segment: Segment, entry: Entry, undos: Mapping[str, Undo]) -> Iterator[Event]:
         for located in entry.located_parts():
             if (undo := undos.get(located.part.stream)) is None:
                 continue
+            # Scavenging leaves blank events where a truncation ends inside a chunk.
+            may_be_scavenged = entry.needs_deletions and segment.rewritten_as_of >= undo.deletion.log_index
             for event in entry.events_of(located):
                 if event.version not in undo.versions:
                     continue
                 if self._erased[event.stream].blanks(event.version, event.version):
                     yield event._replace(data=b"", metadata=b"", encoding=JSON)
-                # Scavenging leaves blank events where a truncation ends inside a chunk.
-                elif not (event.erased and entry.needs_deletions):
+                elif not (event.erased and may_be_scavenged):
                     yield event.with_labels(located.part.labels)
 
 

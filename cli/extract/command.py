@@ -129,7 +129,9 @@ def _manifests(archive: Archive) -> list[Manifest]:
 class _Extraction:
     """One run of the command. It handles one partition at a time."""
 
-    def __init__(self, archive: Archive, request: _Request, progress: Callable[[int, float], None]) -> None:
+    def __init__(
+        self, archive: Archive, request: _Request, progress: Callable[[int, float | None], None]
+    ) -> None:
         self._archive, self._request, self._progress = archive, request, progress
         self._manifests: list[Manifest] = []
         self.streams: list[str] = []
@@ -177,7 +179,7 @@ class _Extraction:
             partition,
             {name: live.deletions.erased_in(name) for name in states},
             spool,
-            lambda positions: self._progress(positions, 0 if request.stream else partition / count),
+            lambda positions: self._progress(positions, None if request.stream else partition / count),
         )
         undos = await log.find_deletions(states, request.since_us)
         for name in [name for name in undos if states[name].forever]:

@@ -14,7 +14,7 @@ from allsource.cli.transfer.stream_state.deletions import copy_key
 from allsource.storage.model.events import Event
 
 _SCHEMA = """
-    CREATE TABLE records (stream, number, timestamp_us, first_version, by_user, timer_revision);
+    CREATE TABLE records (stream, number, log_index, timestamp_us, first_version, by_user, timer_revision);
     CREATE INDEX by_number ON records (stream, number);
     CREATE TABLE events (position INTEGER PRIMARY KEY, stream, version, id_start, copy_key, event);
     CREATE UNIQUE INDEX by_version ON events (stream, version);
@@ -26,6 +26,7 @@ class Recorded(NamedTuple):
 
     number: int
     """Its version in the partition's deletion stream."""
+    log_index: int
     timestamp_us: int
     first_version: int
     """The stream's first remaining version after it."""
@@ -45,12 +46,12 @@ class Spool:
         self._database.close()
 
     def add_record(self, stream: str, record: Recorded) -> None:
-        self._database.execute("INSERT INTO records VALUES (?, ?, ?, ?, ?, ?)", (stream, *record))
+        self._database.execute("INSERT INTO records VALUES (?, ?, ?, ?, ?, ?, ?)", (stream, *record))
 
     def records(self, stream: str) -> Iterator[Recorded]:
         """A stream's records, each once and oldest first."""
         query = """
-            SELECT number, timestamp_us, first_version, by_user, max(timer_revision)
+            SELECT number, log_index, timestamp_us, first_version, by_user, max(timer_revision)
             FROM records WHERE stream = ? GROUP BY number ORDER BY number
         """
         return starmap(Recorded, self._database.execute(query, (stream,)))

@@ -287,6 +287,15 @@ async def test_the_backups_can_be_in_s3(shop, monkeypatch, tmp_path):
     assert await shop.values() == [1]
 
 
+async def test_an_event_that_was_appended_as_erased_is_not_missing(shop):
+    blank = Event("", 0, 0, 0, 0, new_event_id(), "Paid", b"", b"", JSON)
+    await shop.client.append("order-1", NewEvent.again(blank), timers=[timer("a")])
+    await shop.backup()
+    await shop.client.delete("order-1")
+    await shop.undo()
+    assert await shop.values() == [None]
+
+
 async def test_the_largest_event_comes_back(shop):
     data = bytes(load_settings(shop.old).limits.event_bytes_max)
     await shop.client.append("order-1", NewEvent("Scanned", data, encoding=BINARY))
