@@ -267,7 +267,9 @@ class Purge:
             families = [database.db, *database.families.values()]
             before = list(map(_version, families))
             stored, live = len(self._names(".sst")), sum(map(_table_count, families))
-            if stored == live and before == list(map(_version, families)):
+            counts_agree = stored == live and before == list(map(_version, families))
+            # They also agree if another program has deleted as many live tables as there are old ones.
+            if counts_agree and not any(map(_keeps_old_tables, families)):
                 return True
             if time.monotonic() > end:
                 return False
@@ -313,6 +315,12 @@ def _table_bytes(family: Rdict) -> int:
 
 def _table_count(family: Rdict) -> int:
     return sum(map(int, _LEVEL_FILES.findall(family.property_value("rocksdb.levelstats") or "")))
+
+
+def _keeps_old_tables(family: Rdict) -> bool:
+    """Whether RocksDB knows of replaced tables that a reader holds, or that await their deletion."""
+    is_held = _property(family, "total-sst-files-size") != _table_bytes(family)
+    return is_held or _property(family, "obsolete-sst-files-size") > 0
 
 
 def _version(family: Rdict) -> tuple[int, int]:

@@ -108,6 +108,27 @@ def test_a_purge_is_not_complete_while_an_iterator_keeps_an_old_file(writer, mon
     assert not found(writer, samples)
 
 
+def test_a_lost_table_does_not_hide_an_old_one_from_the_count(writer, monkeypatch, tmp_path):
+    monkeypatch.setattr(purge, "MANY_FILES", 0)
+    monkeypatch.setattr(purge, "_COUNTING_S", 0)
+    database = writer.storage._database
+    samples = [append(writer, A, SMALL)]
+    writer.storage.purge()
+    cursor = database.events.iter()
+    writer.remove(deletions.deletion(A))
+    writer.scavenge(NEVER)
+    monkeypatch.setattr(purge, "DELETION_WAIT_S", 0.05)
+    with pytest.raises(Overloaded):
+        writer.storage.purge()
+    table = database.path / min(purge.table_names(database.events))
+    moved = table.rename(tmp_path / "moved")
+    with pytest.raises(Overloaded):
+        writer.storage.purge()
+    moved.rename(table)
+    assert found(writer, samples)
+    del cursor
+
+
 def test_a_background_purge_rewrites_nothing_for_a_small_removal(writer):
     for _ in range(100):
         append(writer, B, LARGE)
