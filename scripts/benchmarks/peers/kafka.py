@@ -24,6 +24,7 @@ _TRIAL_S = 0.75
 _CONSUMER = {
     "group.id": "unused",
     "enable.auto.commit": False,
+    "enable.auto.offset.store": False,
     "enable.partition.eof": True,
     # With the defaults, a scan would pause for up to a second at a time.
     "fetch.wait.max.ms": 10,
@@ -44,7 +45,7 @@ class Kafka(WarmSystem):
         self._fastest: dict[int, str] = {}
         self.description = (
             f"Version {self._brokers.version}, three brokers that are also the controllers, and 32"
-            " partitions. With `acks=all` and `flush.messages=1`, every in-sync replica fsyncs each append."
+            " partitions. With `acks=all` and `flush.messages=1`, an append waits for all three fsyncs."
             " Kafka cannot read one stream, and a batch is not atomic. The warm-up picks the fastest setup"
             " of librdkafka or aiokafka for each number of writers. The killed broker is not the active"
             " controller, and its session has the default timeout."
@@ -56,11 +57,12 @@ class Kafka(WarmSystem):
     ) -> None:
         brokers = Brokers()
         await brokers.start(directory, stack)
-        for system in reversed(systems):
+        # Each variant makes its choice after the warm-up, during which later candidates look faster.
+        for system, share in [(systems[-1], 1), *((one, 1 / 6) for one in systems)]:
             system._brokers = brokers
             async with AsyncExitStack() as topic:
                 await system._connect(topic, *PRODUCERS)
-                compiling = await system._choose_producers(seconds / len(systems))
+                compiling = await system._choose_producers(seconds * share)
         systems[0].description += (
             f" After a warm-up of {seconds:g} s, the JIT compilers still took {compiling:.0%} of the"
             " servers' CPU time."
