@@ -15,7 +15,8 @@ import sys
 import time
 import traceback
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextvars import copy_context
+from contextlib import contextmanager
+from contextvars import ContextVar, copy_context
 from types import FrameType
 from typing import Any
 
@@ -41,6 +42,55 @@ can outlive its claim, and the run of its member."""
 ProbeStore = Callable[[], Awaitable[AllsourceError | None]]
 
 
+class CallTimer:
+    """Calls `expire` after a call's timeout, which then cancels the call through `limit`."""
+
+    def __init__(self, timeout_s: float, expire: Callable[[], None]) -> None:
+        self.limit = asyncio.timeout(None)
+        self._loop, self._expire = asyncio.get_running_loop(), expire
+        self._task = asyncio.current_task()
+        self._handle: asyncio.TimerHandle | None = None
+        self.start(timeout_s)
+
+    def start(self, left_s: float) -> None:
+        """Let it expire after this time."""
+        self._due_at = self._loop.time() + left_s
+        self._handle = self._loop.call_later(left_s, self._fire)
+
+    def _fire(self) -> None:
+        self._handle = None
+        self._expire()
+
+    def stop(self) -> None:
+        """Keep it from expiring."""
+        if self._handle is not None:
+            self._handle.cancel()
+            self._handle = None
+
+
+_TIMER: ContextVar[CallTimer | None] = ContextVar("allsource.call_timer", default=None)
+
+
+def own_timer() -> CallTimer | None:
+    """The timer of the call that the current task runs. A task that a handler has started has none."""
+    timer = _TIMER.get()
+    return timer if timer is not None and timer._task is asyncio.current_task() else None
+
+
+@contextmanager
+def untimed() -> Iterator[None]:
+    """Surrounds a wait that the member imposes on the current task's call."""
+    if (timer := own_timer()) is None or timer._handle is None:
+        yield
+        return
+    left_s = timer._due_at - timer._loop.time()
+    timer.stop()
+    try:
+        yield
+    finally:
+        timer.start(left_s)
+
+
 class RunningCalls:
     """The calls of one run of a member. Threads change the dictionaries, so readers copy them."""
 
@@ -62,7 +112,7 @@ class RunningCalls:
         """Await a call. After its timeout, raises `HandlerTimeout` even if the handler returns."""
         loop, timeout_s = asyncio.get_running_loop(), self._options.handler_timeout_s
         assert timeout_s is not None
-        began, requests, limit = loop.time(), Durations(), asyncio.timeout(None)
+        began, requests = loop.time(), Durations()
         timeouts: list[HandlerTimeout] = []
 
         def expire() -> None:
@@ -75,7 +125,8 @@ class RunningCalls:
             self._cancelled_at[call] = time.monotonic()
             limit.reschedule(began)
 
-        timer = loop.call_later(timeout_s, expire)
+        timer = CallTimer(timeout_s, expire)
+        limit, token = timer.limit, _TIMER.set(timer)
         try:
             with requests.recording():
                 async with limit:
@@ -85,8 +136,9 @@ class RunningCalls:
                 raise
             raise timeouts[0] from error
         finally:
-            timer.cancel()
+            timer.stop()
             self._cancelled_at.pop(call, None)
+            _TIMER.reset(token)
         if limit.expired():
             raise timeouts[0]
 

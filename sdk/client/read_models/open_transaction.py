@@ -103,8 +103,9 @@ async def _with_authorizer(driver: Any) -> AsyncIterator[None]:
         await _result_of(authorize(_deny_transactions))
         yield
     except BaseException:
-        await _result_of(authorize(None))
-        await _result_of(driver.rollback())  # after a refused commit, SQLAlchemy would leave it open
+        with suppress(ValueError):  # SQLAlchemy closes an aiosqlite connection whose statement is cancelled
+            await _result_of(authorize(None))
+            await _result_of(driver.rollback())  # after a refused commit, SQLAlchemy would leave it open
         raise
     await _result_of(authorize(None))
 

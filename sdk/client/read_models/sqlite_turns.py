@@ -25,6 +25,7 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from allsource.client.consuming.log import LOG
+from allsource.client.consuming.running_calls import own_timer, untimed
 from allsource.storage.model.backoff import backoff_s
 
 HOLD_S = 5.0
@@ -146,7 +147,8 @@ class _Database:
             while self._owner is not None and self._owner is not call:
                 self._set_timeout(self._owner)
                 try:
-                    yield from self._changed.wait().__await__()
+                    with untimed():
+                        yield from self._changed.wait().__await__()
                 except asyncio.CancelledError as error:  # the call may catch it and go on, so it waits too
                     thrown = error
             try:
@@ -163,10 +165,12 @@ class _Database:
         """Run a call up to its next suspension, and return what it awaits."""
         connection, was_inside = call.connection, self._owner is call
         before = _state_of(connection)
+        timer = own_timer() if was_inside else None
         try:
             awaited = call.coroutine.send(None) if thrown is None else call.coroutine.throw(thrown)
         except BaseException as end:
-            if was_inside and (call.timeout.expired() or isinstance(end, asyncio.CancelledError)):
+            has_expired = call.timeout.expired() or (timer is not None and timer.limit.expired())
+            if was_inside and (has_expired or isinstance(end, asyncio.CancelledError)):
                 _roll_back(connection)  # a handler's `except Exception` misses a cancellation
             raise
         if _is_inside(connection, before, was_inside=was_inside):

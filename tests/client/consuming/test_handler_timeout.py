@@ -3,14 +3,15 @@
 import asyncio
 import os
 import signal
+import sqlite3
 import threading
 import time
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 
 import psycopg
 import pytest
 
-from allsource import Backoff, BlockingClient, Client, HandlerFailed, NewEvent
+from allsource import Backoff, BlockingClient, Client, HandlerFailed, NewEvent, SqliteTable
 from allsource.cli.consumers.stuck_work import stuck_in
 from allsource.client.consuming import consumer, outages, retry_reports, running_calls, shared_state
 from allsource.cluster.consumer_groups import coordinator
@@ -121,9 +122,11 @@ async def test_a_batch_is_divided_and_only_the_slow_event_is_parked(client, orde
 async def test_a_read_models_transaction_is_rolled_back(client, view):
     async def then(number, connection):
         if number == 2:
-            await (
-                hang() if view.table._sql_driver.is_sqlite else view.run(connection, "SELECT pg_sleep(60)")
-            )
+            if view.table._sql_driver.is_sqlite:
+                driver = connection.sync_connection.connection.driver_connection
+                await driver.create_function("pg_sleep", 1, lambda _: time.sleep(2))
+            while True:
+                await view.run(connection, "SELECT pg_sleep(60)")
 
     async with running(view.read_model(client, None, then, poison="park", handler_timeout_s=1.5)):
         await until_state(client, lambda state: state.parked)
@@ -166,6 +169,57 @@ async def test_a_read_models_wait_for_its_transaction_is_not_timed(client, view)
             )
         await caught_up(client)
     assert versions == [1, 2, 3]
+
+
+@pytest.fixture
+def db():
+    with closing(sqlite3.connect(":memory:")) as db:
+        db.execute("CREATE TABLE applied (version)")
+        yield db
+
+
+@on_a_node
+async def test_a_handlers_own_sqlite_transaction_is_rolled_back(client, db):
+    table = SqliteTable(db)
+
+    @client.consumer("g", table=table, retry=TWICE, handler_timeout_s=TIMEOUT_S)
+    async def handle(event, context):
+        try:
+            db.execute("INSERT INTO applied VALUES (?)", [event.version])
+            if context.attempt == 1:
+                await hang()
+            table.advance(context)
+            db.commit()
+        except Exception:
+            db.rollback()
+            raise
+
+    async with running(handle):
+        await caught_up(client)
+    assert db.execute("SELECT * FROM applied").fetchall() == [(1,), (2,)]
+
+
+@on_a_node
+async def test_the_timeout_pauses_while_another_sqlite_transaction_holds_the_call(client, db):
+    table, steps, others = SqliteTable(db), [], []
+
+    async def other_call():
+        with db:
+            db.execute("INSERT INTO applied VALUES (0)")
+            await asyncio.sleep(1.2)
+        steps.append("committed")
+
+    @client.consumer("g", table=table, retry=Backoff(1), poison="stop", handler_timeout_s=1)
+    async def handle(event, context):
+        if not others:
+            others.append(asyncio.create_task(table._sql_driver.in_turn(other_call(), writes=False)))
+            await asyncio.sleep(0)
+            steps.append("continued")
+        await hang()
+
+    with pytest.raises(HandlerFailed, match="HandlerTimeout"):
+        await asyncio.wait_for(handle.run(), DEADLINE_S)
+    assert steps == ["committed", "continued"]
 
 
 # 2. A call that cannot be cancelled makes its group stuck, and is not repeated while it runs.
