@@ -12,8 +12,9 @@ from typing import NamedTuple
 
 from allsource.cli.backup.archive import Archive
 from allsource.cli.backup.finding_deletion import FoundDeletion, find_deletion
-from allsource.cli.backup.manifest import Manifest, periods_in
+from allsource.cli.backup.manifest import Manifest, Segment, periods_in
 from allsource.cli.backup.restored_log import TRY_ANOTHER, RestoredLog
+from allsource.cli.backup.verdicts import Verdicts
 from allsource.storage.model.errors import Corrupt, InvalidRequest
 from allsource.storage.model.recovery.restore_point import MARGIN_US, PeriodAhead, RestorePoint
 from allsource.storage.model.times import rfc3339
@@ -57,6 +58,41 @@ def choose_before_deletion(archive: Archive, ids: list[str], stream: str) -> Cho
     manifests = [*_intact_manifests(archive, older), _required_manifest(archive, newest)]
     found = find_deletion(archive, manifests, stream)
     return Choice(found.manifest, found.deletion.timestamp_us - 1, found)
+
+
+def avoiding_damage(archive: Archive, ids: list[str], choose: Callable[[list[str]], Choice]) -> Choice:
+    """What `choose` selects among `ids`. If that needs a file that `verify` has found damaged, a newer
+    backup with the same point replaces it. Raises `Corrupt` if there is none."""
+    first, damaged = choose(ids), set[str]()
+    try:
+        with suppress(OSError):  # the restore checks each file anyway, but possibly hours later
+            damaged = Verdicts(archive.store).damaged
+            for segment in needed_segments(first.manifest, first.until_us):
+                if segment.name in damaged:
+                    archive.entries(segment)  # it may have been repaired
+        return first
+    except Corrupt as error:
+        fault = error.message
+    newer = [
+        manifest.id
+        for manifest in _intact_manifests(archive, ids[ids.index(first.manifest.id) + 1 :])
+        if damaged.isdisjoint(segment.name for segment in needed_segments(manifest, first.until_us))
+    ]
+    with suppress(InvalidRequest):  # they lack the deletion
+        if newer and (other := choose(newer)).until_us == first.until_us:
+            warning = f"backup {first.manifest.id} is not used, because {fault}"
+            return other._replace(warning="; ".join(filter(None, (warning, other.warning))))
+    raise Corrupt(f"{fault}; {TRY_ANOTHER}")
+
+
+def needed_segments(manifest: Manifest, until_us: int | None) -> list[Segment]:
+    """A restore needs a segment unless the previous one already ends after `until_us`."""
+    return [
+        segment
+        for log in manifest.logs
+        for number, segment in enumerate(log)
+        if until_us is None or number == 0 or log[number - 1].end.timestamp_us <= until_us
+    ]
 
 
 def _intact_manifests(archive: Archive, ids: list[str]) -> Iterator[Manifest]:

@@ -8,10 +8,17 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from functools import partial
 from itertools import chain, dropwhile, islice
 
 from allsource.cli.backup.archive import Archive, describe_archived
-from allsource.cli.backup.choosing import choose_backup, choose_before_deletion, choose_point
+from allsource.cli.backup.choosing import (
+    avoiding_damage,
+    choose_backup,
+    choose_before_deletion,
+    choose_point,
+    needed_segments,
+)
 from allsource.cli.backup.later_changes import LaterChanges
 from allsource.cli.backup.manifest import Manifest
 from allsource.cli.backup.restored_log import TRY_ANOTHER, RestoredLog
@@ -54,11 +61,11 @@ class BackupRestore(Restore):
         ids = archive.complete(backup_id)
         if backup_id is None and (lost := archive.lost()):
             raise Corrupt(f"the manifest of the newest backup, {lost[-1]}, is missing; {TRY_ANOTHER}")
-        candidates = [backup_id] if backup_id else ids
         if before_deletion is None:
-            choice = choose_backup(archive, candidates, until_us)
+            choose = partial(choose_backup, archive, until_us=until_us)
         else:
-            choice = choose_before_deletion(archive, candidates, before_deletion)
+            choose = partial(choose_before_deletion, archive, stream=before_deletion)
+        choice = avoiding_damage(archive, [backup_id] if backup_id else ids, choose)
         if choice.warning:
             warn(choice.warning)
         self.manifest = manifest = choice.manifest
@@ -101,14 +108,7 @@ class BackupRestore(Restore):
     def _check_readable(self, until_us: int | None) -> None:
         """Raise `Archived` if needed files are in cold storage. Thawing takes hours, so all are reported at
         once."""
-        # A segment is needed unless the previous one already ends after `until_us`.
-        needed = [
-            segment
-            for log in self.manifest.logs
-            for number, segment in enumerate(log)
-            if until_us is None or number == 0 or log[number - 1].end.timestamp_us <= until_us
-        ]
-        if archived := self._archive.archived(needed):
+        if archived := self._archive.archived(needed_segments(self.manifest, until_us)):
             problem = f"backup {self.manifest.id} needs {describe_archived(archived)}"
             if not all(file.readable_until for file in archived.values()):
                 raise Archived(
@@ -142,10 +142,10 @@ class BackupRestore(Restore):
             f"{partition}: {len(records)} timer records" for partition, records in self._timers.items()
         ]
         tails = [stream for repair in self._repairs.values() for stream in repair.streams_with_tail()]
-        partial = [
+        cut_short = [
             f"{log.partition}: {len(log.partial.appends)} appends" for log in self._logs if log.partial
         ]
-        return [self.manifest.id, *map(repr, self.missing), *timers, *tails, *partial]
+        return [self.manifest.id, *map(repr, self.missing), *timers, *tails, *cut_short]
 
     def _timer_records(self, partition: int) -> list[NewAppend]:
         return self._timers.get(partition, [])

@@ -55,7 +55,9 @@ async def take_backup(
     async with AsyncExitStack() as stack:
         with _beginning(full=full):
             nodes, empty = await _connect(target, stack)
-            is_first = not await asyncio.to_thread(archive.ids)
+            earlier = await asyncio.to_thread(archive.ids)
+        if verifying and not full:  # once a lost file is recorded, a new chain begins
+            await asyncio.to_thread(lambda: Verification(archive, earlier[-1:]).check_sizes())
         copy = partial(_copy, nodes, archive, empty, progress, allow_archived=allow_archived)
         taken, cut_at = await copy(full=full)
         if fault := await _fault_in(archive, taken.manifest, verifying):
@@ -66,7 +68,7 @@ async def take_backup(
                     f"the new chain is damaged too ({fault}); check the storage of {archive.destination}"
                 )
         # The report lets the nodes clear the deletions that wait for a backup (rule 117).
-        waiting = (await nodes.waiting()).describe() if is_first else ""
+        waiting = "" if earlier else (await nodes.waiting()).describe()
         if waiting:
             note(
                 f"allsource: the first backup in {archive.destination} may be a one-off copy, so the nodes"
@@ -118,7 +120,7 @@ async def _fault_in(
     if verifying is None:
         damaged = await asyncio.to_thread(archive.damaged, manifest)
         return _found_by_verify(damaged[0]) if damaged else ""
-    verification = await asyncio.to_thread(Verification, archive, [manifest.id])
+    verification = await asyncio.to_thread(Verification, archive, [manifest.id], is_bounded=True)
     steps = verification.steps()
     while step := await asyncio.to_thread(next, steps, None):  # a signal waits for one step only
         verifying(*step)

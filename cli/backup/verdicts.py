@@ -1,7 +1,7 @@
 """What `verify` records in a destination, for `backup`, `list` and `prune`::
 
     damaged/FOLDER-FILE   FOLDER/FILE was missing or corrupt when it was last read
-    verified/ID-TIME      every file of the backup ID was read, at TIME in microseconds since 1970
+    verified/ID-TIME      every file of the backup ID was read at or after TIME, in microseconds since 1970
 
 Each fact is the name of a file, so concurrent commands overwrite nothing, and one listing reads all facts.
 The content is only for people. Releases before 0.10 ignore both folders.
@@ -38,6 +38,11 @@ class Verdicts:
     def verified(self, backup_id: str) -> str | None:
         """When the backup was last verified, in RFC 3339."""
         return rfc3339(max(self._times[backup_id])) if backup_id in self._times else None
+
+    def last_verified_before(self, backup_id: str) -> tuple[str, int] | None:
+        """The newest earlier backup that was verified, and the time of that in microseconds."""
+        earlier = [(other, max(times)) for other, times in self._times.items() if other < backup_id]
+        return max(earlier, default=None)
 
     def record_file(self, name: str, fault: str) -> None:
         """Record the result of a read. An empty `fault` withdraws an earlier one, as after a repair."""

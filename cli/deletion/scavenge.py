@@ -232,8 +232,8 @@ async def _run(target: Target, *, starts: bool, waits: bool) -> tuple[list[_Node
         waiting = await waiting_deletions(target, status)
         if number := waiting.describe():
             note(
-                f"warning: {'this' if starts else 'a'} scavenge makes {number} final, which no"
-                " backup has yet. A restore cannot bring back their events since the last backup"
+                f"warning: {'this' if starts else 'a'} scavenge makes {number} final. A restore"
+                " can bring back only those of their events that a backup has copied"
             )
         for _ in range(ATTEMPTS):
             nodes = await _scavenge(target, status, starts=starts, waits=waits)

@@ -74,7 +74,7 @@ backup:
   schedule: "30 4 * * *"
   # The backups of this weekday (1 is Monday, in UTC) are full ones. 0 means never.
   fullOnDay: 7
-  # Each backup reads its whole chain back, and replaces a damaged one. Needs an image of 0.10 or later.
+  # Each backup is read back, and replaces a damaged chain. Needs an image of 0.10 or later.
   verify: true
   resources: {}
 

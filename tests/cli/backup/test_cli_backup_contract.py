@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 
 import pytest
 
@@ -14,6 +15,7 @@ from allsource.config.load import load_settings
 from allsource.node.backups import backup_age_s
 from allsource.node.replica.last_backup import stored_backup_us
 from allsource.storage.model.errors import Corrupt
+from allsource.storage.model.times import rfc3339
 from tests.support.backups import Site, events_of
 from tests.support.nodes import _quiet  # noqa: F401
 from tests.support.trading import running
@@ -150,3 +152,48 @@ async def test_the_first_backup_in_a_destination_ends_no_wait(site, tmp_path):
     assert backup_age_s(storage, stored_backup_us(storage) / 1e6 + 1000) < 999.9999, "the copy is newer"
     await site.backup()
     assert (await backup_command(site, "status"))[1]["waiting"]["total"] == 0
+
+
+async def test_a_backup_that_verifies_replaces_a_chain_that_has_lost_a_file(site):
+    own_file(site, await take(site)).unlink()
+    status, said = await backup_command(site, site.dest, "--verify")
+    assert status == 0, said
+    reverse(site.dest / manifest_name(said["id"]))
+    assert (await backup_command(site, site.dest, "--verify"))[0] == 0
+    assert listed(site, "state") == ["damaged", "damaged", "complete"]
+
+
+async def test_a_backup_reads_verified_files_again_for_a_limited_time(site, monkeypatch):
+    first, reads = await take(site), set()
+    assert verify(site) == 0
+    await take(site)
+
+    def counted(store, name, read=Directory.read):
+        reads.add(name)
+        return read(store, name)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Directory, "read", counted)
+        patch.setattr("allsource.cli.backup.verifying.REREAD_S", 0)
+        _, said = await backup_command(site, site.dest, "--verify")
+    segments = {segment.name for segment in site.archive.manifest(said["id"]).segments()}
+    assert reads & segments == segments - first.files()
+    assert listed(site, "verified")[-1] == listed(site, "verified")[0]
+    reverse(own_file(site, first))
+    _, said = await backup_command(site, site.dest, "--verify")
+    assert said["chain"] == said["id"]
+
+
+async def test_a_restore_avoids_known_damage_or_refuses_before_it_writes(site):
+    path = own_file(site, await take(site))
+    events, until = await events_of(site.client), rfc3339(time.time_ns() // 1000)
+    await site.client.delete("s-0")
+    damaged = (await site.backup()).manifest
+    reverse(path)
+    assert verify(site) == site.restore()[0] == 1
+    assert not (site.new.parent / "n1").exists()
+    await site.backup()
+    for point in (("--until", until), ("--before-deletion", "s-0")):
+        assert await site.restored(*point, "--undelete") == events
+    reverse(path)
+    assert site.restore("--backup", damaged.id)[0] == 0
