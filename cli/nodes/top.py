@@ -19,6 +19,7 @@ from allsource.cli.numbers import show_rate
 from allsource.cli.options import json_option
 from allsource.cli.output import echo, echo_json, plain_table
 from allsource.cli.targets import Target, target_options
+from allsource.cluster.protocol.user_proof import read_access_token
 from allsource.storage.model.printable import printable
 
 REFRESH_S = 2.0
@@ -60,7 +61,9 @@ def top(target: Target, as_json: bool, once: bool, limit: int) -> None:
 
     async def show() -> None:
         addresses = deque(target.http_addresses or await _http_addresses(target))
-        async with AdminClient(target.web, target.timeout_s) as admin:
+        # The client secret gives no access to this route, so sending it would only expose it.
+        web = target.web if read_access_token(target.web.token) else target.web._replace(token="")
+        async with AdminClient(web, target.timeout_s) as admin:
             timeout_ms = round(1000 * min(target.timeout_s, _TIMEOUT_S_MAX))
             path = f"/v1/cluster/top?rows={limit}&timeout={timeout_ms}ms"
             ask = partial(_ask, admin, addresses, path)

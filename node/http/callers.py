@@ -83,10 +83,16 @@ def caller_of(request: web.BaseRequest) -> Caller:
     return caller
 
 
+def client_of(request: web.BaseRequest) -> str:
+    """The name of the caller's program: the first product in `User-Agent`."""
+    return request.headers.get("User-Agent", "").partition(" ")[0]
+
+
 def admission_of(request: web.BaseRequest, admission: Admission, service: PortService) -> UserAdmission:
-    """What submits requests for the caller. The first product in `User-Agent` names its program."""
-    client = request.headers.get("User-Agent", "").partition(" ")[0]
-    return UserAdmission(admission, service, caller_of(request).user, request.remote or "", client)
+    """What submits requests for the caller."""
+    return UserAdmission(
+        admission, service, caller_of(request).user, request.remote or "", client_of(request)
+    )
 
 
 def administrator(

@@ -85,11 +85,13 @@ class TopRoutes:
         reports = [recorder.report(view["node"])]
         reports += await asyncio.gather(*(self._ask(node, timeout_s) for node in others))
         caller.check_again()
-        load = merged(reports, {each["partition"]: each["owner"] for each in view["partitions"]}, limit)
+        load = merged(reports, {each["partition"]: each["owner"] for each in view["partitions"]}, ROWS_MAX)
         load.nodes.sort(key=lambda node: (len(node.id), node.id))
         if not (caller.user.is_superuser or caller.user.has("admin")):
             load = load.without_stream_names()
-        return respond(request, msgspec.to_builtins(load) | {"findings": findings_in(load)})
+        return respond(
+            request, msgspec.to_builtins(load.limited_to(limit)) | {"findings": findings_in(load)}
+        )
 
     async def _ask(self, node: dict[str, Any], timeout_s: float) -> ClusterLoad:
         """A peer's report, or the reason why it is missing."""

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from allsource.node.load.report import ClusterLoad, NodeLoad
+from allsource.node.load.report import ClusterLoad, LoadRow, NodeLoad
 from allsource.storage.model.printable import printable
 
 _BUSY_LOOP = 0.8
@@ -18,6 +18,8 @@ _WAITS_FOR_LOOP = 4
 """A late event loop also sees late syncs and echoes, so this multiple of its delay is deducted."""
 _IDLE_WORK = 20
 """Below this `LoadRates.work`, a large share means nothing."""
+_IDLE_APPENDED = 5
+"""The same for the events appended per second."""
 _MOST = 0.5
 
 
@@ -56,14 +58,29 @@ def _of_links(nodes: list[NodeLoad]) -> Iterator[str]:
 def _of_callers(load: ClusterLoad) -> Iterator[str]:
     if load.per_s.work < _IDLE_WORK:
         return
+    appended = load.per_s.events_appended
+    for row, subject in _subjects(load):
+        if row.share > _MOST:
+            yield f"{subject} {row.share:.0%} of the load."
+        elif row.per_s.events_appended > max(_IDLE_APPENDED, _MOST * appended):
+            # Every consumer reads each new event, so their source has only a small share.
+            yield f"{subject} {row.per_s.events_appended / appended:.0%} of the appended events."
+
+
+def _subjects(load: ClusterLoad) -> Iterator[tuple[LoadRow, str]]:
+    """The rows that a finding can name, each with the beginning of its sentence."""
     for row in load.users:
-        if row.share > _MOST and not (row.user or "(").startswith("("):  # else it is not in the users file
-            yield f"User {row.user} causes {row.share:.0%} of the load."
+        if _has_listed_user(row):
+            yield row, f"User {row.user} causes"
     for row in load.clients:
-        if row.share > _MOST:
-            who = f"Client {row.client} at {row.address}" if row.client else f"The address {row.address}"
-            yield f"{who} causes {row.share:.0%} of the load."
+        unnamed = f"An unnamed client of {row.user}" if _has_listed_user(row) else "An unnamed client"
+        who = f"Client {row.client}" if row.client else unnamed
+        yield row, f"{who} at {row.address} causes"
     for row in load.streams:
-        if row.share > _MOST:
-            what = f"Stream {row.stream}" if row.stream else "One stream"
-            yield f"{what} in partition {row.partition} gets {row.share:.0%} of the load."
+        what = f"Stream {row.stream}" if row.stream else "One stream"
+        yield row, f"{what} in partition {row.partition} gets"
+
+
+def _has_listed_user(row: LoadRow) -> bool:
+    """Whether its user is in the users file."""
+    return not (row.user or "(").startswith("(")

@@ -81,6 +81,11 @@ class ClusterLoad(Struct, frozen=True):
         """Stands for the report of a node that gave none."""
         return cls([], LoadRates(), [NodeLoad(node, error)], [], [], [], [])
 
+    def limited_to(self, rows: int) -> ClusterLoad:
+        """The report with only the first rows of each list."""
+        lists = self.users, self.clients, self.streams, self.partitions
+        return ClusterLoad(self.findings, self.per_s, self.nodes, *(each[:rows] for each in lists))
+
     def without_stream_names(self) -> ClusterLoad:
         """The report for a caller who is not an admin."""
         return replace(self, streams=[replace(row, stream=None) for row in self.streams])

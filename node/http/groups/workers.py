@@ -33,7 +33,7 @@ from allsource.node.admission.pipeline import Admission
 from allsource.node.admission.users import User, Users
 from allsource.node.http import schemas
 from allsource.node.http.bodies import read_ahead, read_object
-from allsource.node.http.callers import Caller, caller_of
+from allsource.node.http.callers import Caller, caller_of, client_of
 from allsource.node.http.clock import CLOCK_HEADER, advance_clock, clock_in
 from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.errors import BatchLost, MemberGone
@@ -147,7 +147,9 @@ class WorkerRoutes:
         body = await read_object(request, shapes.JoinGroup, BODY_BYTES_MAX)
         options = _options(group, body)
         self.admission.check(caller.user, read_of(EventSource("partition", 0), 1, options.selection, 1))
-        admission = MemberAdmission(self.admission, self.service, caller.user, request.remote or "")
+        admission = MemberAdmission(
+            self.admission, self.service, caller.user, request.remote or "", client_of(request)
+        )
         context, timeout_ms = connection_context_of(request), Query(request).timeout_ms(self.limits)
         store = ServiceStore(caller, context, admission, self.partitions, timeout_ms, local=False)
         await store.beat(group)  # a node that is cut off must send the worker to another

@@ -10,7 +10,7 @@ import pytest
 from allsource.cli.nodes.top import lines_of
 from allsource.cluster.protocol.requests import ChunkSlice, Pong, ReadStream, StreamPage
 from allsource.node.load.findings import findings_in
-from allsource.node.load.report import ClusterLoad, NodeLoad, merged
+from allsource.node.load.report import ClusterLoad, LoadRates, LoadRow, NodeLoad, merged
 from allsource.node.load.sampler import SAMPLES_MAX, RequestSampler
 from allsource.storage.model.chunks import Chunk
 from allsource.storage.model.errors import InvalidRequest
@@ -99,3 +99,9 @@ def test_names_are_bounded_and_cannot_control_a_terminal() -> None:
 def test_each_fault_of_a_node_has_one_finding(figures: dict[str, Any], expected: str) -> None:
     [finding] = findings_in(Port().report(**figures))
     assert expected in finding
+
+
+def test_unnamed_clients_of_one_user_do_not_stand_for_their_whole_address() -> None:
+    row = LoadRow(user="shop", client="", address="::1", share=0.7, per_s=LoadRates(70))
+    load = ClusterLoad([], LoadRates(100), [], [], [row], [], [])
+    assert findings_in(load) == ["An unnamed client of shop at ::1 causes 70% of the load."]
