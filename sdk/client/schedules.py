@@ -44,6 +44,9 @@ POLL_S = 30.0
 GRACE_S = 5.0
 """How long a starting worker waits before it skips due times. After an outage, a worker that has run
 throughout still owes them, and retries within `MOST_S`."""
+_IDS_KNOWN_S = 86_400
+"""The default deduplication window. An import can date a whole truncated stream like an older event of its
+partition. Only the remembered ids then prevent a repeat, so older due times count as done."""
 _LOG_INTERVAL_S = 60.0
 _PAGE_EVENTS = 16
 _SECOND_US = 1_000_000
@@ -190,6 +193,8 @@ class Series:
         try:
             page = await read()
             version, oldest_us, last_s = page.current_version, page.info.updated_us, None
+            if not page.events and oldest_us == page.info.created_us:  # it may be imported
+                oldest_us = max(oldest_us, await self._now_us() - _IDS_KNOWN_S * _SECOND_US)
             while version != self._version and last_s is None:
                 for event in page.events:  # an application may append its own events to the stream
                     last_s, oldest_us = last_s or due_of(self._name, event.id), event.timestamp_us

@@ -18,6 +18,10 @@ from allsource.cluster.protocol.requests import Pong
 from allsource.config.schema import StorageSettings
 from allsource.node import assembly
 from allsource.node.requests.service import Service
+from allsource.storage.model.appends.append import deletion_request
+from allsource.storage.model.deletion.deleted_parts import DeletedPart, Remembered
+from allsource.storage.model.deletion.deletions import Deletion
+from allsource.storage.model.events import new_event_id
 from allsource.storage.model.times import as_microseconds
 from allsource.storage.postgres import repository
 from allsource.testing.node import MemoryNode
@@ -177,6 +181,26 @@ async def test_4_handlers_do_not_affect_it_and_it_ends_with_its_workers(client, 
     assert await hours(client) == [1, 2, 3]
 
 
+async def test_4_a_skipped_event_does_not_affect_later_due_times(client, clock):
+    append_due, seen = await worker(client), {}
+
+    @client.consumer("g", poison="wait")
+    async def handle(event, context):
+        seen[event.version] = event
+        if event.version == 1:
+            raise ValueError
+
+    async with running(handle):
+        clock.hours = 1
+        await append_due()
+        await until(lambda: seen)
+        await client.group("g").skip(seen[1].partition, seen[1].position)
+        clock.hours = 3
+        await append_due()
+        await until(lambda: 3 in seen)
+    assert list(seen) == await hours(client) == [1, 2, 3]
+
+
 async def test_5_workers_that_disagree_repeat_no_due_time(client, clock):
     old, new = await worker(client, "0 */2 * * *"), await worker(client, "0 */3 * * *", type="Other")
     for clock.hours in range(1, 7):
@@ -203,6 +227,24 @@ async def test_6_removed_events_are_not_repeated(client, clock, how, monkeypatch
     clock.hours = 3 * 168 + 1
     await (active() if how == "delete" else worker(client, weekly))
     assert await hours(client) == [3 * 168]
+
+
+@on_a_node
+@pytest.mark.parametrize(("hours_later", "missed"), [(5, []), (100, []), (173, [3 * 168])])
+async def test_6_expired_events_are_not_repeated_after_a_move(client, clock, hours_later, missed):
+    """The import dates the two expired events like an older event of their partition. It has their ids only
+    within the deduplication window."""
+    older_us, clock.hours = clock.now_us(), 2 * 168
+    last = DeletedPart(2, 1, schedules.id_of("job", clock.now_us() // 10**6), ("Due",))
+    clock.hours += hours_later
+    ids = Remembered(parts=(last,), from_us=clock.now_us()) if hours_later < 24 else None
+    gap = deletion_request(Deletion("truncate", STREAM, before=3, skip_to=2), new_event_id(), 2)
+    await client._append_reserved(gap._replace(timestamp_us=older_us, remembered=ids), None)
+    append_due = await worker(client, "0 0 * * FRI")
+    assert await hours(client) == missed
+    clock.hours = 4 * 168
+    await append_due()
+    assert await hours(client) == [3 * 168, 4 * 168]
 
 
 async def test_6_a_workers_clock_does_not_matter(client, clock, time_machine):
