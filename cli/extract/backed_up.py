@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from allsource.cli.backup.archive import Archive
 from allsource.cli.backup.manifest import Manifest, Segment
@@ -32,8 +32,8 @@ class Undo:
     deletion: Recorded
     versions: range
     """From the stream's first version before that deletion, to its last version that is deleted now."""
-    timers: Sequence[PendingTimer] = ()
-    """Those that the deletion has cancelled."""
+    timers: dict[Recorded, Sequence[PendingTimer] | None] = field(default_factory=dict)
+    """What that deletion and each later one has cancelled, oldest first. None if no backup says."""
 
 
 class BackedUpLog:
@@ -84,6 +84,11 @@ class BackedUpLog:
                 )
             if undo := _choose(self._spool.records(stream), since_us, state.first_version):
                 undos[stream] = undo
+                undo.timers = dict.fromkeys(
+                    each
+                    for each in self._spool.records(stream)
+                    if each.by_user and each.timer_revision and each.number >= undo.deletion.number
+                )
         return undos
 
     def _add_records(self, entry: Entry) -> None:
@@ -112,9 +117,7 @@ class BackedUpLog:
     async def find_events(self, undos: Mapping[str, Undo]) -> None:
         """Add the deleted events to the spool, and the cancelled timers to `undos`."""
         wanted = sum(len(undo.versions) for undo in undos.values())
-        with_timers = {
-            stream_mark(name): undo for name, undo in undos.items() if undo.deletion.timer_revision
-        }
+        with_timers = {stream_mark(name): undo for name, undo in undos.items() if undo.timers}
         for segment in self._segments:
             if not (wanted or with_timers):
                 return
@@ -160,11 +163,14 @@ def _choose(records: Iterable[Recorded], since_us: int | None, end: int) -> Undo
 
 
 def _take_timers(entry: Entry, by_mark: dict[str, Undo]) -> None:
-    """Complete and remove the items whose timer record is in this entry. An earlier revision is no
+    """Add the entry's timer records to the items, and remove complete ones. An earlier revision is no
     substitute, because its timers may have been cancelled or erased."""
     for append in entry.appends:
         for mark, content in append.timers:
             if mark in by_mark:
-                timers = timers_in(content)
-                if timers.revision == by_mark[mark].deletion.timer_revision:
-                    by_mark.pop(mark).timers = listed(timers.stream, timers.pending)
+                timers, cancelled = timers_in(content), by_mark[mark].timers
+                for deletion in cancelled:
+                    if timers.revision == deletion.timer_revision:
+                        cancelled[deletion] = listed(timers.stream, timers.pending)
+                if None not in cancelled.values():
+                    del by_mark[mark]

@@ -26,6 +26,9 @@ from allsource.cli.output import note, say
 from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.export_format.lines import DeletionLine
+from allsource.cli.transfer.importer.extraction import ExtractedStream, Extraction
+from allsource.cli.transfer.stream_state.deletions import copy_key
+from allsource.cli.transfer.stream_state.erasures import Erasures
 from allsource.cli.transfer.temporary import explaining_disk_errors
 from allsource.client import Client, Event, InvalidRequest
 from allsource.client.client import limits_of
@@ -134,6 +137,7 @@ class _Extraction:
     ) -> None:
         self._archive, self._request, self._progress = archive, request, progress
         self._manifests: list[Manifest] = []
+        self._seen = Extraction(("", ""))
         self.streams: list[str] = []
         """A line of the report for each extracted stream."""
         self.undated = 0
@@ -150,13 +154,16 @@ class _Extraction:
                 await Destination(client, count).head(stream)
             else:
                 await client.list_streams(prefix=self._request.prefix or "", limit=1)
+            # So does this. The import's check would take an unreadable erasure for none.
+            erased_us = await Erasures(Destination(client, count)).last_by_label_us()
+            self._seen = Extraction(identity, None if self._request.unverified else erased_us)
             manifests = await asyncio.to_thread(_manifests, self._archive)
             self._manifests = [each for each in manifests if each.is_of(*identity)]
             if not self._manifests:
                 raise InvalidRequest(
                     f"{self._archive.destination} holds no readable backup of this cluster"
                 )
-            with new_files(directory, *identity, count) as files, explaining_disk_errors():
+            with new_files(directory, self._seen, count) as files, explaining_disk_errors():
                 for partition in [partition_of(stream, count)] if stream else range(count):
                     with closing(Spool()) as spool:
                         await self._extract(client, partition, count, spool, files)
@@ -173,6 +180,7 @@ class _Extraction:
         states = {name: state for name, state in live.deletions.states.items() if request.selects(name)}
         if not states:
             return
+        self._seen.read_until |= live.deletions.read_until
         log = BackedUpLog(
             self._archive,
             self._manifests,
@@ -195,6 +203,10 @@ class _Extraction:
         for event in spool.events():
             await live.check_event(event)
             files.events.add_event(self._dated(event, bytes_max))
+            seen = self._seen.streams[event.stream]
+            seen.events += 1
+            seen.has_labels |= bool(event.labels)
+            seen.first_copy_key = seen.first_copy_key or copy_key(event.stream, event.id)
 
     async def _complete(
         self, name: str, undo: Undo, live: LivePartition, spool: Spool, files: Files
@@ -216,14 +228,21 @@ class _Extraction:
         for low, high in spool.missing(name, undo.versions.start, head.version):
             self._leave_out(name, f"versions {low}-{high}, which no readable backup holds")
         live.note_end(last, head.version)
+        await live.check_rights(name, deletes=not head.deleted_at)
+        pending = list((await live.cluster.timers(name)).values())
+        self._seen.streams[name] = ExtractedStream(
+            head.version,
+            bool(head.deleted_at),
+            {timer.event.id for timer in pending},
+            last_copy_key=copy_key(name, last.id),
+        )
         if not head.deleted_at:
-            await live.check_rights(name)
             if head.has_events:
                 files.delete.add_event(last)  # its id identifies the stream (rule 138)
             state = DeletionState(head.version + 1, deleted_at=head.version)
             files.delete.add_deletion(DeletionLine.of(name, state, time.time_ns() // 1000))
             # An imported deletion spares the timers that follow it in the file.
-            files.delete.add_timers(list((await live.cluster.timers(name)).values()))
+            files.delete.add_timers(pending)
         deleted_at = rfc3339(undo.deletion.timestamp_us)
         self.streams.append(
             f"{name}: from version {undo.versions.start}, which was deleted at {deleted_at}"
@@ -232,14 +251,20 @@ class _Extraction:
 
     async def _add_timers(self, name: str, undo: Undo, live: LivePartition, files: Files) -> None:
         pending = await live.cluster.timers(name) if undo.timers else {}
-        for timer in undo.timers:
-            if await live.may_be_erased(timer, undo.deletion.first_version - 1):
+        if None in undo.timers.values():
+            note(f"warning: stream {name!r}: its deletion may have cancelled timers that no backup holds")
+        newest = {each.name: (each, by) for by, timers in undo.timers.items() for each in timers or ()}
+        seen = self._seen.streams[name]
+        for timer, deletion in newest.values():
+            if await live.may_be_erased(timer, deletion.first_version - 1):
                 note(f"stream {name!r}: leaving out a timer that an erasure may cover")
             elif timer.name in pending:
                 note(f"stream {name!r}: leaving out timer {timer.name!r}, which was set again")
             else:  # the stream remembers that the timer with the old id has ended
                 event = new_tuple(NewEvent, (new_event_id(), *timer.event[1:]))
                 files.timers.add_timers([timer._replace(event=event)])
+                seen.has_timers = True
+                seen.has_labelled_timers |= bool(timer.labels)
 
     def _dated(self, event: Event, bytes_max: int) -> Event:
         if len(event.data) + len(event.metadata) > bytes_max:

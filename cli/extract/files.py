@@ -5,7 +5,8 @@
     timers.jsonl   the timers that the deletions have cancelled
 
 Each is an export, so the import detects a cut file, and resumes. The events keep their original versions
-in it, by which the import also applies an erasure that follows the extraction.
+in it, by which the import also applies an erasure that follows the extraction. A fourth file lets the
+import find other changes since then (`importer.extraction`).
 """
 
 from __future__ import annotations
@@ -18,6 +19,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
+import msgspec
+
 from allsource.cli.transfer.export_format.lines import (
     DeletionLine,
     Header,
@@ -27,6 +30,7 @@ from allsource.cli.transfer.export_format.lines import (
     new_export_id,
     other_bytes,
 )
+from allsource.cli.transfer.importer.extraction import FILE_NAME, Extraction
 from allsource.client import Event, InvalidRequest, PendingTimer, StoredBatch
 from allsource.node.http import rawjson
 from allsource.storage.files.durable import fsync, fsync_directory
@@ -90,8 +94,10 @@ class Files(NamedTuple):
 
 
 @contextmanager
-def new_files(directory: Path, cluster_id: str, founding_id: str, partitions: int) -> Iterator[Files]:
-    """Create the directory with its files, and remove it if the block fails."""
+def new_files(directory: Path, extraction: Extraction, partitions: int) -> Iterator[Files]:
+    """Create the directory with its files, and remove it if the block fails. The block completes
+    `extraction`."""
+    cluster_id, founding_id = extraction.identity
 
     def create(name: str) -> ExportFile:
         # An import sets no timers from its own cluster's export.
@@ -108,6 +114,10 @@ def new_files(directory: Path, cluster_id: str, founding_id: str, partitions: in
         with ExitStack() as stack:
             files = Files(*map(create, Files._fields))
             yield files
+            with (directory / FILE_NAME).open("xb") as description:
+                description.write(msgspec.json.encode(extraction))
+                description.flush()
+                fsync(description.fileno())
             for file in files:
                 file.finish()
         fsync_directory(directory)

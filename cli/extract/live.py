@@ -18,6 +18,7 @@ from allsource.client import (
     Client,
     Event,
     InvalidRequest,
+    Mark,
     NewEvent,
     PendingTimer,
     StoredBatch,
@@ -76,13 +77,14 @@ class LivePartition:
                 " command and to the import of the events, and then repeat the erasure"
             ) from None
 
-    async def check_rights(self, stream: str) -> None:
-        """Raise `AccessDenied` unless the user may delete the stream, and then append to it."""
-        client = self.cluster.client
+    async def check_rights(self, stream: str, *, deletes: bool) -> None:
+        """Raise `AccessDenied` unless the user may import into the stream, and with `deletes` delete it."""
+        client, probe, marks = self.cluster.client, NewEvent.json("Probe", 0), [Mark("import:probe", 1, 0)]
         with suppress(WrongExpectedVersion):
-            await self.cluster.retrying(client.append, stream, NewEvent.json("Probe", 0), NEVER_MET)
-        with suppress(WrongExpectedVersion):
-            await self.cluster.retrying(client.delete, stream, expected_version=NEVER_MET)
+            await self.cluster.retrying(client.append, stream, probe, NEVER_MET, marks=marks)
+        if deletes:
+            with suppress(WrongExpectedVersion):
+                await self.cluster.retrying(client.delete, stream, expected_version=NEVER_MET)
 
     async def may_be_erased(self, timer: PendingTimer, last_deleted: int) -> bool:
         """Whether an erasure would have removed this timer, had a deletion not cancelled it first."""

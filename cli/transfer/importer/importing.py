@@ -23,6 +23,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from io import BufferedReader
 from itertools import chain
+from pathlib import Path
 from typing import Any
 
 from allsource.cli.event_text.event_fields import fields_of
@@ -41,6 +42,7 @@ from allsource.cli.transfer.importer.causes import CausalOrder
 from allsource.cli.transfer.importer.checked_rows import CheckedRows
 from allsource.cli.transfer.importer.checking import OUT_OF_ORDER, TimeDecreases, advice
 from allsource.cli.transfer.importer.export_mark import ExportMark, Section
+from allsource.cli.transfer.importer.extraction import checking_extraction
 from allsource.cli.transfer.importer.first_pass import FirstPass
 from allsource.cli.transfer.importer.input_part import InputPart
 from allsource.cli.transfer.importer.line_parser import LineParser
@@ -119,8 +121,9 @@ class Import:
         if self._part is not None:
             self._part.close()
 
-    async def run(self, target: Target, file: BufferedReader) -> None:
-        async with target.connect() as client:
+    async def run(self, target: Target, file: BufferedReader, path: Path | None = None) -> None:
+        unedited = None if self._options.partial else path
+        async with target.connect() as client, checking_extraction(client, unedited):
             try:
                 await self._import(client, file)
             except RecordTooLarge as error:

@@ -39,7 +39,7 @@ class Erasures:
                     each.stream for each in records if each.state.erased or each.erased_deleted
                 }
             is_recorded = stream in self._erased_streams[partition]
-            return bool(is_recorded or await self._last_by_label_us() or await self._mark(stream))
+            return bool(is_recorded or await self.last_by_label_us() or await self._mark(stream))
         return True
 
     async def is_imported(self, stream: str, version: int) -> bool:
@@ -67,7 +67,7 @@ class Erasures:
         if partition not in self._deleted_counts:
             self._deleted_counts[partition] = {}
             with suppress(AccessDenied):  # the report still warns of undeleted events with labels
-                if erased_us := await self._last_by_label_us():
+                if erased_us := await self.last_by_label_us():
                     # Scavenging may have removed the records from before the deduplication window. For an
                     # older erasure, count what was deleted when the window began.
                     until_us = max(erased_us, await self._destination.window_start_us())
@@ -76,6 +76,6 @@ class Erasures:
                     )
         return self._deleted_counts[partition].get(stream, 0)
 
-    async def _last_by_label_us(self) -> int:
+    async def last_by_label_us(self) -> int:
         """The time of the cluster's last erasure by label, or 0. A mark in partition 0 holds it."""
         return (await self._destination.mark(0, LABEL_ERASURE_MARK)).position

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 import structlog
+import yaml
 
 from allsource import Timer
 from allsource.cli.app import run
@@ -42,6 +43,14 @@ class Shop(Site):
         said = "".join(self._capsys.readouterr())
         assert actual == status, said
         return said
+
+    def add_users(self, roles_by_name):
+        settings = yaml.safe_load(self.old.read_text())
+        self.old.write_text(yaml.safe_dump({**settings, "auth": {"users_file": "users.yaml"}}))
+        self.tokens = {}
+        for name, roles in roles_by_name.items():
+            assert run(["users", "add", name, *(f"--role={role}" for role in roles.split())]) == 0
+            self.tokens[name] = self._capsys.readouterr().out.strip()
 
     def recipe(self):
         blocks = fenced(page("operating/backup-and-restore"), "console")
@@ -79,12 +88,14 @@ class Shop(Site):
 
 
 @pytest.fixture
-async def shop(tmp_path, capsys, monkeypatch):
+async def shop(tmp_path, capsys, monkeypatch, request):
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     shop = Shop(tmp_path, capsys)
     monkeypatch.delenv("ALLSOURCE_SECRET", raising=False)
     monkeypatch.setenv("ALLSOURCE_CONFIG", str(shop.old))
     monkeypatch.chdir(tmp_path)
+    if hasattr(request, "param"):
+        shop.add_users(request.param)
     for module in ("backup.command", "extract.command", "transfer.importer.load"):
         monkeypatch.setattr(f"allsource.cli.{module}.run_loop", asyncio.run)  # a thread has no signals
     async with running(load_settings(shop.old)) as shop.nodes, shop.nodes.client() as shop.client:
@@ -158,6 +169,7 @@ async def test_no_erased_event_returns_whenever_it_was_erased(shop):
     await shop.client.erase("order-1", [4])
     await shop.extract()
     assert b"secret" not in shop.extracted()
+    await shop.type("import undo/delete.jsonl")
     await shop.client.erase("order-1", [5])
     await shop.load()
     assert await shop.values() == [*[None] * 5, "kept", "newer"]
@@ -168,9 +180,14 @@ async def test_no_erased_timer_returns(shop, by_label):
     await shop.add(1, timers=[timer("payment", "secret", ("customer:7",))])
     await shop.client.delete("order-1")
     await shop.backup()
+    await shop.extract()
     await (shop.client.erase_by_label(["customer:7"]) if by_label else shop.client.erase("order-1"))
+    assert "may cover timers" in await shop.type("import undo/timers.jsonl", status=1)
+    assert not await shop.client.timers("order-1")
+    shutil.move("undo", "earlier")
     assert "a timer" in await shop.extract()
     assert b"secret" not in shop.extracted()
+    assert "1 timer set" in await shop.type("import earlier/timers.jsonl --partial")  # as the refusal says
 
 
 @pytest.mark.parametrize("by_label", [False, True])
@@ -265,14 +282,88 @@ async def test_only_the_needed_partition_is_read_and_another_chain_replaces_a_da
     assert await shop.values() == [1]
 
 
-async def test_an_event_that_is_appended_after_the_extraction_is_not_lost(shop):
+async def test_a_change_since_the_extraction_is_refused_before_any_deletion(shop):
+    await shop.add(1, 2, labels=["customer:7"])
+    await shop.client.truncate("order-1", before=2)
+    await shop.backup()
+    for change, option in (
+        (lambda: shop.add(3), ""),
+        (lambda: shop.add(timers=[timer("newer")]), ""),
+        (lambda: shop.client.erase_by_label(["customer:8"]), ""),
+        (lambda: shop.client.erase("order-1", [2]), "--undelete-unverified"),
+    ):
+        await shop.extract(f"--stream order-1 {option}")
+        await change()
+        for line in shop.recipe()[2:4]:
+            assert "a new `extract`" in await shop.type(line, status=1)
+        assert [event.version for event in await shop.events()] == [2, 3]
+    assert len(await shop.client.timers("order-1")) == 1
+
+
+async def test_an_event_that_is_appended_between_the_imports_stays_and_is_reported(shop):
     await shop.add(1, 2)
     await shop.client.truncate("order-1", before=2)
     await shop.backup()
     await shop.extract()
+    delete, events, _ = shop.recipe()[2:]
+    assert "delete.jsonl first" in await shop.type(events, status=1)
+    await shop.type(delete)
     await shop.add(3)
+    await shop.type(delete)
+    assert "'order-1': events that were appended" in await shop.type(events, status=1)
+    assert await shop.values() == [3, 1, 2]
+
+
+async def test_the_timers_of_every_undone_deletion_return(shop):
+    await shop.add(1, 2, timers=[timer("a", 1), timer("b", 1)])
+    await shop.client.truncate("order-1", before=2)
+    await shop.client.delete("order-1")
+    await shop.add(3, timers=[timer("b", 2)])
+    await shop.client.delete("order-1")
+    await shop.undo("--stream order-1 --since 2020-01-01T00:00:00Z")
+    await shop.add(4)
+    await shop.load()  # an append after the undo is in order
+    assert {each.name: each.event.data for each in await shop.client.timers("order-1")} == {
+        "a": b"1",
+        "b": b"2",
+    }
+
+
+async def test_timers_that_no_backup_holds_are_reported(shop):
+    await shop.add(1)
+    await shop.backup()
+    await shop.add(timers=[timer("a")])
+    await shop.client.delete("order-1")
+    shop.scavenge()
+    assert "timers that no backup holds" in await shop.undo()
+
+
+_ROLES = {
+    "all": "read append delete consume",
+    "reader": "read",
+    "no-read": "append delete consume",
+    "no-append": "read delete consume",
+    "no-delete": "read append consume",
+    "no-consume": "read append delete ops",
+}
+
+
+@pytest.mark.parametrize("shop", [_ROLES], indirect=True)
+async def test_missing_rights_are_refused_before_any_file_is_left(shop, monkeypatch):
+    for name in ("order-1", "order-2"):
+        await shop.add(1, stream=name)
+        await shop.client.delete(name)
+    await shop.add(2, stream="order-2")
+    await shop.backup()
+    for user in _ROLES.keys() - {"all"}:
+        monkeypatch.setenv("ALLSOURCE_SECRET", shop.tokens[user])
+        stream = "order-2" if user == "no-delete" else "order-1"
+        assert "access_denied" in await shop.extract(f"--stream {stream}", status=1), user
+        assert not shop.extracted()
+    monkeypatch.setenv("ALLSOURCE_SECRET", shop.tokens["all"])
+    await shop.extract("--prefix order- --since 2020-01-01T00:00:00Z")
     await shop.load()
-    assert sorted(await shop.values()) == [1, 2, 3]
+    assert (await shop.values(), await shop.values("order-2")) == ([1], [1, 2])
 
 
 @pytest.mark.slow
