@@ -48,6 +48,7 @@ class Verification:
         """Verify one segment in each step, and yield its number of positions and the completed fraction."""
         begun_us = time.time_ns() // 1000
         needed_by = self._read_manifests()
+        without_manifest = {backup_id for backup_id, findings in self.findings.items() if findings.faults}
         known, known_us = self._verified_before()
         new = [segment for segment in needed_by if segment.name not in known]
         old = [segment for segment in needed_by if segment.name in known]
@@ -67,7 +68,7 @@ class Verification:
             )
         for backup_id, findings in self.findings.items():
             # A time without the record of the damage would pass for an intact backup.
-            if self.is_recorded and not findings.archived:
+            if self.is_recorded and not findings.archived and backup_id not in without_manifest:
                 with self._recording():
                     self._verdicts.record_verification(backup_id, begun_us)
 

@@ -197,3 +197,16 @@ async def test_a_restore_avoids_known_damage_or_refuses_before_it_writes(site):
         assert await site.restored(*point, "--undelete") == events
     reverse(path)
     assert site.restore("--backup", damaged.id)[0] == 0
+
+
+async def test_the_files_of_a_damaged_manifest_do_not_count_as_verified(site, monkeypatch):
+    first = await take(site)
+    manifest = site.dest / manifest_name(first.id)
+    reverse(own_file(site, first))
+    reverse(manifest)
+    assert verify(site) == 1
+    reverse(manifest)
+    monkeypatch.setattr("allsource.cli.backup.verifying.REREAD_S", 0)
+    _, said = await backup_command(site, site.dest, "--verify")
+    assert said["chain"] == said["id"]
+    assert listed(site, "verified")[0] is None
