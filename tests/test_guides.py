@@ -203,6 +203,23 @@ async def test_a_schedule(names: dict[str, Any], load: Load, capsys: pytest.Capt
     assert capsys.readouterr().out.splitlines() == [f"report for {e.json()['due']}" for e in page.events]
 
 
+async def test_a_report_that_keeps_failing_does_not_hold_back_the_next(
+    names: dict[str, Any], load: Load, capsys: pytest.CaptureFixture[str]
+) -> None:
+    failing = {"    print(": "    assert event.version > 1, 'bad night'\n    print("}
+    reports, node = load("reports", replaced(snippets("timers")[3], failing)), names["node"]
+    async with reports.client:
+        async with node.working([reports.nightly, reports.report]) as app:
+            with pytest.raises(AssertionError, match="bad night"):
+                await app.advance(timedelta(hours=26))
+        async with node.working(reports.nightly) as app:
+            await app.advance(timedelta(hours=26))
+        async with node.working(reports.report) as app:
+            await app.settle()
+    _, second = (await names["client"].read_stream(reports.nightly.stream)).events
+    assert capsys.readouterr().out == f"report for {second.json()['due']}\n"
+
+
 async def test_a_webhook_repeats_its_key_until_it_is_refused(
     load: Load, monkeypatch: pytest.MonkeyPatch
 ) -> None:
