@@ -18,6 +18,7 @@ from django.test import override_settings
 from allsource.client import InvalidRequest
 from allsource.client.blocking import BlockingConsumer, BlockingSchedule
 from allsource.client.consuming.consumer import has_start
+from allsource.client.schedules import Series
 from allsource.django.clients import get_client
 from allsource.django.conf import database_url
 from allsource.django.tables import DjangoTable
@@ -78,12 +79,31 @@ def working(
         for copy in copies:
             if isinstance(copy, BlockingSchedule):  # the test can move the node's clock at any time
                 copy._schedule._poll_s, copy._schedule._grace_s = 0.02, 0.0
+                stack.enter_context(_appending_at_advance(node, copy))
             running = threads.submit(copy.run)
             stack.callback(running.result)
             stack.callback(copy.stop)
             while not (_has_started(copy) or running.done()):
                 wait([running], timeout=0.005)
         yield {copy._consumer._options.group: copy for copy in copies if isinstance(copy, BlockingConsumer)}
+
+
+@contextmanager
+def _appending_at_advance(node: _Node, schedule: BlockingSchedule) -> Iterator[None]:
+    """Make the node's `advance` one more worker of the schedule, so that it returns after the due events
+    are stored, as it does for timers. Only a `MemoryNode` has that method."""
+    series, thread = Series(schedule._schedule), schedule._client._thread
+    calls = getattr(node, "_after_advance", [])
+
+    def append_due() -> None:
+        thread.connected().wait(series.append_due())
+
+    thread.connected().wait(series.start())
+    calls.append(append_due)
+    try:
+        yield
+    finally:
+        calls.remove(append_due)
 
 
 def _has_started(job: BlockingConsumer[Any] | BlockingSchedule) -> bool:

@@ -62,6 +62,8 @@ class MemoryNode:
         self._running = ExitStack()
         self._away = 0
         """The number of open `away` blocks."""
+        self._after_advance: list[Callable[[], object]] = []
+        """Calls that append the due events of the schedules in Django's `working`."""
 
     def __enter__(self) -> Self:
         require_posix("a node")
@@ -94,6 +96,8 @@ class MemoryNode:
         """Move the node's clock forward, and return when the timers that are due by then have fired, in
         the order of their due times. It does not wait for consumers."""
         self._thread.wait(self._advance(microseconds_of(delta)))
+        for append_due in () if self._away else tuple(self._after_advance):
+            append_due()
 
     def working(
         self,

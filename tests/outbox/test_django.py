@@ -357,10 +357,12 @@ def test_working_needs_a_test_database_and_reports_a_failed_consumer(
     Project(tmp_path, node, default=sqlite).run(
         f"""
         import threading, types
+        from datetime import timedelta
         import pytest
         from django.core.exceptions import ImproperlyConfigured
         from allsource import Backoff, HandlerFailed, InvalidRequest
         from allsource.django import DjangoTable, new_client, working
+        from allsource.testing.node import MemoryNode
 
         node = types.SimpleNamespace(address={node.address!r}, secret={node.secret!r})
         call_command("migrate")
@@ -401,6 +403,15 @@ def test_working_needs_a_test_database_and_reports_a_failed_consumer(
         with working(node, new_client().schedule("tick", "* * * * * *", type="Tick")):
             with get_client().subscribe(stream="schedule-tick") as ticks:
                 assert next(iter(ticks)).type == "Tick"
+
+        with MemoryNode(partitions=1) as own:
+            with working(own, new_client().schedule("hourly", "0 * * * *", type="Tick")):
+                for hours in (10, 20):
+                    own.advance(timedelta(hours=10))
+                    assert get_client().read_stream("schedule-hourly").current_version >= hours
+                with own.away():
+                    own.advance(timedelta(hours=1))
+            own.advance(timedelta(hours=1))
         """
     )
     assert stored(node) == ["Placed", "Paid", "Paid"]
