@@ -33,7 +33,8 @@ from allsource.storage.model.events import Event
 
 POLL_S = 1.0
 """How often a claim looks for an overdue call. A cancelled call has this long to end."""
-FRAMES_MAX = 3
+OUTER_FRAMES, INNER_FRAMES = 2, 3
+"""How many lines a message names at each end of a deep call."""
 _OWN_MODULES = sys.stdlib_module_names | {"allsource"}
 
 CallThreads = dict[HandlerCall, tuple[int, float]]
@@ -101,6 +102,7 @@ class RunningCalls:
         self.coroutines: dict[HandlerCall, Awaitable[object]] = {}
         """The member adds and removes each call itself, because a wrapper would slow short handlers."""
         self._threads: CallThreads = getattr(handler, "__threads__", {})
+        self._package = str(getattr(handler, "__module__", "")).partition(".")[0]
         self.cancels = options.handler_timeout_s is not None and not hasattr(handler, "__threads__")
         """Whether the member must await its calls through `with_timeout`."""
         self._cancelled_at: dict[HandlerCall, float] = {}
@@ -190,18 +192,29 @@ class RunningCalls:
         )
 
     def _place_of(self, call: HandlerCall) -> str:
-        """The handler's line, and those of the functions that it has called. A greenlet has none."""
+        """The application's lines, from the handler to the one that waits. A greenlet has none."""
         if (thread := self._threads.get(call)) is None:
             frames = list(_frames_of(self.coroutines.get(call)))
         else:
             innermost = sys._current_frames().get(thread[0])
             frames = [frame for frame, _ in traceback.walk_stack(innermost)][::-1] if innermost else []
+        frames = [frame for frame in frames if _package_of(frame) not in _OWN_MODULES]
         lines = [
             f"{frame.f_code.co_filename}:{frame.f_lineno} in {frame.f_code.co_name}"
-            for frame in frames
-            if frame.f_globals.get("__name__", "").partition(".")[0] not in _OWN_MODULES
+            for frame in list(filter(self._is_of_application, frames)) or frames
         ]
-        return f" at {' > '.join(lines[:FRAMES_MAX])}" if lines else ""
+        if len(lines) > OUTER_FRAMES + INNER_FRAMES:
+            lines[OUTER_FRAMES:-INNER_FRAMES] = ["..."]
+        return f" at {' > '.join(lines)}" if lines else ""
+
+    def _is_of_application(self, frame: FrameType) -> bool:
+        """The handler's package can be installed among the libraries."""
+        is_installed = any(each in frame.f_code.co_filename for each in ("site-packages", "dist-packages"))
+        return not is_installed or _package_of(frame) == self._package
+
+
+def _package_of(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__", "")).partition(".")[0]
 
 
 def _frames_of(coroutine: Any) -> Iterator[FrameType]:

@@ -7,7 +7,9 @@ the cursor, so closing it also proves that the transaction is still the same. SQ
 
 from __future__ import annotations
 
+import asyncio
 import inspect
+import traceback
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from functools import partial
@@ -102,12 +104,25 @@ async def _with_authorizer(driver: Any) -> AsyncIterator[None]:
     try:
         await _result_of(authorize(_deny_transactions))
         yield
-    except BaseException:
-        with suppress(ValueError):  # SQLAlchemy closes an aiosqlite connection whose statement is cancelled
+    except BaseException as error:
+        try:
             await _result_of(authorize(None))
             await _result_of(driver.rollback())  # after a refused commit, SQLAlchemy would leave it open
+        except ValueError:  # SQLAlchemy closes an aiosqlite connection whose statement is cancelled
+            _release_cursor(error)
         raise
     await _result_of(authorize(None))
+
+
+def _release_cursor(error: BaseException) -> None:
+    """A closed connection keeps the file's lock while the cursor of a cancelled query exists. Older
+    versions of SQLAlchemy leave that cursor open, in the variables of the traceback."""
+    for each in error_chain(error):
+        if isinstance(each, asyncio.CancelledError):
+            for frame, _ in traceback.walk_tb(each.__traceback__):
+                if frame.f_globals.get("__name__", "").startswith(("sqlalchemy.", "aiosqlite.")):
+                    with suppress(RuntimeError):  # it still runs
+                        frame.clear()
 
 
 async def _result_of(call: object) -> None:

@@ -136,6 +136,27 @@ async def test_a_read_models_transaction_is_rolled_back(client, view):
 
 
 @on_a_node
+@on_tables("async-aiosqlite")
+async def test_a_cancelled_query_leaves_no_lock_with_an_older_sqlalchemy(
+    client, view, tmp_path, monkeypatch
+):
+    closes = "sqlalchemy.dialects.sqlite.aiosqlite._close_interrupted_cursor"
+    monkeypatch.setattr(closes, lambda *_: None, raising=False)
+
+    @client.read_model("g", table=view.table, retry=Backoff(1), poison="stop", handler_timeout_s=0.5)
+    async def handle(event, connection):
+        driver = connection.sync_connection.connection.driver_connection
+        await driver.create_function("slow", 0, lambda: time.sleep(1))
+        await view.run(connection, "SELECT slow() FROM allsource_marks LIMIT 1")
+
+    with pytest.raises(HandlerFailed) as raised:
+        await asyncio.wait_for(handle.run(), DEADLINE_S)
+    with closing(sqlite3.connect(tmp_path / "view.db")) as other:
+        other.execute("BEGIN EXCLUSIVE")
+    assert isinstance(raised.value.__cause__, TimeoutError)
+
+
+@on_a_node
 @on_tables("sqlite3")
 async def test_a_stop_waits_only_until_the_timeout_and_commits_nothing(client, view):
     @client.read_model("g", table=view.table, retry=Backoff(1), poison="park", handler_timeout_s=TIMEOUT_S)
@@ -368,6 +389,27 @@ async def test_a_database_that_hangs_until_the_rollback_counts_no_attempt(client
                 os.kill(pid, signal.SIGCONT)
         await caught_up(client)
     assert view.applied == []
+
+
+@on_a_node
+async def test_the_place_ends_at_the_applications_innermost_line(client):
+    library = {"__name__": "library"}
+    exec(compile("async def call(work): await work()", "site-packages/library.py", "exec"), library)
+
+    async def innermost():
+        await library["call"](asyncio.Event().wait)
+
+    async def descend(depth):
+        await (descend(depth - 1) if depth else library["call"](innermost))
+
+    @client.consumer("g", retry=Backoff(1), handler_timeout_s=TIMEOUT_S)
+    async def handle(event, context):
+        await descend(20)
+
+    with pytest.raises(HandlerFailed) as raised:
+        await asyncio.wait_for(handle.run(), DEADLINE_S)
+    names = [line.split()[-1] for line in str(raised.value.__cause__).split(" > ")]
+    assert names == ["handle", "descend", "...", "descend", "descend", "innermost"]
 
 
 # The warning needs no timeout.
