@@ -6,21 +6,27 @@ files may be the only copy of their events. They are then stored, and a wrong or
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
+from uuid import UUID
 
 import msgspec
 
 from allsource.cli.output import note
 from allsource.cli.transfer.destination import Destination, Head
+from allsource.cli.transfer.stream_state.deletions import copy_key
 from allsource.cli.transfer.stream_state.erasures import Erasures
 from allsource.client import Client, InvalidRequest
 from allsource.storage.concurrency.tasks import for_each
 from allsource.storage.model.printable import pluralize
 
 FILE_NAME = "extraction.json"
-_EXTRACT_AGAIN = "Nothing was changed. Stop the writers, and replace these files by a new `extract`"
+_EXTRACT_AGAIN = (
+    "Nothing was changed. Stop the writers, and replace these files by a new `extract`. If timers keep"
+    " firing, extract fewer streams at a time"
+)
 _EDIT_TIMERS = "No timer was set. Remove the lines of the erased timers, if any, and pass --partial"
 
 
@@ -52,18 +58,25 @@ class Extraction(msgspec.Struct):
     streams: dict[str, ExtractedStream] = {}
 
 
+class _EventLine(msgspec.Struct):
+    stream: str
+    version: int
+    id: UUID
+
+
 @asynccontextmanager
-async def checking_extraction(client: Client, file: Path | None) -> AsyncIterator[None]:
-    """Wrap the import of any file. Raises `InvalidRequest` only for one of this cluster's `extract`."""
+async def checking_extraction(client: Client, file: Path | None) -> AsyncIterator[dict[str, int]]:
+    """Wrap the import of any file. Raises `InvalidRequest` only for one of this cluster's `extract`.
+    Yields `DeletedEvents.copied_below`."""
     if file is None or (check := await _check_for(client, file)) is None:
-        yield
+        yield {}
     elif file.stem == "events":
         await check.before_events()
-        yield
+        yield check.copied_below
         await check.after_events()
     else:
         await (check.before_deleting() if file.stem == "delete" else check.before_timers())
-        yield
+        yield {}
 
 
 async def _check_for(client: Client, file: Path) -> _Check | None:
@@ -77,18 +90,23 @@ async def _check_for(client: Client, file: Path) -> _Check | None:
     view = await client.cluster()
     if extraction.identity != (view["cluster_id"], view.get("founding_id", "")):
         return None
-    return _Check(Destination(client, len(view["partitions"])), extraction)
+    return _Check(Destination(client, len(view["partitions"])), extraction, file.with_name("events.jsonl"))
 
 
 class _Check:
-    def __init__(self, cluster: Destination, extraction: Extraction) -> None:
+    def __init__(self, cluster: Destination, extraction: Extraction, events_file: Path) -> None:
         self._cluster, self._extraction, self._streams = cluster, extraction, extraction.streams
+        self._events_file = events_file
+        self.copied_below: dict[str, int] = {}
 
     async def before_deleting(self) -> None:
         changed = await self._where(self._is_written) | await self._erased(
             self._streams, lambda stream: stream.has_labels or stream.has_labelled_timers
         )
-        if changed and not await self._where(self._has_begun):
+        if not changed:
+            return
+        await self._find_truncated_copies()
+        if not (self.copied_below or await self._where(self._has_begun)):
             _refuse(changed, "an append or an erasure has followed the extraction", _EXTRACT_AGAIN)
 
     async def before_events(self) -> None:
@@ -127,6 +145,20 @@ class _Check:
         pending = {timer.event.id for timer in timers.values()}
         return head.version != stream.version or not pending <= stream.pending_timers
 
+    async def _find_truncated_copies(self) -> None:
+        """Retention may have removed the first copies of an interrupted import. A stream's first remaining
+        event shows how many."""
+        first_ids: dict[str, bytes] = {}
+
+        async def has_lost_events(name: str, head: Head) -> bool:
+            if head.first_version > self._streams[name].version + 1:
+                events, _ = await self._cluster.read(name, head.first_version, 1)
+                first_ids.update((name, event.id) for event in events)
+            return name in first_ids
+
+        if await self._where(has_lost_events):
+            self.copied_below = await asyncio.to_thread(_original_versions, self._events_file, first_ids)
+
     async def _has_begun(self, name: str, head: Head) -> bool:
         stream = self._streams[name]
         if not stream.was_deleted and head.first_version > stream.version and not head.is_truncated:
@@ -160,6 +192,18 @@ class _Check:
                 if record.erased_deleted or (record.state.erased and record.state.by_user is None):
                     found.add(record.stream)
         return found.intersection(names)
+
+
+def _original_versions(events_file: Path, ids: dict[str, bytes]) -> dict[str, int]:
+    """By stream, the version of the file's event whose copy has that id, if there is one."""
+    versions = {}
+    with events_file.open("rb") as lines:
+        for line in lines:
+            with suppress(ValueError):  # no event; the import reports a damaged line
+                event = msgspec.json.decode(line, type=_EventLine)
+                if ids.get(event.stream, b"").startswith(copy_key(event.stream, event.id.bytes)):
+                    versions[event.stream] = event.version
+    return versions
 
 
 def _refuse(streams: set[str], problem: str, remedy: str) -> None:

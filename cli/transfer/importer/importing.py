@@ -99,6 +99,7 @@ class Import:
         self._sorted = SortedInput(self._reader, partial=options.partial) if options.sort else None
         self._part: InputPart | None = None
         self._storings: list[Storing] = []
+        self._copied_below: dict[str, int] = {}
         self.report = ImportReport(self._storings, self._reader, options, new_events=assumptions.new_events)
         self._parser = LineParser(options, self._reader, self._precautions, self.report)
         self.progress = ProgressLine("imported")
@@ -123,7 +124,7 @@ class Import:
 
     async def run(self, target: Target, file: BufferedReader, path: Path | None = None) -> None:
         unedited = None if self._options.partial else path
-        async with target.connect() as client, checking_extraction(client, unedited):
+        async with target.connect() as client, checking_extraction(client, unedited) as self._copied_below:
             try:
                 await self._import(client, file)
             except RecordTooLarge as error:
@@ -359,6 +360,7 @@ class Import:
             on_progress=self._show_stored,
         )
         storing.unindexed |= self._first_pass.unindexed  # the lines whose ids occur twice
+        storing.deleted.copied_below = self._copied_below
         self._storings.append(storing)
         if is_export:
             storing.expect_given_ids()

@@ -9,6 +9,7 @@ import time
 from contextlib import closing
 from datetime import timedelta
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import structlog
@@ -18,7 +19,8 @@ from allsource import Timer
 from allsource.cli.app import run
 from allsource.cli.backup.archive import Archive
 from allsource.cli.extract.files import with_original_time
-from allsource.client import BINARY, Event, NewEvent
+from allsource.cli.transfer.importer.storing import Storing
+from allsource.client import BINARY, Event, InvalidRequest, NewEvent
 from allsource.config.load import load_settings
 from allsource.storage.model.answers import removals_of
 from allsource.storage.model.appends.append import deletion_request
@@ -408,3 +410,29 @@ def test_the_selection_must_be_explicit(options, tmp_path, capsys):
 @pytest.mark.parametrize("metadata", [b"\xff", b"[1]", b"null", b" ", b'{"a":1,"a":2}'])
 def test_metadata_that_is_no_object_gets_no_time(metadata):
     assert with_original_time(Event("s", 1, 0, 1, 0, bytes(16), "T", b"1", metadata, JSON), 100) is None
+
+
+@pytest.mark.parametrize("streams", [["order-1"], ["order-1", "order-2"]])
+async def test_an_interrupted_undo_finishes_after_retention_has_removed_its_first_copies(shop, streams):
+    for stream in streams:
+        await shop.add(1, 2, 3, 4, stream=stream)
+        await shop.client.truncate(stream, before=4)
+    await shop.backup()
+    await shop.extract("--prefix order- --since 2020-01-01T00:00:00Z")
+    await shop.type("import undo/delete.jsonl")
+    store = Storing.store
+
+    async def interrupted(self, items):
+        await store(self, [each for each in items if each.version < 4])
+        raise InvalidRequest("interrupted")
+
+    with patch.object(Storing, "store", interrupted):
+        await shop.type("import undo/events.jsonl --undelete --unordered", status=1)
+    assert await shop.values() == [1, 2, 3]
+    await shop.expire(before=7)
+    for _ in range(2):
+        await shop.load()
+        page = await shop.client.read_stream("order-1", from_version=7)
+        assert [event.json() for event in page.events] == [3, 4]
+    for stream in streams[1:]:
+        assert await shop.values(stream) == [1, 2, 3, 4]
