@@ -417,6 +417,11 @@ WRONG = {
     "timers token": Wrong(lambda c, v: c.timers("s", token=v), "token", NO_TOKEN),
     "timers timeout": Wrong(lambda c, v: c.timers("s", timeout_s=v), "timeout_s", NO_TIMEOUT),
     "scan_timers prefix": Wrong(lambda c, v: c.scan_timers(prefix=v), "prefix", [5, b"a", "a" * 129]),
+    "schedule name": Wrong(lambda c, v: c.schedule(v, "0 0 * * *", type="T"), "name", ["", 5, None]),
+    "schedule cron": Wrong(lambda c, v: c.schedule("s", v, type="T"), "cron", ["", "61 * * * *", 5]),
+    "schedule zone": Wrong(lambda c, v: c.schedule("s", "0 0 * * *", zone=v, type="T"), "zone", ["X", 1]),
+    "schedule type": Wrong(lambda c, v: c.schedule("s", "0 0 * * *", type=v), "type", ["", 5, None]),
+    "schedule event": Wrong(lambda c, v: c.schedule("s", "0 0 * * *", event=v), "event", ["T", 5]),
     "group name": Wrong(lambda c, v: c.group(v), "group", ["a/b", "", None]),
     "cluster timeout": Wrong(lambda c, v: c.cluster(timeout_s=v), "timeout_s", NO_TIMEOUT),
 }

@@ -447,7 +447,10 @@ COMMANDS = [
     Command("relay OUTBOX --once", CONSUME_ALL),  # it has no rows, so the relay only moves its marks
     Command("backup DEST", ADMIN),
     Command("backup create DEST --full", ADMIN),
-    Command("extract DEST --out NEW --stream order-1", READ_ORDERS, error="invalid"),
+    # It reads the time of the last erasure. `test_cli_extract.py` has the rights that it checks later.
+    Command(
+        "extract DEST --out NEW --stream order-1", frozenset({"importer", "order-deleter"}), error="invalid"
+    ),
     Command("retention list", DELETE_ORDERS | OPS),
     Command("retention set order- --max-age 1d --dry-run", DELETE_ORDERS),
     Command("retention set order --max-age 1d --dry-run", DELETE_ALL),
