@@ -17,7 +17,9 @@ from packaging.requirements import Requirement
 ROOT = Path(__file__).resolve().parents[1]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 _ARGUMENTS = r"\b(?:pip[3x]?|uv|uv tool|poetry) (?:install|add)\s+(?:[\w'\"=<>.,/-]+ +){0,4}?['\"]?"
-_BY_NAME = re.compile(rf"{_ARGUMENTS}allsource(?![\w/-]|\.\w)|(?<![\w/])allsource\[[a-z0-9,.]+\]")
+_NAME = r"allsource(?!(?:\[[a-z0-9,]+\])? @ git\+)"
+"""With a direct reference, pip asks no index for the name."""
+_BY_NAME = re.compile(rf"{_ARGUMENTS}{_NAME}(?![\w/-]|\.\w)|(?<![\w/]){_NAME}\[[a-z0-9,.]+\]")
 _CONTINUED_STRING = re.compile(r'"\n\s*f?"')
 
 
@@ -42,6 +44,8 @@ def texts() -> dict[str, str]:
         ('python -m pip install boto3 "allsource>=0.4"', True),
         ("uv add allsource", True),
         ("needs 'allsource[s3]'", True),
+        ("pip install 'allsource[s3]' git+URL", True),
+        ("pip install 'allsource[s3] @ git+URL'", False),
         ("pip install '/path/to/allsource[s3]'", False),
         ("pip install allsource-0.4.0-py3-none-any.whl", False),
         ("helm install allsource deploy/helm/allsource", False),
