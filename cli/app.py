@@ -88,6 +88,7 @@ _SECTIONS = {
         ),
         "restore": ("recovery.restore:restore", "Restore a backup or checkpoints into a new cluster."),
         "extract": ("extract.command:extract", "Copy deleted events from backups into files to import."),
+        "undelete": ("extract.undelete:undelete", "Import the events and timers that extract has written."),
         "verify": ("recovery.verify:verify", "Check stored data for corruption."),
         "unsafe-recover": (
             "recovery.recover:unsafe_recover",

@@ -25,6 +25,7 @@ _ONLY_READ_NODES = frozenset(
 
 _NO_PROCESS = "A database needs no node: pass its address to `Client`, or to `allsource serve`"
 _DUMP = "Back up a database with pg_dump"
+_FROM_DUMP = "Restore a dump into another database, export its streams, and import them with --undelete"
 NEED_NODES = {
     "init": _NO_PROCESS,
     "launch": _NO_PROCESS,
@@ -38,7 +39,8 @@ NEED_NODES = {
     "backup": _DUMP,
     "checkpoint": _DUMP,
     "restore": "Restore a database with pg_restore",
-    "extract": "Restore a dump into another database, export its streams, and import them with --undelete",
+    "extract": _FROM_DUMP,
+    "undelete": _FROM_DUMP,
     "verify": "Check a database with pg_amcheck, and its streams with the view stream_health",
     "unsafe-recover": "To recover a database, promote a standby or use pg_restore",
     "drill": "To test a database's failover, promote a standby with pg_ctl",

@@ -1,10 +1,15 @@
-"""`allsource extract`: takes deleted events out of backups, as files for `allsource import`.
+"""`allsource extract` takes deleted events out of backups, and `allsource undelete` imports them.
 
+Extracting, which changes neither the backups nor the cluster
     command     the options, and the steps for each partition
     spool       keeps a partition's selected deletions and events in a temporary file
     backed_up   reads those deletions and events, and the cancelled timers, from the backups
     live        reads the rest from the cluster, and finds what the import would refuse
-    files       writes the files
 
-The package changes neither the backups nor the cluster.
+Between the two commands
+    files       the directory and its files
+
+Importing
+    undelete    the command and its steps
+    changes     finds what has changed in the cluster since the extraction
 """

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shlex
-import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
@@ -17,22 +16,26 @@ from allsource.cli.backup.command import microseconds_of, showing
 from allsource.cli.backup.manifest import Manifest
 from allsource.cli.backup.stores import Archived
 from allsource.cli.extract.backed_up import BackedUpLog, Undo
-from allsource.cli.extract.files import TIME_KEY, Files, new_files, with_original_time
-from allsource.cli.extract.live import LivePartition
+from allsource.cli.extract.files import (
+    TIME_KEY,
+    ExtractedStream,
+    Extraction,
+    Files,
+    new_files,
+    with_original_time,
+)
+from allsource.cli.extract.live import LivePartition, check_rights
 from allsource.cli.extract.spool import Spool
 from allsource.cli.loop import run_loop
 from allsource.cli.options import PREFIX
 from allsource.cli.output import note, say
 from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.destination import Destination
-from allsource.cli.transfer.export_format.lines import DeletionLine
-from allsource.cli.transfer.importer.extraction import ExtractedStream, Extraction
 from allsource.cli.transfer.stream_state.deletions import copy_key
 from allsource.cli.transfer.stream_state.erasures import Erasures
 from allsource.cli.transfer.temporary import explaining_disk_errors
-from allsource.client import Client, Event, InvalidRequest
+from allsource.client import Client, Event, InvalidRequest, PendingTimer
 from allsource.client.client import limits_of
-from allsource.storage.model.deletion.deletions import DeletionState
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.events import NewEvent, new_event_id
 from allsource.storage.model.packing import new_tuple
@@ -96,11 +99,11 @@ def extract(
             files = run_loop(extraction.run(target, directory))
         except InvalidRequest as error:  # caused by the backups or the cluster, not by the arguments
             raise click.ClickException(f"{error.message}. Nothing was changed [{error.code}]") from None
-    _report(extraction, files, directory, "--undelete-unverified" if unverified else "--undelete")
+    _report(extraction, files, directory)
     return int(extraction.is_incomplete)
 
 
-def _report(extraction: _Extraction, files: Files, directory: Path, flag: str) -> None:
+def _report(extraction: _Extraction, files: Files, directory: Path) -> None:
     for line in sorted(extraction.streams):
         say(printable(line))
     if extraction.undated:
@@ -108,13 +111,9 @@ def _report(extraction: _Extraction, files: Files, directory: Path, flag: str) -
             f"warning: the metadata of {pluralize(extraction.undated, 'event')} is too large or no JSON"
             f" object, and gets no {TIME_KEY}. events.jsonl has all times"
         )
-    say("To bring them back, keep their writers stopped, and pass each of these to `allsource import`:")
-    for name, option, effect in (
-        ("delete", "", f"deletes {pluralize(files.delete.counts['deletions'], 'stream')}"),
-        ("events", f" {flag}", f"appends {pluralize(files.events.counts['events'], 'event')}"),
-        ("timers", "", f"sets {pluralize(files.timers.counts['timers'], 'timer')}"),
-    ):
-        say(f"  {shlex.quote(str(directory / name))}.jsonl{option}  # {effect}")
+    counts = f"{pluralize(files.event_count, 'event')} and {pluralize(files.timer_count, 'timer')}"
+    say(f"Extracted {counts}. To bring them back, keep their writers stopped, and run:")
+    say(f"  allsource undelete {shlex.quote(str(directory))}")
 
 
 def _manifests(archive: Archive) -> list[Manifest]:
@@ -156,7 +155,7 @@ class _Extraction:
                 await client.list_streams(prefix=self._request.prefix or "", limit=1)
             # So does this. The import's check would take an unreadable erasure for none.
             erased_us = await Erasures(Destination(client, count)).last_by_label_us()
-            self._seen = Extraction(identity, None if self._request.unverified else erased_us)
+            self._seen = Extraction(identity, erased_us, self._request.unverified)
             manifests = await asyncio.to_thread(_manifests, self._archive)
             self._manifests = [each for each in manifests if each.is_of(*identity)]
             if not self._manifests:
@@ -195,14 +194,12 @@ class _Extraction:
             del undos[name]
         await log.find_events(undos)
         for name, undo in undos.items():
-            if await self._complete(name, undo, live, spool, files):
-                await self._add_timers(name, undo, live, files)
-            else:
+            if not await self._complete(name, undo, live, spool, files):
                 spool.drop(name)
         bytes_max = (await limits_of(client)).event_bytes_max
         for event in spool.events():
             await live.check_event(event)
-            files.events.add_event(self._dated(event, bytes_max))
+            files.add_event(self._dated(event, bytes_max))
             seen = self._seen.streams[event.stream]
             seen.events += 1
             seen.has_labels |= bool(event.labels)
@@ -211,13 +208,16 @@ class _Extraction:
     async def _complete(
         self, name: str, undo: Undo, live: LivePartition, spool: Spool, files: Files
     ) -> bool:
-        """Add the events that the stream has now, and its deletion. Returns False to leave it out."""
+        """Add the events that the stream has now, and its timers. Returns False to leave it out."""
+        # The timers are read first, so that one that fires meanwhile is not missed.
+        pending = {timer.event.id: timer for timer in (await live.cluster.timers(name)).values()}
         head, last = await live.cluster.head(name), spool.last_event(name)
         if head is None or last is None:
             self._leave_out(name, "all events, because they were removed for good")
             return False
         async for event in live.cluster.events(name, head.first_version, head.version):
             spool.add_events([last := event])
+            pending.pop(event.id, None)
         if spool.has_undeleted_copy(name):
             self._leave_out(
                 name,
@@ -228,43 +228,22 @@ class _Extraction:
         for low, high in spool.missing(name, undo.versions.start, head.version):
             self._leave_out(name, f"versions {low}-{high}, which no readable backup holds")
         live.note_end(last, head.version)
-        await live.check_rights(name, deletes=not head.deleted_at)
-        pending = list((await live.cluster.timers(name)).values())
-        self._seen.streams[name] = ExtractedStream(
+        timers = [*pending.values(), *await _cancelled_timers(name, undo, live, pending.values())]
+        for timer in timers:  # the stream remembers that the timer with the old id has ended
+            files.add_timer(timer._replace(event=new_tuple(NewEvent, (new_event_id(), *timer.event[1:]))))
+        self._seen.streams[name] = seen = ExtractedStream(
             head.version,
             bool(head.deleted_at),
-            {timer.event.id for timer in pending},
+            set(pending),
             last_copy_key=copy_key(name, last.id),
+            has_labelled_timers=any(timer.labels for timer in timers),
         )
-        if not head.deleted_at:
-            if head.has_events:
-                files.delete.add_event(last)  # its id identifies the stream (rule 138)
-            state = DeletionState(head.version + 1, deleted_at=head.version)
-            files.delete.add_deletion(DeletionLine.of(name, state, time.time_ns() // 1000))
-            # An imported deletion spares the timers that follow it in the file.
-            files.delete.add_timers(pending)
+        await check_rights(live.cluster, name, seen)
         deleted_at = rfc3339(undo.deletion.timestamp_us)
         self.streams.append(
             f"{name}: from version {undo.versions.start}, which was deleted at {deleted_at}"
         )
         return True
-
-    async def _add_timers(self, name: str, undo: Undo, live: LivePartition, files: Files) -> None:
-        pending = await live.cluster.timers(name) if undo.timers else {}
-        if None in undo.timers.values():
-            note(f"warning: stream {name!r}: its deletion may have cancelled timers that no backup holds")
-        newest = {each.name: (each, by) for by, timers in undo.timers.items() for each in timers or ()}
-        seen = self._seen.streams[name]
-        for timer, deletion in newest.values():
-            if await live.may_be_erased(timer, deletion.first_version - 1):
-                note(f"stream {name!r}: leaving out a timer that an erasure may cover")
-            elif timer.name in pending:
-                note(f"stream {name!r}: leaving out timer {timer.name!r}, which was set again")
-            else:  # the stream remembers that the timer with the old id has ended
-                event = new_tuple(NewEvent, (new_event_id(), *timer.event[1:]))
-                files.timers.add_timers([timer._replace(event=event)])
-                seen.has_timers = True
-                seen.has_labelled_timers |= bool(timer.labels)
 
     def _dated(self, event: Event, bytes_max: int) -> Event:
         if len(event.data) + len(event.metadata) > bytes_max:
@@ -279,3 +258,21 @@ class _Extraction:
     def _leave_out(self, stream: str, what: str) -> None:
         self.is_incomplete = True
         note(f"warning: stream {stream!r}: leaving out {what}")
+
+
+async def _cancelled_timers(
+    name: str, undo: Undo, live: LivePartition, pending: Iterable[PendingTimer]
+) -> list[PendingTimer]:
+    """The timers that the stream's deletions have cancelled, and that can return."""
+    if None in undo.timers.values():
+        note(f"warning: stream {name!r}: its deletion may have cancelled timers that no backup holds")
+    newest = {each.name: (each, by) for by, timers in undo.timers.items() for each in timers or ()}
+    pending_names, found = {timer.name for timer in pending}, []
+    for timer, deletion in newest.values():
+        if await live.may_be_erased(timer, deletion.first_version - 1):
+            note(f"stream {name!r}: leaving out a timer that an erasure may cover")
+        elif timer.name in pending_names:
+            note(f"stream {name!r}: leaving out timer {timer.name!r}, which was set again")
+        else:
+            found.append(timer)
+    return found

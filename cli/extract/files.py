@@ -1,28 +1,28 @@
-"""Writes the files of `extract`, which the user imports in this order:
+"""The directory that `extract` writes and `undelete` imports:
 
-    delete.jsonl   deletes the streams that are not deleted now, so that all events return in their order
-    events.jsonl   each stream's events from before its deletion until now, for `--undelete`
-    timers.jsonl   the timers that the deletions have cancelled
+    events.jsonl      an export with each stream's events, from before its deletion until the extraction
+    timers.jsonl      the cancelled and the pending timers, one on each line; the user may remove lines
+    extraction.json   the streams' state at the extraction, and the progress of the import
 
-Each is an export, so the import detects a cut file, and resumes. The events keep their original versions
-in it, by which the import also applies an erasure that follows the extraction. A fourth file lets the
-import find other changes since then (`importer.extraction`).
+The events keep their original versions in the file, by which the import also applies an erasure that
+follows the extraction.
 """
 
 from __future__ import annotations
 
+import codecs
+import hashlib
 import os
 import shutil
-from collections import Counter
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import BinaryIO, NamedTuple
+from typing import BinaryIO, Literal
 
 import msgspec
 
+from allsource.cli.event_text.records import Place, Record
 from allsource.cli.transfer.export_format.lines import (
-    DeletionLine,
     Header,
     SectionEnd,
     TimerLine,
@@ -30,67 +30,120 @@ from allsource.cli.transfer.export_format.lines import (
     new_export_id,
     other_bytes,
 )
-from allsource.cli.transfer.importer.extraction import FILE_NAME, Extraction
+from allsource.cli.transfer.stream_state.timers import timer_in
 from allsource.client import Event, InvalidRequest, PendingTimer, StoredBatch
 from allsource.node.http import rawjson
-from allsource.storage.files.durable import fsync, fsync_directory
+from allsource.storage.files.durable import fsync, fsync_directory, write_durably
 from allsource.storage.model.times import rfc3339
 
+EVENTS, TIMERS, _EXTRACTION = "events.jsonl", "timers.jsonl", "extraction.json"
 TIME_KEY = "original_timestamp"
 _SECTION_BYTES = 4 << 20
 _EVENT_OVERHEAD_BYTES = 300
 
 
-class ExportFile:
-    """Writes an export in sections of a bounded size."""
+class ExtractedStream(msgspec.Struct):
+    """A stream at its extraction."""
 
-    def __init__(self, file: BinaryIO, header: Header) -> None:
-        self.counts: Counter[str] = Counter()
-        self._file = file
-        self._events: list[Event] = []
-        self._deletions: list[DeletionLine] = []
-        self._timers: list[PendingTimer] = []
+    version: int
+    """After the first step of `undelete`, the version at which the stream is deleted."""
+    was_deleted: bool
+    pending_timers: set[bytes]
+    """Their event ids."""
+    events: int = 0
+    first_copy_key: bytes = b""
+    last_copy_key: bytes = b""
+    has_labels: bool = False
+    """Whether one of the extracted events has labels."""
+    has_labelled_timers: bool = False
+
+    @property
+    def has_content(self) -> bool:
+        """Whether `undelete` must delete the stream first."""
+        return not self.was_deleted or bool(self.pending_timers)
+
+
+class Extraction(msgspec.Struct):
+    """The content of extraction.json."""
+
+    identity: tuple[str, str]
+    """The cluster's id and founding id."""
+    label_erasure_us: int = 0
+    """The time of its last erasure by label."""
+    is_unverified: bool = False
+    """Whether the user has accepted events that an erasure may cover."""
+    read_until: dict[int, int] = {}
+    """By partition, the version of its deletion stream."""
+    streams: dict[str, ExtractedStream] = {}
+    timers: int = 0
+    events_sha256: str = ""
+
+    next_step: Literal["delete", "events", "timers", "none"] = "delete"
+    left_out: dict[str, str] = {}
+    """The reason for each stream that `undelete` has removed from `streams`."""
+    out_of_order: set[str] = set()
+
+    @classmethod
+    def load(cls, directory: Path) -> Extraction:
+        """Raises `InvalidRequest` unless this file and the events are intact."""
+        try:
+            extraction = msgspec.json.decode((directory / _EXTRACTION).read_bytes(), type=cls)
+            digest = _sha256(directory / EVENTS)
+        except (FileNotFoundError, ValueError) as error:
+            raise InvalidRequest(f"{directory} is not the complete output of `extract`: {error}") from None
+        if digest != extraction.events_sha256:
+            raise InvalidRequest(f"{directory / EVENTS} was edited or damaged after the extraction")
+        return extraction
+
+    def save(self, directory: Path) -> None:
+        """Replace the file atomically."""
+        draft = directory / f"{_EXTRACTION}.new"
+        write_durably(draft, msgspec.json.encode(self))
+        draft.replace(directory / _EXTRACTION)
+        fsync_directory(directory)
+
+    def leave_out(self, stream: str, reason: str) -> None:
+        del self.streams[stream]
+        self.left_out[stream] = reason
+
+
+def _sha256(file: Path) -> str:
+    with file.open("rb") as opened:
+        return hashlib.file_digest(opened, "sha256").hexdigest()
+
+
+class Files:
+    """Writes the events in sections of a bounded size, and the timers."""
+
+    def __init__(self, events_file: BinaryIO, timers_file: BinaryIO) -> None:
+        self.event_count = self.timer_count = 0
+        self._events_file, self._timers_file = events_file, timers_file
+        self._section: list[Event] = []
         self._size = 0
-        file.write(other_bytes(header))
 
     def add_event(self, event: Event) -> None:
-        self._events.append(event)
+        self.event_count += 1
+        self._section.append(event)
         self._size += len(event.data) + len(event.metadata) + _EVENT_OVERHEAD_BYTES
         if self._size >= _SECTION_BYTES:
-            self._write_events()
-            self._file.write(other_bytes(SectionEnd.at("", self.counts["events"], continues=True)))
+            self._write_section(SectionEnd.at("", self.event_count, continues=True))
 
-    def add_deletion(self, line: DeletionLine) -> None:
-        self._deletions.append(line)
+    def add_timer(self, timer: PendingTimer) -> None:
+        self.timer_count += 1
+        self._timers_file.write(other_bytes(TimerLine.of(timer)))
 
-    def add_timers(self, timers: Sequence[PendingTimer]) -> None:
-        self._timers += timers
-
-    def _write_events(self) -> None:
-        if self._events:
-            self._file.write(lines_of(StoredBatch.of_events(self._events)))
-        self.counts["events"] += len(self._events)
-        self._events, self._size = [], 0
+    def _write_section(self, end: SectionEnd) -> None:
+        if self._section:
+            self._events_file.write(lines_of(StoredBatch.of_events(self._section)))
+        self._events_file.write(other_bytes(end))
+        self._section, self._size = [], 0
 
     def finish(self) -> None:
-        """Write the last section (rule 133). The file may become the only copy of its events."""
-        self._write_events()
-        self._file.writelines(map(other_bytes, self._deletions))
-        self._file.writelines(other_bytes(TimerLine.of(timer)) for timer in self._timers)
-        deletions, timers = len(self._deletions), len(self._timers)
-        self.counts.update(deletions=deletions, timers=timers)
-        end = SectionEnd(cursor="", count=self.counts["events"], deletions=deletions, timers=timers)
-        self._file.write(other_bytes(end))
-        self._file.flush()
-        fsync(self._file.fileno())
-
-
-class Files(NamedTuple):
-    """The files, in the order in which they are completed."""
-
-    events: ExportFile
-    timers: ExportFile
-    delete: ExportFile
+        """Write the last section (rule 133). The files may become the only copy of their content."""
+        self._write_section(SectionEnd(cursor="", count=self.event_count, deletions=0, timers=0))
+        for file in (self._events_file, self._timers_file):
+            file.flush()
+            fsync(file.fileno())
 
 
 @contextmanager
@@ -98,33 +151,38 @@ def new_files(directory: Path, extraction: Extraction, partitions: int) -> Itera
     """Create the directory with its files, and remove it if the block fails. The block completes
     `extraction`."""
     cluster_id, founding_id = extraction.identity
-
-    def create(name: str) -> ExportFile:
-        # An import sets no timers from its own cluster's export.
-        export = new_export_id("" if name == "timers" else founding_id)
-        header = Header(
-            export=export, cluster_id=cluster_id, partitions=partitions, events={}, whole_streams=True
-        )
-        return ExportFile(stack.enter_context((directory / f"{name}.jsonl").open("xb")), header)
-
+    export = new_export_id(founding_id)
+    header = Header(
+        export=export, cluster_id=cluster_id, partitions=partitions, events={}, whole_streams=True
+    )
     if os.path.lexists(directory):
-        raise InvalidRequest(f"{directory} exists. Finish importing its files, or name a new directory")
+        raise InvalidRequest(f"{directory} exists. Finish its `undelete`, or name a new directory")
     directory.mkdir(mode=0o700, parents=True)
     try:
-        with ExitStack() as stack:
-            files = Files(*map(create, Files._fields))
+        with (directory / EVENTS).open("xb") as events, (directory / TIMERS).open("xb") as timers:
+            events.write(other_bytes(header))
+            files = Files(events, timers)
             yield files
-            with (directory / FILE_NAME).open("xb") as description:
-                description.write(msgspec.json.encode(extraction))
-                description.flush()
-                fsync(description.fileno())
-            for file in files:
-                file.finish()
-        fsync_directory(directory)
+            files.finish()
+        extraction.timers, extraction.events_sha256 = files.timer_count, _sha256(directory / EVENTS)
+        extraction.save(directory)
         fsync_directory(directory.parent)
     except BaseException:
         shutil.rmtree(directory, ignore_errors=True)
         raise
+
+
+def read_timers(directory: Path) -> list[tuple[PendingTimer, Record]]:
+    """The timers with their lines, which an editor may have saved. Raises `InvalidRequest`."""
+    lines, timers = (directory / TIMERS).read_bytes().removeprefix(codecs.BOM_UTF8).split(b"\n"), []
+    for number, line in enumerate(map(bytes.strip, lines), 1):
+        if line:
+            record = Record(line, Place(number))
+            try:
+                timers.append((timer_in(record), record))
+            except InvalidRequest as error:
+                raise InvalidRequest(f"{directory / TIMERS}, {record.place}: {error.message}") from None
+    return timers
 
 
 def with_original_time(event: Event, bytes_max: int) -> Event | None:

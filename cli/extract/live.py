@@ -8,6 +8,7 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from allsource.cli.event_text.records import Place, Record
+from allsource.cli.extract.files import ExtractedStream
 from allsource.cli.transfer.destination import Destination, StreamMismatch
 from allsource.cli.transfer.export_format.lines import Stored, lines_of
 from allsource.cli.transfer.importer.known_deletions import KnownDeletions
@@ -22,6 +23,7 @@ from allsource.client import (
     NewEvent,
     PendingTimer,
     StoredBatch,
+    StreamDeleted,
     WrongExpectedVersion,
 )
 from allsource.storage.model.arguments import NUMBER_MAX
@@ -73,18 +75,9 @@ class LivePartition:
         except StreamMismatch:
             raise InvalidRequest(
                 f"an erasure, such as one by label, may cover version {event.version} of stream"
-                f" {event.stream!r}. To bring back all such events, pass --undelete-unverified to this"
-                " command and to the import of the events, and then repeat the erasure"
+                f" {event.stream!r}. To bring back all such events, pass --undelete-unverified, and repeat"
+                " the erasure after `undelete`"
             ) from None
-
-    async def check_rights(self, stream: str, *, deletes: bool) -> None:
-        """Raise `AccessDenied` unless the user may import into the stream, and with `deletes` delete it."""
-        client, probe, marks = self.cluster.client, NewEvent.json("Probe", 0), [Mark("import:probe", 1, 0)]
-        with suppress(WrongExpectedVersion):
-            await self.cluster.retrying(client.append, stream, probe, NEVER_MET, marks=marks)
-        if deletes:
-            with suppress(WrongExpectedVersion):
-                await self.cluster.retrying(client.delete, stream, expected_version=NEVER_MET)
 
     async def may_be_erased(self, timer: PendingTimer, last_deleted: int) -> bool:
         """Whether an erasure would have removed this timer, had a deletion not cancelled it first."""
@@ -93,3 +86,13 @@ class LivePartition:
         if self._unverified or not timer.labels:
             return False
         return last_deleted <= await self._erasures.missed_by_label(timer.stream)
+
+
+async def check_rights(cluster: Destination, name: str, stream: ExtractedStream) -> None:
+    """Raise `AccessDenied` unless the user may import into the stream, and delete what it holds."""
+    client, probe, marks = cluster.client, NewEvent.json("Probe", 0), [Mark("import:probe", 1, 0)]
+    with suppress(WrongExpectedVersion, StreamDeleted):
+        await cluster.retrying(client.append, name, probe, NEVER_MET, marks=marks)
+    if stream.has_content:
+        with suppress(WrongExpectedVersion, StreamDeleted):
+            await cluster.retrying(client.delete, name, expected_version=NEVER_MET)

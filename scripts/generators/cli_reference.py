@@ -43,6 +43,7 @@ GUIDES = {
     "backup prune": "../operating/backup-and-restore.md#remove-old-backups-and-erased-data",
     "checkpoint create": "../operating/backup-and-restore.md#checkpoints",
     "restore": "../operating/backup-and-restore.md#restore",
+    "undelete": "../operating/backup-and-restore.md#bring-deleted-streams-back",
     "extract": "../operating/backup-and-restore.md#bring-deleted-streams-back",
     "unsafe-recover": "../operating/troubleshooting.md#a-majority-is-lost",
 }

@@ -241,6 +241,7 @@ ARGUMENTS = {
     "move": "postgresql://ada:hunter2@/production?host=/nonexistent",
     "restore": ".",
     "truncate": "s --before 1",
+    "undelete": ".",
     "unsafe-recover": "--id n1",
     **{path: "--running" for path in COMMANDS if path.startswith("drill")},
 }

@@ -37,15 +37,12 @@ async def undo_prefix(world: World, prefix: str, is_written_again: bool) -> None
     await world.client.erase(lost[-1].stream, [lost[-1].version])
     lost[-1].erased = True
 
-    undo, flag = world.directory / "undo", "--undelete"
+    undo = world.directory / "undo"
     extract = "extract", world.cluster.backups, "--out", undo, "--prefix", prefix, "--since", since
     if "an erasure" in (await world.run(*extract, may_fail=True)).text:
-        flag = "--undelete-unverified"
         shutil.rmtree(undo, ignore_errors=True)
-        await world.run(*extract, flag)
-    await world.run("import", undo / "delete.jsonl")
-    await world.run("import", undo / "events.jsonl", flag)
-    await world.run("import", undo / "timers.jsonl")
+        await world.run(*extract, "--undelete-unverified")
+    await world.run("undelete", undo)
     shutil.rmtree(undo)
 
     await _note_copies(world, lost + model.live(prefix))

@@ -13,7 +13,6 @@ The run
 Before the first write
     first_pass       reads a file or a pipe for the checks
     checking         checks the whole input
-    extraction       finds what has changed since `extract` wrote the input
     checked_rows     keeps the parsed rows for storing
     stored_rows      compares their ids with those in their streams
     piped            holds the beginning of a pipe for that

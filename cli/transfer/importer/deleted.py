@@ -101,9 +101,8 @@ class DeletedEvents:
         """Gives the verdicts. The import sets it before the first event."""
         self.imported_lines = 0
         """The last line that an earlier import has stored. The import raises it while it resumes."""
-        self.copied_below: dict[str, int] = {}
-        """By stream, the input's version below which an undo has stored copies that were truncated since.
-        They count as present, because new copies would follow newer events."""
+        self.skipped_below: dict[str, int] = {}
+        """For streams with deletions, the input's version below which events count as present."""
         self.incomplete: set[str] = set()
         """The streams with skipped events whose absence the user does not expect."""
         self.checked_heads: dict[str, int] = {}
@@ -201,9 +200,9 @@ class DeletedEvents:
             content.has_original(each, may_be_reused=self.by_version and each.version < state.first_version)
             for each in events
         ]
-        copied_below = self.copied_below.get(stream, 0)
+        skipped_below = self.skipped_below.get(stream, 0)
         are_present = [
-            are_original[at] or each.version < copied_below or content.has_copy(each)
+            are_original[at] or each.version < skipped_below or content.has_copy(each)
             for at, each in enumerate(events)
         ]
         has_copies = are_present != are_original

@@ -23,7 +23,6 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from io import BufferedReader
 from itertools import chain
-from pathlib import Path
 from typing import Any
 
 from allsource.cli.event_text.event_fields import fields_of
@@ -42,7 +41,6 @@ from allsource.cli.transfer.importer.causes import CausalOrder
 from allsource.cli.transfer.importer.checked_rows import CheckedRows
 from allsource.cli.transfer.importer.checking import OUT_OF_ORDER, TimeDecreases, advice
 from allsource.cli.transfer.importer.export_mark import ExportMark, Section
-from allsource.cli.transfer.importer.extraction import checking_extraction
 from allsource.cli.transfer.importer.first_pass import FirstPass
 from allsource.cli.transfer.importer.input_part import InputPart
 from allsource.cli.transfer.importer.line_parser import LineParser
@@ -77,10 +75,16 @@ _EVENTS_ONLY = (
 
 
 class Import:
-    """One run of `import`. `flags` are the fields of `Options`."""
+    """One run of `import`. `flags` are the fields of `Options`, and `DeletedEvents` explains
+    `skipped_below`."""
 
     def __init__(
-        self, *, assumptions: Assumptions = NO_ASSUMPTIONS, reading: Reading | None = None, **flags: Any
+        self,
+        *,
+        assumptions: Assumptions = NO_ASSUMPTIONS,
+        reading: Reading | None = None,
+        skipped_below: dict[str, int] | None = None,
+        **flags: Any,
     ) -> None:
         self._options = options = Options(**flags)
         self._reading = reading or Reading()
@@ -99,7 +103,7 @@ class Import:
         self._sorted = SortedInput(self._reader, partial=options.partial) if options.sort else None
         self._part: InputPart | None = None
         self._storings: list[Storing] = []
-        self._copied_below: dict[str, int] = {}
+        self._skipped_below = skipped_below or {}
         self.report = ImportReport(self._storings, self._reader, options, new_events=assumptions.new_events)
         self._parser = LineParser(options, self._reader, self._precautions, self.report)
         self.progress = ProgressLine("imported")
@@ -122,9 +126,8 @@ class Import:
         if self._part is not None:
             self._part.close()
 
-    async def run(self, target: Target, file: BufferedReader, path: Path | None = None) -> None:
-        unedited = None if self._options.partial else path
-        async with target.connect() as client, checking_extraction(client, unedited) as self._copied_below:
+    async def run(self, target: Target, file: BufferedReader) -> None:
+        async with target.connect() as client:
             try:
                 await self._import(client, file)
             except RecordTooLarge as error:
@@ -360,7 +363,7 @@ class Import:
             on_progress=self._show_stored,
         )
         storing.unindexed |= self._first_pass.unindexed  # the lines whose ids occur twice
-        storing.deleted.copied_below = self._copied_below
+        storing.deleted.skipped_below = self._skipped_below
         self._storings.append(storing)
         if is_export:
             storing.expect_given_ids()

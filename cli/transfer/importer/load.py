@@ -164,7 +164,7 @@ def load(
     )
     try:
         with _opened(file) as opened:
-            run_loop(command.run(target, opened, file))
+            run_loop(command.run(target, opened))
     except InvalidRequest as error:  # caused by the file or the cluster, not by the arguments
         so_far = f" (so far: {command.report.summary()})" if command.has_begun else ""
         raise click.ClickException(error.message + so_far) from None

@@ -1,4 +1,4 @@
-"""`allsource extract`, and the manual's recipe that brings deleted streams back."""
+"""`allsource extract` and `undelete`, and the manual's recipe that brings deleted streams back."""
 
 from __future__ import annotations
 
@@ -19,6 +19,8 @@ from allsource import Timer
 from allsource.cli.app import run
 from allsource.cli.backup.archive import Archive
 from allsource.cli.extract.files import with_original_time
+from allsource.cli.extract.undelete import _Steps
+from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.importer.storing import Storing
 from allsource.client import BINARY, Event, InvalidRequest, NewEvent
 from allsource.config.load import load_settings
@@ -34,6 +36,8 @@ from tests.support.s3 import FakeS3, use_endpoint
 from tests.support.trading import PARTITIONS, running
 
 pytestmark = pytest.mark.long
+
+_ALL = "--prefix order- --since 2020-01-01T00:00:00Z"
 
 
 class Shop(Site):
@@ -63,9 +67,19 @@ class Shop(Site):
         shutil.rmtree("undo", ignore_errors=True)
         return await self.type(f"extract dest --out undo {options}", status)
 
-    async def load(self):
-        for line in self.recipe()[2:]:
-            await self.type(line)
+    async def load(self, options="", status=0):
+        return await self.type(f"undelete undo {options}", status)
+
+    async def interrupt_after(self, step):
+        """Stop `undelete` after a step, and before it records that."""
+        act = getattr(_Steps, step)
+
+        async def interrupted(*arguments):
+            await act(*arguments)
+            raise InvalidRequest("interrupted")
+
+        with patch.object(_Steps, step, interrupted):
+            assert "interrupted" in await self.load(status=1)
 
     async def undo(self, options="--stream order-1", status=0):
         await self.backup()
@@ -85,6 +99,10 @@ class Shop(Site):
     async def expire(self, before):
         await self.submit(deletion_request(expiry("order-1", before), new_event_id(), PARTITIONS))
 
+    def edit(self, name, change):
+        file = Path(f"undo/{name}.jsonl")
+        file.write_bytes(b"\n".join(change(file.read_bytes().splitlines())))
+
     def extracted(self):
         return b"".join(path.read_bytes() for path in Path("undo").glob("*"))
 
@@ -98,7 +116,7 @@ async def shop(tmp_path, capsys, monkeypatch, request):
     monkeypatch.chdir(tmp_path)
     if hasattr(request, "param"):
         shop.add_users(request.param)
-    for module in ("backup.command", "extract.command", "transfer.importer.load"):
+    for module in ("backup.command", "extract.command", "extract.undelete"):
         monkeypatch.setattr(f"allsource.cli.{module}.run_loop", asyncio.run)  # a thread has no signals
     async with running(load_settings(shop.old)) as shop.nodes, shop.nodes.client() as shop.client:
         await shop.fill(1, "other")
@@ -171,7 +189,7 @@ async def test_no_erased_event_returns_whenever_it_was_erased(shop):
     await shop.client.erase("order-1", [4])
     await shop.extract()
     assert b"secret" not in shop.extracted()
-    await shop.type("import undo/delete.jsonl")
+    await shop.interrupt_after("delete_streams")
     await shop.client.erase("order-1", [5])
     await shop.load()
     assert await shop.values() == [*[None] * 5, "kept", "newer"]
@@ -184,12 +202,27 @@ async def test_no_erased_timer_returns(shop, by_label):
     await shop.backup()
     await shop.extract()
     await (shop.client.erase_by_label(["customer:7"]) if by_label else shop.client.erase("order-1"))
-    assert "may cover timers" in await shop.type("import undo/timers.jsonl", status=1)
+    assert "extract it again" in await shop.load(status=1)
     assert not await shop.client.timers("order-1")
-    shutil.move("undo", "earlier")
     assert "a timer" in await shop.extract()
     assert b"secret" not in shop.extracted()
-    assert "1 timer set" in await shop.type("import earlier/timers.jsonl --partial")  # as the refusal says
+
+
+async def test_an_erasure_during_the_import_withholds_only_the_timers_that_it_may_cover(shop):
+    for number, labels in enumerate([("customer:7",), ("customer:8",), ()]):
+        await shop.add(1, stream=f"order-{number}", timers=[timer("payment", labels=labels)])
+        await shop.client.delete(f"order-{number}")
+    await shop.backup()
+    await shop.extract(_ALL)
+    await shop.interrupt_after("import_events")
+    await shop.client.erase_by_label(["customer:7"])
+    assert "timers of 2 streams were not set" in await shop.load(status=1)
+    assert [each.stream async for each in shop.client.scan_timers()] == ["order-2"]
+    shop.edit(
+        "timers", lambda lines: [b"\xef\xbb\xbf", *(e + b"\r" for e in lines if b"customer:7" not in e)]
+    )
+    assert "lacks 1 extracted timer" in await shop.load("--undelete-unverified")
+    assert {each.stream async for each in shop.client.scan_timers()} == {"order-1", "order-2"}
 
 
 @pytest.mark.parametrize("by_label", [False, True])
@@ -202,9 +235,7 @@ async def test_a_refusal_of_the_import_comes_before_any_deletion(shop, by_label)
     assert "--undelete-unverified" in await shop.extract(status=1)
     assert not shop.extracted()
     await shop.extract("--stream order-1 --undelete-unverified")
-    await shop.type("import undo/delete.jsonl")
-    await shop.type("import undo/events.jsonl --undelete", status=1)
-    await shop.type("import undo/events.jsonl --undelete-unverified")
+    await shop.load()
     assert await shop.values() == [1, 2 if by_label else None, 3]
 
 
@@ -247,7 +278,7 @@ async def test_what_cannot_come_back_is_named(shop):
     await shop.client.delete("order-2", forever=True)
     await shop.add(4)
     shop.scavenge()
-    said = await shop.undo("--prefix order- --since 2020-01-01T00:00:00Z", status=1)
+    said = await shop.undo(_ALL, status=1)
     assert "versions 2-3" in said
     assert "'order-2'" in said
     assert await shop.values() == [1, 4]
@@ -277,43 +308,130 @@ async def test_only_the_needed_partition_is_read_and_another_chain_replaces_a_da
     (shop.dest / damaged.name).write_bytes(b"damaged")
     read, entries = [], Archive.entries
     monkeypatch.setattr(Archive, "entries", lambda self, one: read.append(one.name) or entries(self, one))
-    assert damaged.name in await shop.extract("--prefix order- --since 2020-01-01T00:00:00Z")
+    assert damaged.name in await shop.extract(_ALL)
     assert {int(name.split("-")[2]) for name in read} == {partition}
     await shop.type("extract dest --out undo --stream order-1", status=1)  # it keeps existing files
     await shop.load()
     assert await shop.values() == [1]
 
 
-async def test_a_change_since_the_extraction_is_refused_before_any_deletion(shop):
-    await shop.add(1, 2, labels=["customer:7"])
+async def test_only_the_streams_that_have_changed_since_the_extraction_are_left_out(shop):
+    client = shop.client
+    changes = {
+        "order-appended": lambda name: shop.add(3, stream=name),
+        "order-timed": lambda name: shop.add(stream=name, timers=[timer("newer")]),
+        "order-cancelled": lambda name: shop.add(stream=name, cancel_timers=["payment"]),
+        "order-labelled": lambda name: client.erase_by_label(["customer:8"]),
+        "order-erased": lambda name: client.erase(name, [2]),
+        "order-closed": lambda name: client.delete(name, forever=True),
+    }
+    for name in ("order-1", *changes):
+        labels = ["customer:7"] * (name == "order-labelled")
+        await shop.add(1, 2, stream=name, labels=labels, timers=[timer("payment")])
+        await client.truncate(name, before=2)
+    await shop.backup()
+    await shop.extract(_ALL)
+    for name, change in changes.items():
+        await change(name)
+
+    async def changed():
+        timers = [each async for each in client.scan_timers() if each.stream in changes]
+        return timers, [one for one in await events_of(client) if one[2] in changes]
+
+    before, said = await changed(), await shop.load(status=1)
+    assert all(f"{name!r}: left as it is" in said for name in changes)
+    assert await changed() == before
+    assert await shop.values() == [1, 2]
+
+    await shop.undo(f"{_ALL} --undelete-unverified", status=1)  # it names `order-1` and `order-closed`
+    assert await shop.values("order-appended") == [1, 2, 3]
+    assert await shop.values("order-erased") == [1, None]
+    assert await shop.values() == [1, 2]
+
+
+async def test_a_second_extraction_of_a_stream_adds_nothing(shop):
+    await shop.add(1, 2, timers=[timer("payment")])
     await shop.client.truncate("order-1", before=2)
     await shop.backup()
-    for change, option in (
-        (lambda: shop.add(3), ""),
-        (lambda: shop.add(timers=[timer("newer")]), ""),
-        (lambda: shop.client.erase_by_label(["customer:8"]), ""),
-        (lambda: shop.client.erase("order-1", [2]), "--undelete-unverified"),
-    ):
-        await shop.extract(f"--stream order-1 {option}")
-        await change()
-        for line in shop.recipe()[2:4]:
-            assert "a new `extract`" in await shop.type(line, status=1)
-        assert [event.version for event in await shop.events()] == [2, 3]
-    assert len(await shop.client.timers("order-1")) == 1
+    await shop.type("extract dest --out second --stream order-1")
+    await shop.undo()
+    await shop.add(cancel_timers=["payment"])
+    assert "another import" in await shop.type("undelete second", status=1)
+    assert (await shop.values(), await shop.client.timers("order-1")) == ([1, 2], [])
 
 
-async def test_an_event_that_is_appended_between_the_imports_stays_and_is_reported(shop):
+@pytest.mark.parametrize("is_deleted", [False, True])
+async def test_timers_that_keep_firing_follow_the_old_events_once(shop, monkeypatch, is_deleted):
+    """They become due after the extraction, just before the deletion, and during the import."""
     await shop.add(1, 2)
+    await (shop.client.delete("order-1") if is_deleted else shop.client.truncate("order-1", before=2))
+    await shop.add(timers=[Timer(str(n), timedelta(days=n), NewEvent.json("Due", n)) for n in (5, 4, 3, 9)])
+    await shop.backup()
+    await shop.extract()
+    now_ns, remove, import_events = time.time_ns, Destination.remove, _Steps.import_events
+
+    async def pass_days(days):
+        monkeypatch.setattr(time, "time_ns", lambda: now_ns() + days * 86_400 * 10**9)
+        while any(int(each.name) <= days for each in await shop.client.timers("order-1")):  # noqa: ASYNC110
+            await asyncio.sleep(0.02)
+
+    def after_days(days, act):
+        async def later(*arguments):
+            await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(pass_days(days), loop))
+            await act(*arguments)
+
+        loop = asyncio.get_running_loop()
+        return later
+
+    await pass_days(3)
+    monkeypatch.setattr(Destination, "remove", after_days(4, remove))
+    monkeypatch.setattr(_Steps, "import_events", after_days(5, import_events))
+    await shop.load()
+    await pass_days(5)
+    assert await shop.values() == [1, 2, 3, 4, 5]
+    assert [each.name for each in await shop.client.timers("order-1")] == ["9"]
+
+
+@pytest.mark.parametrize("step", ["delete_streams", "import_events", "set_timers"])
+async def test_an_interrupted_import_can_be_repeated(shop, step):
+    names = "order-1", "order-2"
+    for name in names:
+        await shop.add(1, stream=name, timers=[timer("cancelled")])
+        await shop.client.delete(name)
+        await shop.add(stream=name, timers=[timer("pending")])
+    await shop.add(2)
+    await shop.backup()
+    await shop.extract(_ALL)
+    await shop.interrupt_after(step)
+    assert len([each async for each in shop.client.scan_timers()]) == (4 if step == "set_timers" else 0)
+    await shop.load()
+    assert [await shop.values(name) for name in names] == [[1, 2], [1]]
+    assert len([each async for each in shop.client.scan_timers()]) == 4
+
+
+async def test_faulty_files_are_refused_before_any_deletion(shop):
+    await shop.add(1, 2, timers=[timer("payment")])
     await shop.client.truncate("order-1", before=2)
     await shop.backup()
     await shop.extract()
-    delete, events, _ = shop.recipe()[2:]
-    assert "delete.jsonl first" in await shop.type(events, status=1)
-    await shop.type(delete)
-    await shop.add(3)
-    await shop.type(delete)
-    assert "'order-1': events that were appended" in await shop.type(events, status=1)
+    shop.edit("timers", lambda lines: [lines[0][:-9]])
+    assert "timers.jsonl, line 1" in await shop.load(status=1)
+    shop.edit("events", lambda lines: lines[:-2])
+    assert "edited or damaged" in await shop.load(status=1)
+    assert "output of `extract`" in await shop.type("undelete dest", status=1)
+    assert await shop.values() == [2]
+
+
+async def test_an_event_that_is_appended_during_the_import_stays_and_is_reported(shop):
+    await shop.add(1, 2, timers=[timer("payment", 1)])
+    await shop.client.truncate("order-1", before=2)
+    await shop.backup()
+    await shop.extract()
+    await shop.interrupt_after("delete_streams")
+    await shop.add(3, timers=[timer("payment", 2)])
+    assert "'order-1': events that were appended" in await shop.load(status=1)
     assert await shop.values() == [3, 1, 2]
+    assert [each.event.data for each in await shop.client.timers("order-1")] == [b"2"]
 
 
 async def test_the_timers_of_every_undone_deletion_return(shop):
@@ -363,7 +481,12 @@ async def test_missing_rights_are_refused_before_any_file_is_left(shop, monkeypa
         assert "access_denied" in await shop.extract(f"--stream {stream}", status=1), user
         assert not shop.extracted()
     monkeypatch.setenv("ALLSOURCE_SECRET", shop.tokens["all"])
-    await shop.extract("--prefix order- --since 2020-01-01T00:00:00Z")
+    await shop.extract(_ALL)
+    for user in _ROLES.keys() - {"all"}:
+        monkeypatch.setenv("ALLSOURCE_SECRET", shop.tokens[user])
+        assert "access_denied" in await shop.load(status=1), user
+        assert await shop.values("order-2") == [2]
+    monkeypatch.setenv("ALLSOURCE_SECRET", shop.tokens["all"])
     await shop.load()
     assert (await shop.values(), await shop.values("order-2")) == ([1], [1, 2])
 
@@ -418,8 +541,7 @@ async def test_an_interrupted_undo_finishes_after_retention_has_removed_its_firs
         await shop.add(1, 2, 3, 4, stream=stream)
         await shop.client.truncate(stream, before=4)
     await shop.backup()
-    await shop.extract("--prefix order- --since 2020-01-01T00:00:00Z")
-    await shop.type("import undo/delete.jsonl")
+    await shop.extract(_ALL)
     store = Storing.store
 
     async def interrupted(self, items):
@@ -427,7 +549,7 @@ async def test_an_interrupted_undo_finishes_after_retention_has_removed_its_firs
         raise InvalidRequest("interrupted")
 
     with patch.object(Storing, "store", interrupted):
-        await shop.type("import undo/events.jsonl --undelete --unordered", status=1)
+        await shop.load(status=1)
     assert await shop.values() == [1, 2, 3]
     await shop.expire(before=7)
     for _ in range(2):

@@ -451,6 +451,7 @@ COMMANDS = [
     Command(
         "extract DEST --out NEW --stream order-1", frozenset({"importer", "order-deleter"}), error="invalid"
     ),
+    Command("undelete .", EVERYBODY, error="invalid"),  # it reads its files first; see the same module
     Command("retention list", DELETE_ORDERS | OPS),
     Command("retention set order- --max-age 1d --dry-run", DELETE_ORDERS),
     Command("retention set order --max-age 1d --dry-run", DELETE_ALL),
