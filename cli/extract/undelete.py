@@ -34,7 +34,7 @@ from allsource.storage.model.deletion.deletions import deletion
 from allsource.storage.model.printable import pluralize
 
 _CHANGED = (
-    "a write or an erasure has followed `extract`. Stop its writers, take a backup, and extract it again"
+    "an append or an erasure followed `extract`. Stop its writers, take a backup, and extract it again"
 )
 _OUT_OF_ORDER = (
     "events that were appended during the import precede older ones. Read it, and append corrections if the"
@@ -77,17 +77,11 @@ async def _run(target: Target, directory: Path, extraction: Extraction, unverifi
             raise InvalidRequest(f"{directory} is from another cluster, or from before a restore")
         steps = _Steps(Destination(client, len(view["partitions"])), extraction, unverified)
         extraction.save(directory)  # a read-only directory must fail before the first deletion
-        if extraction.next_step == "delete":
-            await steps.delete_streams()
-            extraction.next_step = "events"
-            extraction.save(directory)
-        if extraction.next_step == "events":
-            await steps.import_events(target, directory / EVENTS)
-            extraction.next_step = "timers"
-            extraction.save(directory)
-        await steps.set_timers(timers)
-        extraction.next_step = "none"
-        extraction.save(directory)
+        try:
+            await steps.run(target, directory, timers)
+        except BaseException:
+            note(f"allsource: the import is incomplete. Keep {directory}, and repeat this command")
+            raise
 
 
 class _Steps:
@@ -96,6 +90,21 @@ class _Steps:
     def __init__(self, cluster: Destination, extraction: Extraction, unverified: bool) -> None:
         self._cluster, self._extraction, self._unverified = cluster, extraction, unverified
         self._changes = Changes(cluster, extraction)
+
+    async def run(self, target: Target, directory: Path, timers: list[tuple[PendingTimer, Record]]) -> None:
+        """Take the steps that remain."""
+        extraction = self._extraction
+        if extraction.next_step == "delete":
+            await self.delete_streams()
+            extraction.next_step = "events"
+            extraction.save(directory)
+        if extraction.next_step == "events":
+            await self.import_events(target, directory / EVENTS)
+            extraction.next_step = "timers"
+            extraction.save(directory)
+        await self.set_timers(timers)
+        extraction.next_step = "none"
+        extraction.save(directory)
 
     async def delete_streams(self) -> None:
         """Delete each stream whose content the files have, and leave the others out."""

@@ -79,7 +79,7 @@ class Shop(Site):
             raise InvalidRequest("interrupted")
 
         with patch.object(_Steps, step, interrupted):
-            assert "interrupted" in await self.load(status=1)
+            assert "Keep undo, and repeat" in await self.load(status=1)
 
     async def undo(self, options="--stream order-1", status=0):
         await self.backup()
