@@ -25,10 +25,15 @@ def check_clear(clear: object, driver: Driver, *, in_threads: bool) -> None:
 class DeclaredClear:
     """A table's `rebuild` gets it in place of the function. An overriding method can still call it."""
 
-    def __init__(self, clear: Callable[[Any], Any]) -> None:
-        self._clear = clear
+    def __init__(self, clear: Callable[[Any], Any], *, is_awaited: bool) -> None:
+        self._clear, self._is_awaited = clear, is_awaited
 
     def __call__(self, connection: Any) -> Any:
+        if is_async(self._clear) and not self._is_awaited:  # the rows would stay, and be applied again
+            raise InvalidRequest(
+                "clear must be a plain function, because the table's own `rebuild` calls it, not"
+                f" {describe_value(self._clear)}"
+            )
         return self._clear(connection)
 
     async def transact(self, driver: Driver, statements: Sequence[Statement]) -> None:

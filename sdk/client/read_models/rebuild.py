@@ -88,12 +88,12 @@ def table_and_clear(options: Options, clear: object) -> tuple[RebuildableTable, 
     table = options.table
     if not _can_rebuild(table):
         raise cannot_rebuild(options.group)
-    if options.clear is not None and clear in (None, options.clear):
-        return table, DeclaredClear(options.clear)
-    if clear is None:
-        raise InvalidRequest(f"group {options.group!r} declares no `clear`, so pass one to `rebuild`")
     rows = rows_of(table) if isinstance(table, SqlTable) else None
     is_awaited = rows is not None and rows.driver.is_awaited
+    if options.clear is not None and clear in (None, options.clear):
+        return table, DeclaredClear(options.clear, is_awaited=is_awaited)
+    if clear is None:
+        raise InvalidRequest(f"group {options.group!r} declares no `clear`, so pass one to `rebuild`")
     is_known = rows is not None or isinstance(table, OwnTable)  # another class decides how it calls `clear`
     if not callable(clear) or (is_known and is_async(clear) != is_awaited):
         kind = "an `async def`" if is_awaited else "a plain function"

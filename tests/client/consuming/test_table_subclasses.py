@@ -83,6 +83,32 @@ async def test_a_subclass_handles_the_events_after_a_parked_one(kind):
             assert not seen
 
 
+class WrapsClear(SqliteTable):
+    async def rebuild(self, group, partitions, generation, clear):
+        await super().rebuild(group, partitions, generation, lambda connection: clear(connection))
+
+
+async def test_an_overriding_rebuild_never_rewinds_without_clearing():
+    cleared = []
+
+    async def clear(connection):
+        cleared.append(connection)
+
+    async def handle(event, connection):
+        pass
+
+    with MemoryNode(partitions=1) as node, closing(sqlite3.connect(":memory:")) as db:
+        async with node.client(timeout_s=60) as client:
+            table = WrapsClear(db)
+            with pytest.raises(InvalidRequest, match="clear must be a plain function"):
+                await client.read_model("g", table=table, clear=clear)(handle).rebuild()
+            assert await table.generation("g") == 0
+
+            await client.read_model("g", table=table, clear=cleared.append)(handle).rebuild()
+            await client.read_model("g", table=SqliteTable(db), clear=clear)(handle).rebuild()
+            assert cleared == [db, db]
+
+
 @pytest.mark.parametrize("name", ["probe_database", "release_thread"])
 def test_a_blocking_table_must_have_plain_methods(name):
     with pytest.raises(InvalidRequest, match=name):
