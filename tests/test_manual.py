@@ -7,6 +7,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator
+from itertools import pairwise
 from pathlib import Path
 
 import click
@@ -78,6 +79,20 @@ def test_the_pages_for_a_first_service_stay_within_their_word_budget() -> None:
     words = {name: len(page(name).split()) for name in re.findall(r"\]\(([\w/-]+)\.md\)", first)}
     assert {"guides/commands", "guides/read-models", "operating/production"} <= words.keys()
     assert sum(words.values()) <= 7000, words
+
+
+def test_a_blank_line_ends_each_compound_statement_of_a_snippet() -> None:
+    """Otherwise pasting it is a syntax error at the prompt of Python 3.11 and 3.12."""
+    joined = [
+        f"{path.name}: {ast.unparse(second)}"
+        for path in DOCS.glob("guides/*.md")
+        for code in fenced(path.read_text(), "python")
+        if not re.match(r"# \S+\.py|\s", code)  # a file, or a part of one
+        for first, second in pairwise(ast.parse(code).body)
+        if hasattr(first, "body") and first.end_lineno == second.lineno - 1
+        if not isinstance(second, ast.Return)
+    ]
+    assert not joined
 
 
 def words_of(*paths: Path) -> int:
