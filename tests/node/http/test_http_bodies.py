@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import struct
+from bisect import bisect_left
 from typing import Any
 
 import msgpack
@@ -220,8 +221,8 @@ def test_a_response_embeds_all_json_that_a_client_can_store() -> None:
 
 
 def test_accepted_nesting_is_still_valid_from_a_deeper_call_stack() -> None:
-    deepest = next(
-        depth for depth in range(20_000, 0, -1) if _is_taken(around(b"[" * depth + b"]" * depth))
+    deepest = bisect_left(
+        range(1, 20_001), True, key=lambda depth: not _is_taken(around(b"[" * depth + b"]" * depth))
     )
 
     def deeper(levels: int) -> bool:
