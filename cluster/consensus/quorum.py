@@ -37,7 +37,10 @@ def has_majority(configuration: Configuration, agreed: Collection[str]) -> bool:
 
 
 def _agree(voters: Collection[str], agreed: Collection[str]) -> bool:
-    return 2 * sum([voter in agreed for voter in voters]) > len(voters)
+    count = 0
+    for voter in voters:  # faster than `sum`, and each round of reads counts every partition
+        count += voter in agreed
+    return 2 * count > len(voters)
 
 
 def cannot_win(configuration: Configuration, refused: Collection[str]) -> bool:

@@ -214,7 +214,7 @@ class LogReader:
         if until_us and info.updated_us > until_us:
             sequence = StreamSequence(self._log, partition, stream)
             last = last_of(newest_slice(sequence, last, lambda piece: is_until(piece, until_us)))
-        deletions = self.deletions.at(partition, bound)
+        deletions = self.deletions.at(partition, bound) if self._log.has_deletions else None  # saves a call
         state = INTACT if deletions is None else deletions.state_of(stream)
         first, limit = max(request.from_version, 1), min(request.limit, self._limits.read_events_max)
         # A deletion in another stream can change a group's links (`served_link`).

@@ -691,18 +691,20 @@ class RocksStorage:
 
     # -- the indexes
 
-    @named_faults
     def head(self, partition: int, stream: str) -> StreamHead | None:
         key = keys.stream_key(partition, stream)
         head = self._heads[key]
-        if head is None:
-            if self.pacer.is_on:
-                self.pacer.admit(key)
-            created = self._database.streams.get(key)
-            if created is None:
-                return None
-            head = self._head_of(self._database.partition_index.iter(), key, created)
-            self._heads.put(key, head)
+        return self._stored_head(key) if head is None else head
+
+    @named_faults  # not on `head`, where the wrapper would cost as much as the lookup in the cache
+    def _stored_head(self, key: bytes) -> StreamHead | None:
+        if self.pacer.is_on:
+            self.pacer.admit(key)
+        created = self._database.streams.get(key)
+        if created is None:
+            return None
+        head = self._head_of(self._database.partition_index.iter(), key, created)
+        self._heads.put(key, head)
         return head
 
     def _head_of(self, cursor: RdictIter, key: bytes, created: bytes) -> StreamHead:
