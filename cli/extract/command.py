@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shlex
 from collections.abc import Callable, Iterable
 from contextlib import closing
 from pathlib import Path
@@ -28,7 +27,7 @@ from allsource.cli.extract.live import LivePartition, check_rights
 from allsource.cli.extract.spool import Spool
 from allsource.cli.loop import run_loop
 from allsource.cli.options import PREFIX
-from allsource.cli.output import note, say
+from allsource.cli.output import note, say, to_type
 from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.stream_state.deletions import copy_key
@@ -113,7 +112,7 @@ def _report(extraction: _Extraction, files: Files, directory: Path) -> None:
         )
     counts = f"{pluralize(files.event_count, 'event')} and {pluralize(files.timer_count, 'timer')}"
     say(f"Extracted {counts}. To bring them back, keep their writers stopped, and run:")
-    say(f"  allsource undelete {shlex.quote(str(directory))}")
+    say(f"  {to_type('undelete', directory)}")
 
 
 def _manifests(archive: Archive) -> list[Manifest]:
