@@ -210,12 +210,12 @@ async def test_a_drill_never_touches_the_schemas_of_the_cluster_itself(clusters:
     assert "unset ALLSOURCE__STORAGE__DSN" in done.stderr
 
 
-async def _until_ready_is(cluster: ClusterProcess, status: int) -> list[Any]:
+async def _until_ready_is(cluster: ClusterProcess, status: int, reason: str = "") -> list[Any]:
     """Wait until every node's readiness probe has this status, and return the bodies."""
     async with asyncio.timeout(PATIENCE_S):
         while True:
             answers = [await ask(cluster, node_id, "/health/ready") for node_id in cluster.ids]
-            if all(found == status for found, _ in answers):
+            if all(found == status and reason in str(body) for found, body in answers):
                 return [body for _, body in answers]
             await asyncio.sleep(0.05)
 
@@ -227,7 +227,8 @@ async def test_nodes_are_not_ready_while_the_server_is_down_and_then_continue(
     cluster = await clusters.start(size, storage={"backend": "postgres", "dsn": server.dsn})
     assert (await ask(cluster, "n1", "/v1/streams/a/events", append_body("before")))[0] == 201
     server.stop(gently=False)
-    await _until_ready_is(cluster, 503)
+    # A node can lack a leader before it notices the outage, and an append then has an unknown outcome.
+    await _until_ready_is(cluster, 503, "the log cannot be written")
     status, refusal = await ask(cluster, "n1", "/v1/streams/a/events", append_body("refused"))
     assert (status, refusal["definite"]) == (503, True)
     path, body = "/v1/backup/done", b'{"age_s": 1}'  # the node stores that durably before it responds
