@@ -18,6 +18,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 
 from allsource.cli.drill.checks import judge
 from allsource.cli.drill.history import ACKNOWLEDGED, CONFLICT, Acknowledgement, Attempt, History, Written
@@ -55,21 +56,33 @@ class CompetingWriters:
             believed[stream] = await self._attempt(name, stream, believed[stream])
 
     async def by_threads(self, threads: int, tries: int) -> None:
-        """Run the given number of threads. Each submits its attempts to the repository's loop and waits."""
-        loop = asyncio.get_running_loop()
+        """Run the given number of threads. Each submits its attempts to the repository's loop and waits.
+        Their first attempts start together, because a busy machine may run one thread after the other."""
+        loop, start = asyncio.get_running_loop(), asyncio.Barrier(threads)
+
+        async def attempt(number: int, turn: int, stream: str, expected: int) -> int:
+            if turn == 0:
+                await start.wait()
+            return await self._attempt(f"thread-{number}", stream, expected)
 
         def thread(number: int) -> None:
             believed: Counter[str] = Counter()
-            for stream in self._turns(number, tries):
-                attempt = self._attempt(f"thread-{number}", stream, believed[stream])
-                believed[stream] = asyncio.run_coroutine_threadsafe(attempt, loop).result(TIMEOUT_S)
+            for turn, stream in enumerate(self._turns(number, tries)):
+                call = attempt(number, turn, stream, believed[stream])
+                believed[stream] = asyncio.run_coroutine_threadsafe(call, loop).result(TIMEOUT_S)
 
-        await asyncio.gather(*(asyncio.to_thread(thread, number) for number in range(threads)))
+        pool = ThreadPoolExecutor(threads)  # the loop's own may have fewer
+        try:
+            await asyncio.gather(*(loop.run_in_executor(pool, thread, number) for number in range(threads)))
+        finally:
+            await asyncio.to_thread(pool.shutdown)
 
     def _turns(self, number: int, tries: int) -> list[str]:
-        """The streams that one writer tries, in order. It shares half of them with the next writer."""
+        """The streams that one writer tries, in order. It shares half of them with the next writer, which
+        tries them in the same turns."""
         first = number * _STREAMS_EACH // 2
-        return [self._streams[(first + turn % _STREAMS_EACH) % len(self._streams)] for turn in range(tries)]
+        indexes = (first + (turn - first) % _STREAMS_EACH for turn in range(tries))
+        return [self._streams[index % len(self._streams)] for index in indexes]
 
     async def _attempt(self, name: str, stream: str, expected: int) -> int:
         """Attempt one append. Returns the stream's version as the writer knows it afterwards."""

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from allsource.cli.drill.history import ACKNOWLEDGED
 from allsource.config.schema import Limits
 from allsource.storage.embedded import log_repository
 from allsource.storage.embedded.log_repository import LogRepository
@@ -353,6 +354,17 @@ def test_broken_repositories_fail_with_concurrent_writers(
     mutant: type[LogRepository], streams: tuple[str, ...], way: str
 ) -> None:
     assert _fails_async(lambda: run_competing_writers(mutant, streams, way)), mutant.__doc__
+
+
+async def test_the_first_attempts_of_threads_already_compete() -> None:
+    """Whether later attempts overlap depends on the scheduler."""
+    async with BrokenBackend(ChecksTooEarly).make() as events:
+        writers = CompetingWriters(events, MANY)
+        await writers.by_threads(THREADS, tries=1)
+    assert any(
+        attempt.outcome == ACKNOWLEDGED and attempt.last_version == 2
+        for attempt in writers.history.attempts
+    )
 
 
 REPOSITORY_MUTANTS = [LostUpdate, Gap, ReusedVersion, HalfAnAppend]
