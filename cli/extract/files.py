@@ -10,7 +10,6 @@ follows the extraction.
 
 from __future__ import annotations
 
-import codecs
 import hashlib
 import os
 import shutil
@@ -21,6 +20,7 @@ from typing import BinaryIO, Literal
 
 import msgspec
 
+from allsource.cli.atomic_file import NewFile, put
 from allsource.cli.event_text.records import Place, Record
 from allsource.cli.transfer.export_format.lines import (
     Header,
@@ -33,7 +33,7 @@ from allsource.cli.transfer.export_format.lines import (
 from allsource.cli.transfer.stream_state.timers import timer_in
 from allsource.client import Event, InvalidRequest, PendingTimer, StoredBatch
 from allsource.node.http import rawjson
-from allsource.storage.files.durable import fsync, fsync_directory, write_durably
+from allsource.storage.files.durable import FILE_MODE, fsync, fsync_directory
 from allsource.storage.model.times import rfc3339
 
 EVENTS, TIMERS, _EXTRACTION = "events.jsonl", "timers.jsonl", "extraction.json"
@@ -97,10 +97,7 @@ class Extraction(msgspec.Struct):
 
     def save(self, directory: Path) -> None:
         """Replace the file atomically."""
-        draft = directory / f"{_EXTRACTION}.new"
-        write_durably(draft, msgspec.json.encode(self))
-        draft.replace(directory / _EXTRACTION)
-        fsync_directory(directory)
+        put(NewFile(directory / _EXTRACTION, msgspec.json.encode(self), FILE_MODE))
 
     def leave_out(self, stream: str, reason: str) -> None:
         del self.streams[stream]
@@ -173,8 +170,9 @@ def new_files(directory: Path, extraction: Extraction, partitions: int) -> Itera
 
 
 def read_timers(directory: Path) -> list[tuple[PendingTimer, Record]]:
-    """The timers with their lines, which an editor may have saved. Raises `InvalidRequest`."""
-    lines, timers = (directory / TIMERS).read_bytes().removeprefix(codecs.BOM_UTF8).split(b"\n"), []
+    """The timers with their lines, which an editor may have saved. Raises `InvalidRequest`, also for
+    indented JSON, in which the events' data has changed."""
+    lines, timers = rawjson.in_utf8((directory / TIMERS).read_bytes()).split(b"\n"), []
     for number, line in enumerate(map(bytes.strip, lines), 1):
         if line:
             record = Record(line, Place(number))

@@ -18,7 +18,7 @@ import yaml
 from allsource import Timer
 from allsource.cli.app import run
 from allsource.cli.backup.archive import Archive
-from allsource.cli.extract.files import with_original_time
+from allsource.cli.extract.files import Extraction, with_original_time
 from allsource.cli.extract.undelete import _Steps
 from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.importer.storing import Storing
@@ -156,7 +156,7 @@ async def test_the_recipe_brings_back_a_prefix_and_changes_nothing_else(shop, mo
 
     for line in shop.recipe():
         await shop.type(line.replace("2026-01-31T12:00:00Z", since))
-    await shop.load()  # a repetition changes nothing
+    assert "Nothing was changed" in await shop.load()
     for name, old in before.items():
         assert [(e.type, e.data, e.labels, e.metadata_json()) for e in await shop.events(name)] == [
             (
@@ -409,6 +409,16 @@ async def test_an_interrupted_import_can_be_repeated(shop, step):
     assert len([each async for each in shop.client.scan_timers()]) == 4
 
 
+async def test_the_timers_may_be_saved_in_utf16(shop):
+    await shop.add(1, timers=[timer("payment", "größer")])
+    await shop.client.delete("order-1")
+    await shop.backup()
+    await shop.extract()
+    shop.edit("timers", lambda lines: [f"{lines[0].decode()}\r\n".encode("utf-16")])
+    await shop.load()
+    assert [each.event.data for each in await shop.client.timers("order-1")] == ['"größer"'.encode()]
+
+
 async def test_faulty_files_are_refused_before_any_deletion(shop):
     await shop.add(1, 2, timers=[timer("payment")])
     await shop.client.truncate("order-1", before=2)
@@ -420,6 +430,20 @@ async def test_faulty_files_are_refused_before_any_deletion(shop):
     assert "edited or damaged" in await shop.load(status=1)
     assert "output of `extract`" in await shop.type("undelete dest", status=1)
     assert await shop.values() == [2]
+
+
+async def test_the_files_of_another_cluster_or_founding_are_refused(shop):
+    await shop.add(1, 2)
+    await shop.client.truncate("order-1", before=2)
+    await shop.backup()
+    await shop.extract()
+    extraction = Extraction.load(Path("undo"))
+    cluster_id, founding_id = extraction.identity
+    for identity in [("other", founding_id), (cluster_id, "other")]:
+        extraction.identity = identity
+        extraction.save(Path("undo"))
+        assert "another cluster, or from before a restore" in await shop.load(status=1)
+        assert await shop.values() == [2]
 
 
 async def test_an_event_that_is_appended_during_the_import_stays_and_is_reported(shop):
@@ -440,9 +464,12 @@ async def test_the_timers_of_every_undone_deletion_return(shop):
     await shop.client.delete("order-1")
     await shop.add(3, timers=[timer("b", 2)])
     await shop.client.delete("order-1")
-    await shop.undo("--stream order-1 --since 2020-01-01T00:00:00Z")
+    await shop.backup()
+    await shop.extract("--stream order-1 --since 2020-01-01T00:00:00Z")
+    await shop.interrupt_after("import_events")
     await shop.add(4)
-    await shop.load()  # an append after the undo is in order
+    await shop.load()  # an append after the last copy is in order
+    assert await shop.values() == [1, 2, 3, 4]
     assert {each.name: each.event.data for each in await shop.client.timers("order-1")} == {
         "a": b"1",
         "b": b"2",
@@ -552,9 +579,9 @@ async def test_an_interrupted_undo_finishes_after_retention_has_removed_its_firs
         await shop.load(status=1)
     assert await shop.values() == [1, 2, 3]
     await shop.expire(before=7)
-    for _ in range(2):
-        await shop.load()
-        page = await shop.client.read_stream("order-1", from_version=7)
-        assert [event.json() for event in page.events] == [3, 4]
+    await shop.interrupt_after("import_events")
+    await shop.load()  # imports them a third time
+    page = await shop.client.read_stream("order-1", from_version=7)
+    assert [event.json() for event in page.events] == [3, 4]
     for stream in streams[1:]:
         assert await shop.values(stream) == [1, 2, 3, 4]
