@@ -35,6 +35,7 @@ from allsource.cli.transfer.stream_state.erasures import Erasures
 from allsource.cli.transfer.temporary import explaining_disk_errors
 from allsource.client import Client, Event, InvalidRequest, PendingTimer
 from allsource.client.client import limits_of
+from allsource.storage.concurrency.tasks import for_each
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.events import NewEvent, new_event_id
 from allsource.storage.model.packing import new_tuple
@@ -192,9 +193,12 @@ class _Extraction:
             self._leave_out(name, "all events, because it is deleted forever")
             del undos[name]
         await log.find_events(undos)
-        for name, undo in undos.items():
-            if not await self._complete(name, undo, live, spool, files):
+
+        async def complete(name: str) -> None:
+            if not await self._complete(name, undos[name], live, spool, files):
                 spool.drop(name)
+
+        await for_each(undos, complete)
         bytes_max = (await limits_of(client)).event_bytes_max
         for event in spool.events():
             await live.check_event(event)
@@ -227,6 +231,7 @@ class _Extraction:
         for low, high in spool.missing(name, undo.versions.start, head.version):
             self._leave_out(name, f"versions {low}-{high}, which no readable backup holds")
         live.note_end(last, head.version)
+        await live.check_event(last)  # reads the stream's marks, so the later checks need no round trip
         timers = [*pending.values(), *await _cancelled_timers(name, undo, live, pending.values())]
         for timer in timers:  # the stream remembers that the timer with the old id has ended
             files.add_timer(timer._replace(event=new_tuple(NewEvent, (new_event_id(), *timer.event[1:]))))

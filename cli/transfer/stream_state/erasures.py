@@ -26,6 +26,7 @@ class Erasures:
         """The positions of the `erased` marks, by stream and suffix."""
         self._deleted_counts: dict[int, dict[str, int]] = {}
         """The results of `missed_by_label`, by partition and stream."""
+        self._counting = asyncio.Lock()
         self._erased_streams: dict[int, set[str]] = {}
         """By partition, the streams with an erasure in their deletion records."""
 
@@ -65,16 +66,19 @@ class Erasures:
         by label."""
         partition = partition_of(stream, self._destination.partitions)
         if partition not in self._deleted_counts:
-            self._deleted_counts[partition] = {}
-            with suppress(AccessDenied):  # the report still warns of undeleted events with labels
-                if erased_us := await self.last_by_label_us():
-                    # Scavenging may have removed the records from before the deduplication window. For an
-                    # older erasure, count what was deleted when the window began.
-                    until_us = max(erased_us, await self._destination.window_start_us())
-                    self._deleted_counts[partition] = await self._destination.lost_until(
-                        partition, until_us
-                    )
+            async with self._counting:
+                if partition not in self._deleted_counts:
+                    self._deleted_counts[partition] = await self._count_deleted(partition)
         return self._deleted_counts[partition].get(stream, 0)
+
+    async def _count_deleted(self, partition: int) -> dict[str, int]:
+        with suppress(AccessDenied):  # the report still warns of undeleted events with labels
+            if erased_us := await self.last_by_label_us():
+                # Scavenging may have removed the records from before the deduplication window. For an
+                # older erasure, count what was deleted when the window began.
+                until_us = max(erased_us, await self._destination.window_start_us())
+                return await self._destination.lost_until(partition, until_us)
+        return {}
 
     async def last_by_label_us(self) -> int:
         """The time of the cluster's last erasure by label, or 0. A mark in partition 0 holds it."""

@@ -208,6 +208,25 @@ async def test_no_erased_timer_returns(shop, by_label):
     assert b"secret" not in shop.extracted()
 
 
+async def test_streams_are_extracted_concurrently_and_each_sees_an_erasure(shop, monkeypatch):
+    names = [f"order-{number}{{shared}}" for number in range(3)]
+    for name in names:
+        await shop.add(1, stream=name, timers=[timer("payment", "secret", ("customer:7",))])
+        await shop.client.delete(name)
+    await shop.backup()
+    await shop.client.erase_by_label(["customer:7"])
+    head, together = Destination.head, asyncio.Barrier(len(names))
+
+    async def head_with_the_others(*arguments):
+        found = await head(*arguments)
+        await asyncio.wait_for(together.wait(), 60)
+        return found
+
+    monkeypatch.setattr(Destination, "head", head_with_the_others)
+    assert "3 events and 0 timers" in await shop.extract(_ALL)
+    assert b"secret" not in shop.extracted()
+
+
 async def test_an_erasure_during_the_import_withholds_only_the_timers_that_it_may_cover(shop):
     for number, labels in enumerate([("customer:7",), ("customer:8",), ()]):
         await shop.add(1, stream=f"order-{number}", timers=[timer("payment", labels=labels)])
