@@ -15,7 +15,7 @@ Shared code:
 - `targets` and `web` connect to a cluster, and `admin` calls its HTTP API
 - `database` queries a store in PostgreSQL; `database_rules` says which commands work on one
 - `control` runs nodes as local processes
-- `output` and `numbers` format output; `atomic_file` writes files
+- `output` and `numbers` format output; `atomic_file` writes files, and `file_locks` locks them
 - `event_text` parses and formats events
 - `cut` finds a consistent cut
 - `preflight` runs checks before a node starts

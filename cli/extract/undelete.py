@@ -20,6 +20,7 @@ from allsource.cli.event_text.records import Record
 from allsource.cli.extract.changes import Changes, State
 from allsource.cli.extract.files import EVENTS, TIMERS, Extraction, read_timers
 from allsource.cli.extract.live import check_rights
+from allsource.cli.file_locks import locked_directory
 from allsource.cli.loop import run_loop
 from allsource.cli.output import note, say
 from allsource.cli.targets import Target, target_options
@@ -51,11 +52,12 @@ _OUT_OF_ORDER = (
 def undelete(target: Target, directory: Path, unverified: bool) -> int:
     """Import the events and timers that extract has written."""
     try:
-        extraction = Extraction.load(directory)
-        if extraction.next_step == "none":
-            note(f"allsource: {directory} was imported earlier. Nothing was changed")
-        else:
-            run_loop(_run(target, directory, extraction, unverified))
+        with locked_directory(directory, f"another `undelete` is importing {directory}"):
+            extraction = Extraction.load(directory)
+            if extraction.next_step == "none":
+                note(f"allsource: {directory} was imported earlier. Nothing was changed")
+            else:
+                run_loop(_run(target, directory, extraction, unverified))
     except InvalidRequest as error:  # caused by the files or the cluster, not by the arguments
         raise click.ClickException(f"{error.message} [{error.code}]") from None
     for name, reason in sorted(extraction.left_out.items()):
@@ -132,7 +134,7 @@ class _Steps:
                 stream.version = head.first_version - 1
                 return None
             if state is State.IMPORTED:
-                return "another import has brought it back"
+                return "another import has brought events back. Repeat that one if it was interrupted"
             if state is State.CHANGED or may_be_erased:
                 return _CHANGED
             with suppress(WrongExpectedVersion):  # a timer may just have fired

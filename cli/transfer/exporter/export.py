@@ -9,11 +9,10 @@ line stores the counts and cursors with which the next run continues. A finished
 from __future__ import annotations
 
 import asyncio
-import os
 import sys
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
@@ -22,6 +21,7 @@ from typing import Any, BinaryIO
 import click
 import msgspec
 
+from allsource.cli.file_locks import lock, locked_directory
 from allsource.cli.loop import run_loop
 from allsource.cli.options import PREFIX, TAG, NewPath, start_of
 from allsource.cli.output import note
@@ -74,7 +74,6 @@ from allsource.storage.model.partition import SYSTEM_PREFIX, is_unlisted
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.reads.subscriptions import Selection, selection_of
 from allsource.storage.model.stream_names.groups import is_group_event
-from allsource.storage.platform import IS_POSIX
 from allsource.storage.subscriptions.subscription import Start
 
 SECTION_BYTES = 8 << 20
@@ -193,29 +192,13 @@ def _locked_directory(path: Path) -> Iterator[None]:
     """Create and lock a directory. A new one is removed if it stays empty because the export fails."""
     is_new = not path.exists()
     path.mkdir(parents=True, exist_ok=True)
-    with ExitStack() as closing:
-        if IS_POSIX:
-            descriptor = os.open(path, os.O_RDONLY)
-            closing.callback(os.close, descriptor)
-            _lock(path, descriptor)
+    with locked_directory(path, f"another export is writing into {path}"):
         try:
             yield
         except BaseException:
             if is_new and not any(path.iterdir()):
                 path.rmdir()
             raise
-
-
-def _lock(file: Path, opened: BinaryIO | int) -> None:
-    """Lock the file against a concurrent export."""
-    if not IS_POSIX:
-        return
-    import fcntl
-
-    try:
-        fcntl.flock(opened, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        raise click.ClickException(f"another export is writing into {file}") from None
 
 
 class _SectionWriter:
@@ -361,7 +344,7 @@ class Export:
         if is_new:
             path.touch()
         with path.open("r+b") as file:
-            _lock(path, file)
+            lock(file, f"another export is writing into {path}")
             try:
                 yield file
             except BaseException:

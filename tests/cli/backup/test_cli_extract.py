@@ -428,6 +428,23 @@ async def test_an_interrupted_import_can_be_repeated(shop, step):
     assert len([each async for each in shop.client.scan_timers()]) == 4
 
 
+async def test_only_one_import_uses_a_directory_at_a_time(shop, monkeypatch):
+    await shop.add(1, 2)
+    await shop.client.truncate("order-1", before=2)
+    await shop.backup()
+    await shop.extract()
+    import_events = _Steps.import_events
+
+    async def beside_a_second(*arguments):
+        monkeypatch.setattr(_Steps, "import_events", import_events)
+        assert "another `undelete`" in await shop.load(status=1)
+        await import_events(*arguments)
+
+    monkeypatch.setattr(_Steps, "import_events", beside_a_second)
+    await shop.load()
+    assert await shop.values() == [1, 2]
+
+
 async def test_the_timers_may_be_saved_in_utf16(shop):
     await shop.add(1, timers=[timer("payment", "größer")])
     await shop.client.delete("order-1")
