@@ -35,7 +35,7 @@ from typing import NamedTuple
 from allsource.cluster.membership import placement
 from allsource.config import compat
 from allsource.storage.model.errors import InvalidRequest
-from allsource.storage.model.partition import PARTITION_COUNT
+from allsource.storage.model.partition import PARTITION_COUNT, PartitionKey, number_of
 
 
 class Readiness(Enum):
@@ -343,15 +343,15 @@ class NodeRegistry:
 
     # -- partitions
 
-    def node_for_partition(self, partition: int) -> str | None:
+    def node_for_partition(self, partition: int | PartitionKey) -> str | None:
         """The preferred leader of a partition; None if no replica is healthy."""
-        self._check(partition)
-        return self._owners[partition]
+        return self.owner_of(number_of(partition))
 
     def owner_of(self, partition: int) -> str | None:
         """The preferred leader, which need not be the current one (`leader_of`). Same as
         `node_for_partition`."""
-        return self.node_for_partition(partition)
+        self._check(partition)
+        return self._owners[partition]
 
     def partition_distribution(self) -> dict[str, tuple[int, ...]]:
         """The partitions that each member should lead, in the order of placement."""

@@ -26,7 +26,7 @@ from typing import Protocol
 from allsource.cluster.membership.registry import LeaderHint, Node, NodeRegistry
 from allsource.config import compat
 from allsource.storage.model.errors import NoMajority, NoOwner, NotOwner, Unavailable
-from allsource.storage.model.partition import EntityId, PartitionKey, partition_of
+from allsource.storage.model.partition import EntityId, PartitionKey, number_of, partition_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -212,7 +212,7 @@ class RequestRouter:
 
         Raises `NoMajority`, naming the partition, if none of its replicas is healthy.
         """
-        number = partition.partition_id if isinstance(partition, PartitionKey) else partition
+        number = number_of(partition)
         leader = self.registry.leader_of(number)
         if leader is None or not self.registry.is_healthy(leader):
             leader = self.registry.owner_of(number)

@@ -100,7 +100,9 @@ from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.partition import (
     POLICY_STREAM,
     EntityId,
+    PartitionKey,
     check_name,
+    number_of,
     partition_of_tag,
 )
 from allsource.storage.model.queries import (
@@ -1109,10 +1111,10 @@ class EventStreamRepository(ABC):
                 return False  # no concurrent truncation explains the difference
 
     async def get_streams_by_partition(
-        self, partition: int, *, prefix: str = "", after: str = "", limit: int | None = 1000
+        self, partition: int | PartitionKey, *, prefix: str = "", after: str = "", limit: int | None = 1000
     ) -> list[StreamInfo]:
-        """Prefer `list_streams`, which takes these arguments too."""
-        partition = checked_partition(partition, self.partition_count)
+        """Prefer `list_streams`, which takes these arguments too, with the partition's number."""
+        partition = checked_partition(number_of(partition), self.partition_count)
         return await self.list_streams(partition=partition, prefix=prefix, after=after, limit=limit)
 
     async def list_streams(

@@ -246,3 +246,8 @@ class PartitionKey:
 
     def __str__(self) -> str:
         return f"partition-{self.partition_id}/{self.partition_count}"
+
+
+def number_of(partition: int | PartitionKey) -> int:
+    """The number of a partition that is given in either form."""
+    return partition.partition_id if isinstance(partition, PartitionKey) else partition
