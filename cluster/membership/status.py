@@ -200,6 +200,7 @@ class ClusterView(Status, frozen=True, kw_only=True):
     deduplication_window_ms: Annotated[
         int | None, Meta(description="How long this node knows the ids of deleted events.")
     ] = None
+    tag_bytes: Annotated[int | None, Meta(description="The caller's quota under each tag, if any.")] = None
     stored_bytes: _Count = 0
     nodes: tuple[NodeView, ...]
     partitions: tuple[PartitionView, ...]

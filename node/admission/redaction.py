@@ -11,7 +11,7 @@ to purge its own copy. A read of a deletion stream itself is filtered in the sam
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any
 
 from allsource.cluster.protocol.requests import (
@@ -70,6 +70,8 @@ def redacting(user: User, request: Request, reply: Reply) -> Reply:
         return lambda outcome: reply(_visible_appends(user.rights, stream, outcome))
     if type(request) is ReadTimers and not user.is_superuser:
         return lambda outcome: reply(_readable_timers(user.rights, outcome))
+    if type(request) is DescribeCluster and user.limits.tag_bytes is not None:
+        reply = partial(_reply_with_quota, user.limits.tag_bytes, reply)
     if type(request) not in _REDACTED or user.is_superuser or user.has("ops"):
         return reply
     if isinstance(request, DescribeCluster) and user.has("admin"):
@@ -100,6 +102,13 @@ def redact(outcome: Result | AllsourceError) -> Result | AllsourceError:
     elif isinstance(outcome, ClusterView):
         return ClusterView(_public_status(outcome.value))
     return outcome
+
+
+def _reply_with_quota(tag_bytes: int, reply: Reply, outcome: Result | AllsourceError) -> None:
+    """A command that must not stop halfway learns of the user's quota from the status."""
+    if isinstance(outcome, ClusterView):
+        outcome = ClusterView({**outcome.value, "tag_bytes": tag_bytes})
+    reply(outcome)
 
 
 def _readable_records(rights: Rights, outcome: Result | AllsourceError) -> Result | AllsourceError:

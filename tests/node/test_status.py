@@ -94,6 +94,7 @@ async def test_the_status_of_an_older_or_a_newer_node_can_be_read() -> None:
         "has_format_4",
         "has_format_5",
         "deduplication_window_ms",
+        "tag_bytes",
         "kernels",
         "stored_bytes",
     }
