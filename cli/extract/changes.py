@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from contextlib import suppress
 from enum import Enum, auto
 from pathlib import Path
@@ -30,14 +30,19 @@ class State(Enum):
     """Another import has brought its events back."""
 
 
-def state_of(stream: ExtractedStream, head: Head, newer: set[bytes], pending: set[bytes]) -> State:
+def state_of(
+    stream: ExtractedStream, head: Head, newer: set[bytes], pending: set[bytes], *, is_first_run: bool
+) -> State:
     """`newer` has the ids of the events after the extracted ones, and `pending` those of the timers."""
     if any(event_id.startswith(stream.first_copy_key) for event_id in newer):
         return State.IMPORTED
-    has_lost_events = head.first_version > stream.version and not head.is_truncated
-    if stream.has_content and has_lost_events and stream.pending_timers.isdisjoint(newer | pending):
+    extracted = set(stream.pending_timers.values())
+    # An earlier run may have deleted the events of timers too. The files lack any other newer event.
+    deleted_max = stream.version + (0 if is_first_run else len(extracted))
+    is_deleted = stream.version <= head.first_version - 1 <= deleted_max and not head.is_truncated
+    if stream.has_content and is_deleted and extracted.isdisjoint(newer | pending):
         return State.DELETED
-    if head.version == stream.version + len(newer) and newer | pending == stream.pending_timers:
+    if head.version == stream.version + len(newer) and newer | pending == extracted:
         return State.UNCHANGED
     return State.CHANGED
 
@@ -48,23 +53,28 @@ class Changes:
     def __init__(self, cluster: Destination, extraction: Extraction) -> None:
         self._cluster, self._extraction, self._streams = cluster, extraction, extraction.streams
 
-    async def state(self, name: str) -> tuple[State, Head] | None:
-        """None if the stream is deleted forever."""
+    async def state(self, name: str, timers: Container[str]) -> tuple[State, Head] | None:
+        """None if the stream is deleted forever. `timers` has the names of those that will be set."""
         # The timers are read first, so that one that fires meanwhile is not missed.
         pending = {timer.event.id for timer in (await self._cluster.timers(name)).values()}
         if (head := await self._cluster.head(name)) is None:
             return None
         stream = self._streams[name]
         newer = {event.id async for event in self._cluster.events(name, stream.version + 1, head.version)}
-        return state_of(stream, head, newer, pending), head
+        if any(fired in newer and timer not in timers for timer, fired in stream.pending_timers.items()):
+            return State.CHANGED, head  # nothing would replace that event
+        return state_of(stream, head, newer, pending, is_first_run=self._extraction.runs == 1), head
+
+    async def erased_by_label(self, has_labels: Callable[[ExtractedStream], bool]) -> set[str]:
+        """The streams that an erasure by label since the extraction may concern."""
+        if await Erasures(self._cluster).last_by_label_us() == self._extraction.label_erasure_us:
+            return set()
+        return {name for name, stream in self._streams.items() if has_labels(stream)}
 
     async def erased(self, has_labels: Callable[[ExtractedStream], bool]) -> set[str]:
         """The streams that an erasure since the extraction may concern."""
-        found, extraction = set(), self._extraction
-        erased_us = await Erasures(self._cluster).last_by_label_us()
-        if erased_us != extraction.label_erasure_us and not extraction.is_unverified:
-            found = {name for name, stream in self._streams.items() if has_labels(stream)}
-        for partition, version in extraction.read_until.items():
+        found = await self.erased_by_label(has_labels)
+        for partition, version in self._extraction.read_until.items():
             for record in (await self._cluster.records(partition, version + 1)).records:
                 # The state after a deletion, which has `by_user`, only repeats earlier erasures.
                 if record.erased_deleted or (record.state.erased and record.state.by_user is None):

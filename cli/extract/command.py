@@ -17,13 +17,15 @@ from allsource.cli.backup.stores import Archived
 from allsource.cli.extract.backed_up import BackedUpLog, Undo
 from allsource.cli.extract.files import (
     TIME_KEY,
+    TIMERS,
+    UNCERTAIN,
     ExtractedStream,
     Extraction,
     Files,
     new_files,
     with_original_time,
 )
-from allsource.cli.extract.live import LivePartition, check_rights
+from allsource.cli.extract.live import LivePartition, check_quota, check_rights
 from allsource.cli.extract.spool import Spool
 from allsource.cli.loop import run_loop
 from allsource.cli.options import PREFIX
@@ -168,6 +170,7 @@ class _Extraction:
                         await self._extract(client, partition, count, spool, files)
                 if not self.streams:
                     raise InvalidRequest("found no events to bring back from a user's delete or truncate")
+                check_quota(view, self._seen.streams)
         return files
 
     async def _extract(
@@ -216,7 +219,9 @@ class _Extraction:
         pending = {timer.event.id: timer for timer in (await live.cluster.timers(name)).values()}
         head, last = await live.cluster.head(name), spool.last_event(name)
         if head is None or last is None:
-            self._leave_out(name, "all events, because they were removed for good")
+            self._leave_out(
+                name, f"all events, because no backup in {self._archive.destination} holds them"
+            )
             return False
         async for event in live.cluster.events(name, head.first_version, head.version):
             spool.add_events([last := event])
@@ -232,13 +237,15 @@ class _Extraction:
             self._leave_out(name, f"versions {low}-{high}, which no readable backup holds")
         live.note_end(last, head.version)
         await live.check_event(last)  # reads the stream's marks, so the later checks need no round trip
-        timers = [*pending.values(), *await _cancelled_timers(name, undo, live, pending.values())]
+        cancelled, uncertain = await _cancelled_timers(name, undo, live, pending.values(), head.version)
+        timers = [*pending.values(), *cancelled]
         for timer in timers:  # the stream remembers that the timer with the old id has ended
-            files.add_timer(timer._replace(event=new_tuple(NewEvent, (new_event_id(), *timer.event[1:]))))
+            event = new_tuple(NewEvent, (new_event_id(), *timer.event[1:]))
+            files.add_timer(timer._replace(event=event), is_uncertain=timer.name in uncertain)
         self._seen.streams[name] = seen = ExtractedStream(
             head.version,
             bool(head.deleted_at),
-            set(pending),
+            {timer.name: event_id for event_id, timer in pending.items()},
             last_copy_key=copy_key(name, last.id),
             has_labelled_timers=any(timer.labels for timer in timers),
         )
@@ -265,13 +272,15 @@ class _Extraction:
 
 
 async def _cancelled_timers(
-    name: str, undo: Undo, live: LivePartition, pending: Iterable[PendingTimer]
-) -> list[PendingTimer]:
-    """The timers that the stream's deletions have cancelled, and that can return."""
+    name: str, undo: Undo, live: LivePartition, pending: Iterable[PendingTimer], version: int
+) -> tuple[list[PendingTimer], set[str]]:
+    """The timers that the stream's deletions have cancelled, and that can return. Also the names of those
+    that a later append may have cancelled or replaced, because the log does not record that."""
     if None in undo.timers.values():
         note(f"warning: stream {name!r}: its deletion may have cancelled timers that no backup holds")
     newest = {each.name: (each, by) for by, timers in undo.timers.items() for each in timers or ()}
-    pending_names, found = {timer.name for timer in pending}, []
+    pending_names, found, uncertain = {timer.name for timer in pending}, [], set()
+    revision = await live.timer_revision(name) if newest else 0
     for timer, deletion in newest.values():
         if await live.may_be_erased(timer, deletion.first_version - 1):
             note(f"stream {name!r}: leaving out a timer that an erasure may cover")
@@ -279,4 +288,10 @@ async def _cancelled_timers(
             note(f"stream {name!r}: leaving out timer {timer.name!r}, which was set again")
         else:
             found.append(timer)
-    return found
+            if version >= deletion.first_version or revision > deletion.timer_revision + 1:
+                uncertain.add(timer.name)
+                note(
+                    f"warning: stream {name!r}: an append after the deletion may have ended timer"
+                    f" {timer.name!r}. To set it again, move its line from {UNCERTAIN} to {TIMERS}"
+                )
+    return found, uncertain

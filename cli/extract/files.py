@@ -2,6 +2,7 @@
 
     events.jsonl      an export with each stream's events, from before its deletion until the extraction
     timers.jsonl      the cancelled and the pending timers, one on each line; the user may remove lines
+    uncertain.jsonl   the cancelled timers of streams that were written again, which are not imported
     extraction.json   the streams' state at the extraction, and the progress of the import
 
 The events keep their original versions in the file, by which the import also applies an erasure that
@@ -36,7 +37,8 @@ from allsource.node.http import rawjson
 from allsource.storage.files.durable import FILE_MODE, fsync, fsync_directory
 from allsource.storage.model.times import rfc3339
 
-EVENTS, TIMERS, _EXTRACTION = "events.jsonl", "timers.jsonl", "extraction.json"
+EVENTS, TIMERS, UNCERTAIN = "events.jsonl", "timers.jsonl", "uncertain.jsonl"
+_EXTRACTION = "extraction.json"
 TIME_KEY = "original_timestamp"
 _SECTION_BYTES = 4 << 20
 _EVENT_OVERHEAD_BYTES = 300
@@ -48,8 +50,8 @@ class ExtractedStream(msgspec.Struct):
     version: int
     """After the first step of `undelete`, the version at which the stream is deleted."""
     was_deleted: bool
-    pending_timers: set[bytes]
-    """Their event ids."""
+    pending_timers: dict[str, bytes]
+    """Their event ids, by name."""
     events: int = 0
     first_copy_key: bytes = b""
     last_copy_key: bytes = b""
@@ -71,14 +73,17 @@ class Extraction(msgspec.Struct):
     label_erasure_us: int = 0
     """The time of its last erasure by label."""
     is_unverified: bool = False
-    """Whether the user has accepted events that an erasure may cover."""
+    """Whether the user has accepted events that an erasure before the extraction may cover."""
     read_until: dict[int, int] = {}
     """By partition, the version of its deletion stream."""
     streams: dict[str, ExtractedStream] = {}
     timers: int = 0
+    """Including the uncertain ones."""
     events_sha256: str = ""
 
     next_step: Literal["delete", "events", "timers", "none"] = "delete"
+    runs: int = 0
+    """How often `undelete` has begun its steps."""
     left_out: dict[str, str] = {}
     """The reason for each stream that `undelete` has removed from `streams`."""
     out_of_order: set[str] = set()
@@ -112,9 +117,10 @@ def _sha256(file: Path) -> str:
 class Files:
     """Writes the events in sections of a bounded size, and the timers."""
 
-    def __init__(self, events_file: BinaryIO, timers_file: BinaryIO) -> None:
+    def __init__(self, events_file: BinaryIO, timers_file: BinaryIO, uncertain_file: BinaryIO) -> None:
         self.event_count = self.timer_count = 0
         self._events_file, self._timers_file = events_file, timers_file
+        self._uncertain_file = uncertain_file
         self._section: list[Event] = []
         self._size = 0
 
@@ -125,9 +131,10 @@ class Files:
         if self._size >= _SECTION_BYTES:
             self._write_section(SectionEnd.at("", self.event_count, continues=True))
 
-    def add_timer(self, timer: PendingTimer) -> None:
+    def add_timer(self, timer: PendingTimer, *, is_uncertain: bool) -> None:
         self.timer_count += 1
-        self._timers_file.write(other_bytes(TimerLine.of(timer)))
+        file = self._uncertain_file if is_uncertain else self._timers_file
+        file.write(other_bytes(TimerLine.of(timer)))
 
     def _write_section(self, end: SectionEnd) -> None:
         if self._section:
@@ -138,7 +145,7 @@ class Files:
     def finish(self) -> None:
         """Write the last section (rule 133). The files may become the only copy of their content."""
         self._write_section(SectionEnd(cursor="", count=self.event_count, deletions=0, timers=0))
-        for file in (self._events_file, self._timers_file):
+        for file in (self._events_file, self._timers_file, self._uncertain_file):
             file.flush()
             fsync(file.fileno())
 
@@ -156,9 +163,13 @@ def new_files(directory: Path, extraction: Extraction, partitions: int) -> Itera
         raise InvalidRequest(f"{directory} exists. Finish its `undelete`, or name a new directory")
     directory.mkdir(mode=0o700, parents=True)
     try:
-        with (directory / EVENTS).open("xb") as events, (directory / TIMERS).open("xb") as timers:
+        with (
+            (directory / EVENTS).open("xb") as events,
+            (directory / TIMERS).open("xb") as timers,
+            (directory / UNCERTAIN).open("xb") as uncertain,
+        ):
             events.write(other_bytes(header))
-            files = Files(events, timers)
+            files = Files(events, timers, uncertain)
             yield files
             files.finish()
         extraction.timers, extraction.events_sha256 = files.timer_count, _sha256(directory / EVENTS)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -12,7 +14,7 @@ from allsource.cli.extract.files import ExtractedStream
 from allsource.cli.transfer.destination import Destination, StreamMismatch
 from allsource.cli.transfer.export_format.lines import Stored, lines_of
 from allsource.cli.transfer.importer.known_deletions import KnownDeletions
-from allsource.cli.transfer.records import DeletionRecords
+from allsource.cli.transfer.records import DeletionRecords, read_timer_record
 from allsource.cli.transfer.stream_state.erasures import Erasures
 from allsource.cli.transfer.stream_state.later_lines import LaterLines
 from allsource.client import (
@@ -29,6 +31,7 @@ from allsource.client import (
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.deletion.deletions import DeletionState
 from allsource.storage.model.expected import NEVER_MET
+from allsource.storage.model.partition import tag_of
 
 
 class _AfterDeletion(Destination):
@@ -86,6 +89,18 @@ class LivePartition:
         if self._unverified or not timer.labels:
             return False
         return last_deleted <= await self._erasures.missed_by_label(timer.stream)
+
+    async def timer_revision(self, stream: str) -> int:
+        """How many appends and deletions have written the stream's timer record."""
+        cluster = self.cluster
+        page = await cluster.retrying(read_timer_record, cluster.client, stream, cluster.partitions)
+        return max((each.edition.revision for each in page.fired), default=0)
+
+
+def check_quota(view: Mapping[str, Any], streams: Iterable[str]) -> None:
+    """Raise `InvalidRequest` if a quota of the user, who sees this status, could stop the import."""
+    if view.get("tag_bytes") and any(map(tag_of, streams)):
+        raise InvalidRequest("the quota `tag_bytes` could stop the import. Use a user who has none")
 
 
 async def check_rights(cluster: Destination, name: str, stream: ExtractedStream) -> None:

@@ -19,7 +19,7 @@ import click
 from allsource.cli.event_text.records import Record
 from allsource.cli.extract.changes import Changes, State
 from allsource.cli.extract.files import EVENTS, TIMERS, Extraction, read_timers
-from allsource.cli.extract.live import check_rights
+from allsource.cli.extract.live import check_quota, check_rights
 from allsource.cli.file_locks import locked_directory
 from allsource.cli.loop import run_loop
 from allsource.cli.output import note, say
@@ -34,8 +34,14 @@ from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.deletion.deletions import deletion
 from allsource.storage.model.printable import pluralize
 
+_ATTEMPTS = 5
+"""How often a stream's deletion is tried. The other streams stay deleted until that has ended."""
 _CHANGED = (
     "an append or an erasure followed `extract`. Stop its writers, take a backup, and extract it again"
+)
+_TOO_BUSY = (
+    "its timers fire faster than this command can follow. Take a backup, and extract it again later or"
+    " closer to the cluster"
 )
 _OUT_OF_ORDER = (
     "events that were appended during the import precede older ones. Read it, and append corrections if the"
@@ -77,10 +83,12 @@ async def _run(target: Target, directory: Path, extraction: Extraction, unverifi
         view = await client.cluster()
         if extraction.identity != (view["cluster_id"], view.get("founding_id", "")):
             raise InvalidRequest(f"{directory} is from another cluster, or from before a restore")
-        steps = _Steps(Destination(client, len(view["partitions"])), extraction, unverified)
+        check_quota(view, extraction.streams)
+        steps = _Steps(Destination(client, len(view["partitions"])), extraction, timers, unverified)
+        extraction.runs += 1
         extraction.save(directory)  # a read-only directory must fail before the first deletion
         try:
-            await steps.run(target, directory, timers)
+            await steps.run(target, directory)
         except BaseException:
             note(f"allsource: the import is incomplete. Keep {directory}, and repeat this command")
             raise
@@ -89,11 +97,21 @@ async def _run(target: Target, directory: Path, extraction: Extraction, unverifi
 class _Steps:
     """Changes the cluster, and notes the results in the extraction."""
 
-    def __init__(self, cluster: Destination, extraction: Extraction, unverified: bool) -> None:
+    def __init__(
+        self,
+        cluster: Destination,
+        extraction: Extraction,
+        timers: list[tuple[PendingTimer, Record]],
+        unverified: bool,
+    ) -> None:
         self._cluster, self._extraction, self._unverified = cluster, extraction, unverified
         self._changes = Changes(cluster, extraction)
+        self._timers: defaultdict[str, dict[str, Record]] = defaultdict(dict)
+        """The lines by stream and name, the earliest first, because overdue timers fire at once."""
+        for timer, line in sorted(timers, key=lambda each: each[0].due_us):
+            self._timers[timer.stream][timer.name] = line
 
-    async def run(self, target: Target, directory: Path, timers: list[tuple[PendingTimer, Record]]) -> None:
+    async def run(self, target: Target, directory: Path) -> None:
         """Take the steps that remain."""
         extraction = self._extraction
         if extraction.next_step == "delete":
@@ -104,7 +122,7 @@ class _Steps:
             await self.import_events(target, directory / EVENTS)
             extraction.next_step = "timers"
             extraction.save(directory)
-        await self.set_timers(timers)
+        await self.set_timers()
         extraction.next_step = "none"
         extraction.save(directory)
 
@@ -128,7 +146,9 @@ class _Steps:
     async def _delete(self, name: str, *, may_be_erased: bool) -> str | None:
         """Returns the reason if the stream must stay as it is."""
         stream = self._extraction.streams[name]
-        while found := await self._changes.state(name):
+        for _ in range(_ATTEMPTS):
+            if (found := await self._changes.state(name, self._timers.get(name, ()))) is None:
+                return "it is deleted forever"
             state, head = found
             if state is State.DELETED:
                 stream.version = head.first_version - 1
@@ -142,10 +162,15 @@ class _Steps:
                     await self._cluster.remove(deletion(name, False, "any"), head, 0)
                 stream.version = head.version
                 return None
-        return "it is deleted forever"
+        return _TOO_BUSY
 
     async def import_events(self, target: Target, file: Path) -> None:
         extraction = self._extraction
+        if not self._unverified and await self._changes.erased_by_label(lambda each: each.has_labels):
+            raise InvalidRequest(
+                "an erasure by label has missed the events that are not imported yet. Repeat this command"
+                " with --undelete-unverified, and then the erasure"
+            )
         skipped = await self._changes.truncated_copies(file) | dict.fromkeys(
             extraction.left_out, NUMBER_MAX
         )
@@ -165,25 +190,22 @@ class _Steps:
 
         await for_each(list(extraction.streams), examine)
 
-    async def set_timers(self, lines: list[tuple[PendingTimer, Record]]) -> None:
+    async def set_timers(self) -> None:
         """Set the timers. Then raises `InvalidRequest` if an erasure may cover some, which are not set."""
-        by_stream: defaultdict[str, dict[str, Record]] = defaultdict(dict)
-        for timer, line in sorted(lines, key=lambda each: each[0].due_us):  # overdue ones fire at once
-            if timer.stream in self._extraction.streams:
-                by_stream[timer.stream][timer.name] = line
+        streams = self._timers.keys() & self._extraction.streams.keys()
         erased = await self._changes.erased(lambda each: each.has_labelled_timers)
-        withheld = set() if self._unverified else erased.intersection(by_stream)
+        withheld = set() if self._unverified else erased & streams
         timers = InputTimers(None, partial=True)
 
         async def add(stream: str) -> None:
             pending = await self._cluster.timers(stream)
-            for name, line in by_stream[stream].items():
+            for name, line in self._timers[stream].items():
                 if name in pending:
                     note(f"stream {stream!r}: timer {name!r} is set already")
                 else:
                     timers.add(line, 0)
 
-        await for_each(by_stream.keys() - withheld, add)
+        await for_each(streams - withheld, add)
         await timers.store(self._cluster.client)
         say(f"{pluralize(timers.set_count, 'timer')} set")
         for stream in sorted(withheld):

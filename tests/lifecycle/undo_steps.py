@@ -42,6 +42,8 @@ async def undo_prefix(world: World, prefix: str, is_written_again: bool) -> None
     if "an erasure" in (await world.run(*extract, may_fail=True)).text:
         shutil.rmtree(undo, ignore_errors=True)
         await world.run(*extract, "--undelete-unverified")
+    with (undo / "timers.jsonl").open("ab") as wanted:
+        wanted.write((undo / "uncertain.jsonl").read_bytes())
     await world.run("undelete", undo)
     shutil.rmtree(undo)
 

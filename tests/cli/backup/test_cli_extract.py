@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import shlex
 import shutil
 import time
 from contextlib import closing
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from unittest.mock import patch
 
@@ -38,6 +40,7 @@ from tests.support.trading import PARTITIONS, running
 pytestmark = pytest.mark.long
 
 _ALL = "--prefix order- --since 2020-01-01T00:00:00Z"
+_time_ns = time.time_ns
 
 
 class Shop(Site):
@@ -57,6 +60,12 @@ class Shop(Site):
         for name, roles in roles_by_name.items():
             assert run(["users", "add", name, *(f"--role={role}" for role in roles.split())]) == 0
             self.tokens[name] = self._capsys.readouterr().out.strip()
+        file = self.old.with_name("users.yaml")
+        users = yaml.safe_load(file.read_text())
+        for user in users:
+            if user["name"] == "limited":
+                user["limits"] = {"tag_bytes": "1MiB"}
+        file.write_text(yaml.safe_dump(users))
 
     def recipe(self):
         blocks = fenced(page("operating/backup-and-restore"), "console")
@@ -99,9 +108,20 @@ class Shop(Site):
     async def expire(self, before):
         await self.submit(deletion_request(expiry("order-1", before), new_event_id(), PARTITIONS))
 
+    async def pass_days(self, monkeypatch, days):
+        """Set the clock this many days ahead, and wait until the due timers have fired."""
+        monkeypatch.setattr(time, "time_ns", lambda: _time_ns() + days * 86_400 * 10**9)
+        while any(  # noqa: ASYNC110
+            each.due_us * 1000 <= time.time_ns() for each in await self.client.timers("order-1")
+        ):
+            await asyncio.sleep(0.02)
+
     def edit(self, name, change):
         file = Path(f"undo/{name}.jsonl")
         file.write_bytes(b"\n".join(change(file.read_bytes().splitlines())))
+
+    def accept_uncertain_timers(self):
+        self.edit("timers", lambda lines: lines + Path("undo/uncertain.jsonl").read_bytes().splitlines())
 
     def extracted(self):
         return b"".join(path.read_bytes() for path in Path("undo").glob("*"))
@@ -171,7 +191,7 @@ async def test_the_recipe_brings_back_a_prefix_and_changes_nothing_else(shop, mo
     assert [one for one in await events_of(client) if one[2] not in names] == others
     assert {(each.stream, each.name) async for each in client.scan_timers()} == {
         ("order-{2}", "newer"),
-        *((name, "payment") for name in (*names, "order-kept")),
+        *((name, "payment") for name in ("order-1", "order-3", "order-4", "order-kept")),
     }
 
 
@@ -387,12 +407,8 @@ async def test_timers_that_keep_firing_follow_the_old_events_once(shop, monkeypa
     await shop.add(timers=[Timer(str(n), timedelta(days=n), NewEvent.json("Due", n)) for n in (5, 4, 3, 9)])
     await shop.backup()
     await shop.extract()
-    now_ns, remove, import_events = time.time_ns, Destination.remove, _Steps.import_events
-
-    async def pass_days(days):
-        monkeypatch.setattr(time, "time_ns", lambda: now_ns() + days * 86_400 * 10**9)
-        while any(int(each.name) <= days for each in await shop.client.timers("order-1")):  # noqa: ASYNC110
-            await asyncio.sleep(0.02)
+    remove, import_events = Destination.remove, _Steps.import_events
+    pass_days = partial(shop.pass_days, monkeypatch)
 
     def after_days(days, act):
         async def later(*arguments):
@@ -421,6 +437,7 @@ async def test_an_interrupted_import_can_be_repeated(shop, step):
     await shop.add(2)
     await shop.backup()
     await shop.extract(_ALL)
+    shop.accept_uncertain_timers()
     await shop.interrupt_after(step)
     assert len([each async for each in shop.client.scan_timers()]) == (4 if step == "set_timers" else 0)
     await shop.load()
@@ -502,6 +519,7 @@ async def test_the_timers_of_every_undone_deletion_return(shop):
     await shop.client.delete("order-1")
     await shop.backup()
     await shop.extract("--stream order-1 --since 2020-01-01T00:00:00Z")
+    shop.accept_uncertain_timers()
     await shop.interrupt_after("import_events")
     await shop.add(4)
     await shop.load()  # an append after the last copy is in order
@@ -510,6 +528,101 @@ async def test_the_timers_of_every_undone_deletion_return(shop):
         "a": b"1",
         "b": b"2",
     }
+
+
+async def test_a_timer_that_a_later_append_may_have_ended_is_not_set_by_default(shop):
+    later = {
+        "order-paid": [((2,), {"cancel_timers": ["payment"]})],
+        "order-cancelled": [((), {"cancel_timers": ["payment"]})],
+        "order-replaced": [((), {"timers": [timer("payment", 2)]}), ((), {"cancel_timers": ["payment"]})],
+        "order-quiet": [],
+    }
+    for name, appends in later.items():
+        await shop.add(1, stream=name, timers=[timer("payment")])
+        await shop.client.delete(name)
+        for values, options in appends:
+            await shop.add(*values, stream=name, **options)
+    await shop.backup()
+    said = await shop.extract(_ALL)
+    assert [name for name in later if f"{name!r}: an append after" not in said] == ["order-quiet"]
+    assert "lacks 3 extracted timers" in await shop.load()
+    assert [each.stream async for each in shop.client.scan_timers()] == ["order-quiet"]
+
+
+async def test_the_event_of_a_fired_timer_stays_if_its_line_is_removed(shop, monkeypatch):
+    await shop.add(1, 2, timers=[timer("payment", 3)])
+    await shop.client.truncate("order-1", before=2)
+    await shop.backup()
+    await shop.extract()
+    await shop.pass_days(monkeypatch, 1)
+    shop.edit("timers", lambda lines: [])
+    assert "left as it is" in await shop.load(status=1)
+    assert await shop.values() == [2, 3]
+
+
+async def test_a_stream_whose_timers_fire_before_every_deletion_does_not_hold_up_the_others(
+    shop, monkeypatch
+):
+    for name in ("order-1", "order-2"):
+        await shop.add(0, 0, stream=name)
+        await shop.client.truncate(name, before=2)
+    await shop.add(timers=[Timer(str(n), timedelta(days=n), NewEvent.json("Due", n)) for n in range(1, 9)])
+    await shop.backup()
+    await shop.extract(_ALL)
+    remove, days, loop = Destination.remove, itertools.count(1), asyncio.get_running_loop()
+
+    async def after_a_firing(self, command, *arguments):
+        if command.stream == "order-1":
+            firing = shop.pass_days(monkeypatch, next(days))
+            await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(firing, loop))
+        await remove(self, command, *arguments)
+
+    monkeypatch.setattr(Destination, "remove", after_a_firing)
+    assert "'order-1': left as it is, because its timers" in await shop.load(status=1)
+    assert (await shop.values(), await shop.values("order-2")) == ([0, 1, 2, 3, 4, 5], [0, 0])
+    assert len(await shop.client.timers("order-1")) == 3
+
+
+@pytest.mark.parametrize("timers", [[], [timer("payment")]])
+async def test_an_append_after_the_extraction_counts_although_it_is_deleted(shop, timers):
+    await shop.add(1, 2, timers=timers)
+    await shop.client.truncate("order-1", before=2)
+    await shop.backup()
+    await shop.extract()
+    await shop.add(3)
+    await shop.client.delete("order-1")
+    assert "left as it is" in await shop.load(status=1)
+    await shop.undo(_ALL)
+    assert await shop.values() == [1, 2, 3]
+
+
+async def test_a_repetition_replaces_the_deleted_event_of_a_timer(shop, monkeypatch):
+    await shop.add(1, 2, timers=[timer("payment", 3)])
+    await shop.client.truncate("order-1", before=2)
+    await shop.backup()
+    await shop.extract()
+    await shop.pass_days(monkeypatch, 1)
+    await shop.interrupt_after("delete_streams")
+    await shop.load()
+    await shop.pass_days(monkeypatch, 1)
+    assert await shop.values() == [1, 2, 3]
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+async def test_the_consent_of_extract_does_not_cover_a_later_erasure_by_label(shop, is_interrupted):
+    await shop.add("secret", labels=["customer:7"])
+    await shop.client.delete("order-1")
+    await shop.add("newer")
+    await shop.backup()
+    await shop.extract("--stream order-1 --undelete-unverified")
+    if is_interrupted:
+        await shop.interrupt_after("delete_streams")
+    await shop.client.erase_by_label(["customer:7"])
+    assert "erasure" in await shop.load(status=1)
+    assert not [event async for event in shop.client.scan() if b"secret" in event.data]
+    if is_interrupted:
+        await shop.load("--undelete-unverified")
+        assert await shop.values() == ["secret", "newer"]
 
 
 async def test_timers_that_no_backup_holds_are_reported(shop):
@@ -534,7 +647,7 @@ _ROLES = {
 @pytest.mark.parametrize("shop", [_ROLES], indirect=True)
 async def test_missing_rights_are_refused_before_any_file_is_left(shop, monkeypatch):
     for name in ("order-1", "order-2"):
-        await shop.add(1, stream=name)
+        await shop.add(1, stream=name, timers=[timer("payment")])
         await shop.client.delete(name)
     await shop.add(2, stream="order-2")
     await shop.backup()
@@ -552,6 +665,22 @@ async def test_missing_rights_are_refused_before_any_file_is_left(shop, monkeypa
     monkeypatch.setenv("ALLSOURCE_SECRET", shop.tokens["all"])
     await shop.load()
     assert (await shop.values(), await shop.values("order-2")) == ([1], [1, 2])
+
+
+@pytest.mark.parametrize("shop", [{"limited": _ROLES["all"]}], indirect=True)
+async def test_a_quota_is_refused_before_any_deletion(shop, monkeypatch):
+    for name in ("order-1", "order-{2}"):
+        await shop.add(1, 2, stream=name)
+        await shop.client.truncate(name, before=2)
+    await shop.backup()
+    await shop.extract(_ALL)
+    monkeypatch.setenv("ALLSOURCE_SECRET", shop.tokens["limited"])
+    assert "tag_bytes" in await shop.load(status=1)
+    assert "tag_bytes" in await shop.extract(_ALL, status=1)
+    assert not shop.extracted()
+    await shop.extract("--stream order-1")  # it has no tag
+    await shop.load()
+    assert (await shop.values(), await shop.values("order-{2}")) == ([1, 2], [2])
 
 
 @pytest.mark.slow
