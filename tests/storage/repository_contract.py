@@ -25,7 +25,7 @@ from allsource.storage.model.errors import (
     WrongExpectedVersion,
 )
 from allsource.storage.model.events import BINARY, NewEvent
-from allsource.storage.model.partition import partition_of
+from allsource.storage.model.partition import PartitionKey, partition_of
 from allsource.storage.model.times import as_microseconds as as_us
 from allsource.storage.repository import EventStreamRepository
 from tests.foreign import foreign_event
@@ -293,7 +293,7 @@ class RepositoryContract(
         by_partition = [info.stream for p in range(32) for info in await events.get_streams_by_partition(p)]
         assert sorted(by_partition) == sorted(names)
         for name in names:
-            own = await events.get_streams_by_partition(partition_of(name))
+            own = await events.get_streams_by_partition(PartitionKey.from_entity_id(name))
             assert name in [info.stream for info in own]
 
     @pytest.mark.parametrize("wrong", [7, None, "x" * 129, "é" * 65, "a\n", "\ud800"])
