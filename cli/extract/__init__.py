@@ -5,6 +5,7 @@ Extracting, which changes neither the backups nor the cluster
     spool       keeps a partition's selected deletions and events in a temporary file
     backed_up   reads those deletions and events, and the cancelled timers, from the backups
     live        reads the rest from the cluster, and finds what the import would refuse
+    timers      chooses the timers that return
 
 Between the two commands
     files       the directory and its files

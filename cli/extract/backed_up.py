@@ -15,14 +15,13 @@ from allsource.cli.backup.manifest import Manifest, Segment
 from allsource.cli.backup.stores import Archived
 from allsource.cli.extract.spool import Recorded, Spool
 from allsource.cli.output import note
-from allsource.client import PendingTimer
 from allsource.storage.model.deletion.deletions import DeletionState, record_in
 from allsource.storage.model.entry import Entry
 from allsource.storage.model.errors import Corrupt, InvalidRequest
 from allsource.storage.model.events import JSON, Event
 from allsource.storage.model.partition import DELETIONS
 from allsource.storage.model.recovery.before_deletion import is_by_user
-from allsource.storage.model.timer_state.timer_records import listed, stream_mark, timers_in
+from allsource.storage.model.timer_state.timer_records import StreamTimers, stream_mark, timers_in
 
 
 @dataclass(slots=True)
@@ -32,8 +31,8 @@ class Undo:
     deletion: Recorded
     versions: range
     """From the stream's first version before that deletion, to its last version that is deleted now."""
-    timers: dict[Recorded, Sequence[PendingTimer] | None] = field(default_factory=dict)
-    """What that deletion and each later one has cancelled, oldest first. None if no backup says."""
+    timers: dict[Recorded, StreamTimers | None] = field(default_factory=dict)
+    """The timer record before that deletion and each later one, oldest first. None if no backup has it."""
 
 
 class BackedUpLog:
@@ -91,6 +90,16 @@ class BackedUpLog:
                 )
         return undos
 
+    def loses_timers(self, stream: str, undo: Undo | None, since_us: int | None) -> bool:
+        """Whether a selected deletion has removed only timers. They do not return, because an erasure
+        may leave no trace in a stream without events."""
+        if since_us is None:
+            since_us = undo.deletion.timestamp_us if undo else 0
+        return any(
+            each.timer_revision and each.timestamp_us >= since_us and not (undo and each in undo.timers)
+            for each in self._spool.records(stream)
+        )
+
     def _add_records(self, entry: Entry) -> None:
         for ordinal, append in enumerate(entry.appends if entry.needs_deletions else ()):
             if not (
@@ -104,13 +113,14 @@ class BackedUpLog:
             if command.operation == "erase" and state.first_version > 1:  # a state omits deleted versions
                 erased += command.versions or ((1, state.first_version - 1),)
             self._erased[stream] = self._erased[stream].with_erased(erased)
+            cancels_timers = append.timers and command.operation == "delete"
             record = Recorded(
                 append.parts[0].first_version,
                 entry.index,
                 entry.timestamp_us,
                 state.first_version,
                 is_by_user(command, state),
-                timers_in(append.timers[0].content).revision - 1 if append.timers else 0,
+                timers_in(append.timers[0].content).revision - 1 if cancels_timers else 0,
             )
             self._spool.add_record(stream, record)
 
@@ -171,6 +181,6 @@ def _take_timers(entry: Entry, by_mark: dict[str, Undo]) -> None:
                 timers, cancelled = timers_in(content), by_mark[mark].timers
                 for deletion in cancelled:
                     if timers.revision == deletion.timer_revision:
-                        cancelled[deletion] = listed(timers.stream, timers.pending)
+                        cancelled[deletion] = timers
                 if None not in cancelled.values():
                     del by_mark[mark]

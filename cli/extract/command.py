@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
@@ -17,8 +17,6 @@ from allsource.cli.backup.stores import Archived
 from allsource.cli.extract.backed_up import BackedUpLog, Undo
 from allsource.cli.extract.files import (
     TIME_KEY,
-    TIMERS,
-    UNCERTAIN,
     ExtractedStream,
     Extraction,
     Files,
@@ -27,6 +25,7 @@ from allsource.cli.extract.files import (
 )
 from allsource.cli.extract.live import LivePartition, check_quota, check_rights
 from allsource.cli.extract.spool import Spool
+from allsource.cli.extract.timers import returning_timers
 from allsource.cli.loop import run_loop
 from allsource.cli.options import PREFIX
 from allsource.cli.output import note, say, to_type
@@ -35,7 +34,7 @@ from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.stream_state.deletions import copy_key
 from allsource.cli.transfer.stream_state.erasures import Erasures
 from allsource.cli.transfer.temporary import explaining_disk_errors
-from allsource.client import Client, Event, InvalidRequest, PendingTimer
+from allsource.client import Client, Event, InvalidRequest
 from allsource.client.client import limits_of
 from allsource.storage.concurrency.tasks import for_each
 from allsource.storage.model.errors import Corrupt
@@ -179,7 +178,8 @@ class _Extraction:
         request = self._request
         live = LivePartition(client, count, unverified=request.unverified)
         await live.load(partition)
-        states = {name: state for name, state in live.deletions.states.items() if request.selects(name)}
+        names = filter(request.selects, {*live.deletions.states, *live.deletions.emptied})
+        states = {name: live.deletions.state_of(name) for name in sorted(names)}
         if not states:
             return
         self._seen.read_until |= live.deletions.read_until
@@ -192,6 +192,9 @@ class _Extraction:
             lambda positions: self._progress(positions, None if request.stream else partition / count),
         )
         undos = await log.find_deletions(states, request.since_us)
+        for name, state in states.items():
+            if not state.forever and log.loses_timers(name, undos.get(name), request.since_us):
+                self._leave_out(name, "the timers of a deletion that removed no event")
         for name in [name for name in undos if states[name].forever]:
             self._leave_out(name, "all events, because it is deleted forever")
             del undos[name]
@@ -216,7 +219,8 @@ class _Extraction:
     ) -> bool:
         """Add the events that the stream has now, and its timers. Returns False to leave it out."""
         # The timers are read first, so that one that fires meanwhile is not missed.
-        pending = {timer.event.id: timer for timer in (await live.cluster.timers(name)).values()}
+        page = await live.timers(name)
+        pending = {timer.event.id: timer for timer in page.timers()}
         head, last = await live.cluster.head(name), spool.last_event(name)
         if head is None or last is None:
             self._leave_out(
@@ -237,17 +241,17 @@ class _Extraction:
             self._leave_out(name, f"versions {low}-{high}, which no readable backup holds")
         live.note_end(last, head.version)
         await live.check_event(last)  # reads the stream's marks, so the later checks need no round trip
-        cancelled, uncertain = await _cancelled_timers(name, undo, live, pending.values(), head.version)
-        timers = [*pending.values(), *cancelled]
-        for timer in timers:  # the stream remembers that the timer with the old id has ended
-            event = new_tuple(NewEvent, (new_event_id(), *timer.event[1:]))
-            files.add_timer(timer._replace(event=event), is_uncertain=timer.name in uncertain)
+        timers = await returning_timers(name, undo, live, page, pending.values(), head.version)
+        for timer in timers.listed:  # the stream remembers that the timer with the old id has ended
+            renewed = new_tuple(NewEvent, (new_event_id(), *timer.event[1:]))
+            files.add_timer(timer._replace(event=renewed), is_uncertain=timer.name in timers.uncertain)
         self._seen.streams[name] = seen = ExtractedStream(
             head.version,
             bool(head.deleted_at),
             {timer.name: event_id for event_id, timer in pending.items()},
+            timers.fired,
             last_copy_key=copy_key(name, last.id),
-            has_labelled_timers=any(timer.labels for timer in timers),
+            has_labelled_timers=any(timer.labels for timer in timers.listed),
         )
         await check_rights(live.cluster, name, seen)
         deleted_at = rfc3339(undo.deletion.timestamp_us)
@@ -269,29 +273,3 @@ class _Extraction:
     def _leave_out(self, stream: str, what: str) -> None:
         self.is_incomplete = True
         note(f"warning: stream {stream!r}: leaving out {what}")
-
-
-async def _cancelled_timers(
-    name: str, undo: Undo, live: LivePartition, pending: Iterable[PendingTimer], version: int
-) -> tuple[list[PendingTimer], set[str]]:
-    """The timers that the stream's deletions have cancelled, and that can return. Also the names of those
-    that a later append may have cancelled or replaced, because the log does not record that."""
-    if None in undo.timers.values():
-        note(f"warning: stream {name!r}: its deletion may have cancelled timers that no backup holds")
-    newest = {each.name: (each, by) for by, timers in undo.timers.items() for each in timers or ()}
-    pending_names, found, uncertain = {timer.name for timer in pending}, [], set()
-    revision = await live.timer_revision(name) if newest else 0
-    for timer, deletion in newest.values():
-        if await live.may_be_erased(timer, deletion.first_version - 1):
-            note(f"stream {name!r}: leaving out a timer that an erasure may cover")
-        elif timer.name in pending_names:
-            note(f"stream {name!r}: leaving out timer {timer.name!r}, which was set again")
-        else:
-            found.append(timer)
-            if version >= deletion.first_version or revision > deletion.timer_revision + 1:
-                uncertain.add(timer.name)
-                note(
-                    f"warning: stream {name!r}: an append after the deletion may have ended timer"
-                    f" {timer.name!r}. To set it again, move its line from {UNCERTAIN} to {TIMERS}"
-                )
-    return found, uncertain

@@ -52,6 +52,8 @@ class ExtractedStream(msgspec.Struct):
     was_deleted: bool
     pending_timers: dict[str, bytes]
     """Their event ids, by name."""
+    fired_timers: tuple[bytes, ...] = ()
+    """The keys of the names whose newest timer has fired. A deletion makes the stream forget them."""
     events: int = 0
     first_copy_key: bytes = b""
     last_copy_key: bytes = b""
@@ -87,6 +89,10 @@ class Extraction(msgspec.Struct):
     left_out: dict[str, str] = {}
     """The reason for each stream that `undelete` has removed from `streams`."""
     out_of_order: set[str] = set()
+    doubted: set[str] = set()
+    """The streams whose timers `undelete` has withheld and named, because an erasure may cover them."""
+    finished_timers: set[bytes] = set()
+    """The event ids of the lines that `undelete` has finished. The user may add others afterwards."""
 
     @classmethod
     def load(cls, directory: Path) -> Extraction:

@@ -28,6 +28,7 @@ from allsource.client import (
     StreamDeleted,
     WrongExpectedVersion,
 )
+from allsource.cluster.protocol.requests import TimersPage
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.deletion.deletions import DeletionState
 from allsource.storage.model.expected import NEVER_MET
@@ -76,10 +77,15 @@ class LivePartition:
             state = self._emptied[event.stream]
             await self.deletions.checked_for_erasure(row, state, unverified=self._unverified)
         except StreamMismatch:
+            is_by_label = event.labels and event.version <= await self._erasures.missed_by_label(
+                event.stream
+            )
+            doubt = (
+                "an erasure by label may have missed" if is_by_label else "an erased event may be a copy of"
+            )
             raise InvalidRequest(
-                f"an erasure, such as one by label, may cover version {event.version} of stream"
-                f" {event.stream!r}. To bring back all such events, pass --undelete-unverified, and repeat"
-                " the erasure after `undelete`"
+                f"{doubt} version {event.version} of stream {event.stream!r}. To bring back all such"
+                " events, pass --undelete-unverified, and repeat your erasures after `undelete`"
             ) from None
 
     async def may_be_erased(self, timer: PendingTimer, last_deleted: int) -> bool:
@@ -90,11 +96,10 @@ class LivePartition:
             return False
         return last_deleted <= await self._erasures.missed_by_label(timer.stream)
 
-    async def timer_revision(self, stream: str) -> int:
-        """How many appends and deletions have written the stream's timer record."""
+    async def timers(self, stream: str) -> TimersPage:
+        """The stream's pending timers, and what it remembers of the others."""
         cluster = self.cluster
-        page = await cluster.retrying(read_timer_record, cluster.client, stream, cluster.partitions)
-        return max((each.edition.revision for each in page.fired), default=0)
+        return await cluster.retrying(read_timer_record, cluster.client, stream, cluster.partitions)
 
 
 def check_quota(view: Mapping[str, Any], streams: Iterable[str]) -> None:

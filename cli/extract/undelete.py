@@ -3,7 +3,7 @@
 1. It deletes what the streams hold now, so that all events return in their order. That also cancels their
    timers, which therefore cannot fire between the imported events.
 2. It appends the events, as `import --undelete` does.
-3. It sets the timers.
+3. It sets the timers, and tells the streams which ones had fired.
 
 Each step can be repeated, and its end is recorded in the directory.
 """
@@ -18,21 +18,23 @@ import click
 
 from allsource.cli.event_text.records import Record
 from allsource.cli.extract.changes import Changes, State
-from allsource.cli.extract.files import EVENTS, TIMERS, Extraction, read_timers
+from allsource.cli.extract.files import EVENTS, TIMERS, UNCERTAIN, Extraction, read_timers
 from allsource.cli.extract.live import check_quota, check_rights
 from allsource.cli.file_locks import locked_directory
 from allsource.cli.loop import run_loop
 from allsource.cli.output import note, say
 from allsource.cli.targets import Target, target_options
-from allsource.cli.transfer.destination import Destination
+from allsource.cli.transfer.destination import CALL_S, Destination
 from allsource.cli.transfer.importer.importing import Import
 from allsource.cli.transfer.progress import ProgressLine
 from allsource.cli.transfer.stream_state.timers import InputTimers
-from allsource.client import InvalidRequest, PendingTimer, WrongExpectedVersion
+from allsource.client import InvalidRequest, PendingTimer, StreamDeleted, WrongExpectedVersion
 from allsource.storage.concurrency.tasks import for_each
+from allsource.storage.model.appends.append import AppendRequest
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.deletion.deletions import deletion
 from allsource.storage.model.printable import pluralize
+from allsource.storage.model.timers import FiredTimers
 
 _ATTEMPTS = 5
 """How often a stream's deletion is tried. The other streams stay deleted until that has ended."""
@@ -60,10 +62,15 @@ def undelete(target: Target, directory: Path, unverified: bool) -> int:
     try:
         with locked_directory(directory, f"another `undelete` is importing {directory}"):
             extraction = Extraction.load(directory)
-            if extraction.next_step == "none":
+            timers = [
+                each
+                for each in read_timers(directory)
+                if each[0].event.id not in extraction.finished_timers
+            ]
+            if extraction.next_step == "none" and not timers:
                 note(f"allsource: {directory} was imported earlier. Nothing was changed")
             else:
-                run_loop(_run(target, directory, extraction, unverified))
+                run_loop(_run(target, directory, extraction, timers, unverified))
     except InvalidRequest as error:  # caused by the files or the cluster, not by the arguments
         raise click.ClickException(f"{error.message} [{error.code}]") from None
     for name, reason in sorted(extraction.left_out.items()):
@@ -75,10 +82,18 @@ def undelete(target: Target, directory: Path, unverified: bool) -> int:
     return int(bool(extraction.left_out or extraction.out_of_order))
 
 
-async def _run(target: Target, directory: Path, extraction: Extraction, unverified: bool) -> None:
-    timers = read_timers(directory)
-    if (missing := extraction.timers - len(timers)) > 0:
-        note(f"warning: {TIMERS} lacks {pluralize(missing, 'extracted timer')}")
+async def _run(
+    target: Target,
+    directory: Path,
+    extraction: Extraction,
+    timers: list[tuple[PendingTimer, Record]],
+    unverified: bool,
+) -> None:
+    if (missing := extraction.timers - len(extraction.finished_timers) - len(timers)) > 0:
+        note(
+            f"warning: {TIMERS} lacks {pluralize(missing, 'extracted timer')}. To set one of {UNCERTAIN},"
+            " add its line, and repeat this command"
+        )
     async with target.connect() as client:
         view = await client.cluster()
         if extraction.identity != (view["cluster_id"], view.get("founding_id", "")):
@@ -110,6 +125,7 @@ class _Steps:
         """The lines by stream and name, the earliest first, because overdue timers fire at once."""
         for timer, line in sorted(timers, key=lambda each: each[0].due_us):
             self._timers[timer.stream][timer.name] = line
+        self._timer_ids = {timer.event.id for timer, _ in timers}
 
     async def run(self, target: Target, directory: Path) -> None:
         """Take the steps that remain."""
@@ -122,9 +138,12 @@ class _Steps:
             await self.import_events(target, directory / EVENTS)
             extraction.next_step = "timers"
             extraction.save(directory)
-        await self.set_timers()
-        extraction.next_step = "none"
-        extraction.save(directory)
+        try:
+            await self.set_timers()
+            extraction.next_step = "none"
+            extraction.finished_timers |= self._timer_ids
+        finally:
+            extraction.save(directory)
 
     async def delete_streams(self) -> None:
         """Delete each stream whose content the files have, and leave the others out."""
@@ -192,9 +211,12 @@ class _Steps:
 
     async def set_timers(self) -> None:
         """Set the timers. Then raises `InvalidRequest` if an erasure may cover some, which are not set."""
-        streams = self._timers.keys() & self._extraction.streams.keys()
+        extraction = self._extraction
+        streams = self._timers.keys() & extraction.streams.keys()
         erased = await self._changes.erased(lambda each: each.has_labelled_timers)
-        withheld = set() if self._unverified else erased & streams
+        withheld = (erased & streams) - (extraction.doubted if self._unverified else set())
+        if extraction.next_step == "timers":
+            await for_each(extraction.streams, self._remember_fired)
         timers = InputTimers(None, partial=True)
 
         async def add(stream: str) -> None:
@@ -211,7 +233,16 @@ class _Steps:
         for stream in sorted(withheld):
             note(f"warning: stream {stream!r}: an erasure since the extraction may cover its timers")
         if withheld:
+            extraction.doubted |= withheld
             raise InvalidRequest(
                 f"the timers of {pluralize(len(withheld), 'stream')} were not set. Remove the erased ones"
                 f" from {TIMERS}, and repeat this command with --undelete-unverified"
             )
+
+    async def _remember_fired(self, name: str) -> None:
+        """Make a late cancellation raise `TimerFired` again."""
+        if keys := self._extraction.streams[name].fired_timers:
+            fired = FiredTimers(name, keys=keys, former_keys=(), number=0, ended=(), earlier=b"")
+            cluster, request = self._cluster, AppendRequest((), fired_timers=fired)
+            with suppress(StreamDeleted):
+                await cluster.retrying(cluster.client._append_reserved, request, CALL_S)

@@ -39,7 +39,7 @@ async def undo_prefix(world: World, prefix: str, is_written_again: bool) -> None
 
     undo = world.directory / "undo"
     extract = "extract", world.cluster.backups, "--out", undo, "--prefix", prefix, "--since", since
-    if "an erasure" in (await world.run(*extract, may_fail=True)).text:
+    if "--undelete-unverified" in (await world.run(*extract, may_fail=True)).text:
         shutil.rmtree(undo, ignore_errors=True)
         await world.run(*extract, "--undelete-unverified")
     with (undo / "timers.jsonl").open("ab") as wanted:

@@ -220,7 +220,8 @@ class DeletedEvents:
             # Drop a present event, unless it must be at its original version: the append verifies that.
             if are_present[at] and (stream in self.checked_heads or incoming.version < state.first_version):
                 self._counts.known += 1
-                if are_original[at] and content.has_other_content(incoming):
+                is_compared = are_original[at] and incoming.version >= skipped_below
+                if is_compared and content.has_other_content(incoming):
                     self._counts.edited.add(incoming.place)
                 if countdown := self._countdowns.get(stream):  # a present event ends a deleted part
                     countdown.remaining, countdown.was_last_counted = 0, False

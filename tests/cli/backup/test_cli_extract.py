@@ -24,7 +24,7 @@ from allsource.cli.extract.files import Extraction, with_original_time
 from allsource.cli.extract.undelete import _Steps
 from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.importer.storing import Storing
-from allsource.client import BINARY, Event, InvalidRequest, NewEvent
+from allsource.client import BINARY, Event, InvalidRequest, NewEvent, TimerFired
 from allsource.config.load import load_settings
 from allsource.storage.model.answers import removals_of
 from allsource.storage.model.appends.append import deletion_request
@@ -271,7 +271,9 @@ async def test_a_refusal_of_the_import_comes_before_any_deletion(shop, by_label)
     await shop.add(2, 3)
     await shop.backup()
     await (shop.client.erase_by_label(["customer:7"]) if by_label else shop.client.erase("order-1", [2]))
-    assert "--undelete-unverified" in await shop.extract(status=1)
+    said = await shop.extract(status=1)
+    assert "--undelete-unverified" in said
+    assert ("by label" in said) == by_label
     assert not shop.extracted()
     await shop.extract("--stream order-1 --undelete-unverified")
     await shop.load()
@@ -379,6 +381,7 @@ async def test_only_the_streams_that_have_changed_since_the_extraction_are_left_
 
     before, said = await changed(), await shop.load(status=1)
     assert all(f"{name!r}: left as it is" in said for name in changes)
+    assert "other content" not in said
     assert await changed() == before
     assert await shop.values() == [1, 2]
 
@@ -547,6 +550,56 @@ async def test_a_timer_that_a_later_append_may_have_ended_is_not_set_by_default(
     assert [name for name in later if f"{name!r}: an append after" not in said] == ["order-quiet"]
     assert "lacks 3 extracted timers" in await shop.load()
     assert [each.stream async for each in shop.client.scan_timers()] == ["order-quiet"]
+
+    await shop.add(stream="order-quiet", cancel_timers=["payment"])
+    shop.accept_uncertain_timers()
+    assert "3 timers set" in await shop.load()
+    assert {each.stream async for each in shop.client.scan_timers()} == later.keys() - {"order-quiet"}
+    assert "Nothing was changed" in await shop.load()
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+async def test_a_stream_still_knows_which_timers_have_fired(shop, monkeypatch, is_deleted):
+    await shop.add(1, timers=[timer("fired"), timer("cancelled"), timer("pending")])
+    await shop.pass_days(monkeypatch, 1)
+    await (shop.client.delete("order-1") if is_deleted else shop.client.truncate("order-1", before=2))
+    await shop.add(timers=[timer("cancelled"), timer("pending")])
+    await shop.add(cancel_timers=["cancelled"])
+    await shop.backup()
+    await shop.extract()
+    await shop.interrupt_after("set_timers")
+    await shop.load()
+    with pytest.raises(TimerFired):
+        await shop.add(2, cancel_timers=["fired"])
+    assert [each.name for each in await shop.client.timers("order-1")] == ["pending"]
+    await shop.add(2, cancel_timers=["cancelled", "pending"])
+
+
+async def test_a_deletion_of_only_timers_is_named(shop):
+    for name in ("order-1", "order-2"):
+        await shop.add(1, stream=name, timers=[timer("payment")])
+    await shop.client.delete("order-2")
+    since = await time_between_writes(shop)
+    for name in ("order-2", "order-3"):
+        await shop.add(stream=name, timers=[timer("reminder")])
+    for name in ("order-1", "order-1", "order-2", "order-3"):
+        await shop.client.delete(name)
+    said = await shop.undo(f"--prefix order- --since {since}", status=1)
+    assert [n for n in "123" if f"'order-{n}': leaving out the timers" in said] == ["2", "3"]
+    assert [(each.stream, each.name) async for each in shop.client.scan_timers()] == [
+        ("order-1", "payment")
+    ]
+
+
+async def test_the_consent_for_events_does_not_cover_the_timers_of_an_erased_stream(shop):
+    await shop.add(1, timers=[timer("payment", "secret")])
+    await shop.client.delete("order-1")
+    await shop.backup()
+    await shop.extract()
+    await shop.interrupt_after("import_events")
+    await shop.client.erase("order-1")
+    assert "may cover its timers" in await shop.load("--undelete-unverified", status=1)
+    assert not await shop.client.timers("order-1")
 
 
 async def test_the_event_of_a_fired_timer_stays_if_its_line_is_removed(shop, monkeypatch):
