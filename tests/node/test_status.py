@@ -340,6 +340,7 @@ async def test_a_node_with_a_full_disk_is_shown_as_full_and_keeps_its_peers_runn
         await until(lambda: not cluster.views["n1"].stop_waits_for())
         with monkeypatch.context() as patch:
             fill_disk(patch, cluster.storages["n3"])
+            await cluster.ask("n1", append((streams_in(0, 1)[0], events())))  # an idle node writes nothing
             await until(lambda: cluster.views["n1"].describe()["nodes"][2]["full"])
             await until(lambda: cluster.members["n1"].core.detector.state("n3") == "down")
             renewed, failures = len(cluster.renewed), cluster.members["n3"].write_failures
