@@ -44,6 +44,8 @@ RELEASE_0_8 = "95ad15bc"
 """The first release that has cordons."""
 RELEASE_0_9 = "1c08dd98"
 """The first release that has `read_model` and `allsource serve`."""
+RELEASE_0_10 = "4ab2e036"
+"""The first release that has schedules, and the last that keeps the replicas of a lost node."""
 RELEASES = (
     FORMAT_1,
     FORMAT_2,
@@ -54,6 +56,7 @@ RELEASES = (
     RELEASE_0_7,
     RELEASE_0_8,
     RELEASE_0_9,
+    RELEASE_0_10,
 )
 WITH_TABLES = RELEASES[RELEASES.index(FORMAT_5) :]
 """The releases that have an outbox."""

@@ -42,7 +42,7 @@ PUBLIC_MODULES = {
 PUBLIC_MODULES["ba217a2f"] = PUBLIC_MODULES["74fe1e89"] = PUBLIC_MODULES["103af6a"]
 PUBLIC_MODULES["a15e9f0e"] = f"{PUBLIC_MODULES['ba217a2f']} django outbox testing.node worker"
 PUBLIC_MODULES |= dict.fromkeys(
-    ["f6e622ea", "dcec6c95", "95ad15bc", "1c08dd98"], PUBLIC_MODULES["a15e9f0e"]
+    ["f6e622ea", "dcec6c95", "95ad15bc", "1c08dd98", "4ab2e036"], PUBLIC_MODULES["a15e9f0e"]
 )
 
 _EVENTS = [
@@ -77,6 +77,8 @@ COMMANDS = ["status", "append c 1", "read s", "checkpoint second", "streams", "t
 
 def public_names(commit: str) -> Iterator[str]:
     """What each public module exports: its `__all__`, or else what it defines."""
+    blocks = getattr(importlib.import_module("allsource"), "_BUILDING_BLOCKS", ())
+    yield from (f"allsource.{name}" for name in blocks)
     for short in PUBLIC_MODULES[commit].split():
         module = importlib.import_module(f"allsource.{short}")
         names = list(getattr(module, "__all__", ()))

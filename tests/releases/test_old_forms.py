@@ -81,6 +81,7 @@ def test_a_module_that_never_existed_is_not_found():
         importlib.import_module("allsource.storage.no_such_module")
 
 
+@pytest.mark.completeness
 def test_the_compatibility_page_has_every_form_and_every_public_module():
     page = (ROOT / "docs" / "reference" / "compatibility.md").read_text()
     rows = [f"| {form.old} | {form.new} |" for form in compat.FORMS.values()]

@@ -56,6 +56,7 @@ def test_the_version_is_higher_than_that_of_every_release(commit):
     assert Version(VERSION) > Version(release_names()[commit])
 
 
+@pytest.mark.completeness
 def test_the_manual_and_the_changelog_know_this_version_and_every_release():
     names = release_names()
     assert names.keys() == {"", *RELEASES}
