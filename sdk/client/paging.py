@@ -53,6 +53,7 @@ from allsource.storage.model.reads.pages import (
     StreamPage,
     newest_of,
     read_from,
+    start_of,
 )
 
 PAGE_EVENTS = 1000
@@ -177,7 +178,7 @@ async def collect(
             if (len(events), deleted) == (len(unpacked.events), unpacked.deleted):
                 return unpacked
             return replace(unpacked, events=events[:limit], deleted=deleted)
-        if number := read[1]:
+        if number := start_of(read):
             check_advance(*((number, page.next_from) if read.forward else (page.next_from, number)))
         read = read_from(read, page.next_from)
 

@@ -23,12 +23,12 @@ from allsource.cluster.protocol.requests import (
     TagPage,
     of_types,
 )
-from allsource.storage.kernels import page_events
+from allsource.storage.kernels import check_slices, page_events
 from allsource.storage.kernels.twins import UNREADABLE
 from allsource.storage.model.answers import StreamInfo, with_removals
 from allsource.storage.model.chunks import CHUNK_EVENTS_MAX, CHUNK_RAW_MAX, EVENT_RAW_MAX, ZSTD
 from allsource.storage.model.errors import Corrupt
-from allsource.storage.model.events import Event
+from allsource.storage.model.events import EVENT_CLASSES, Event
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.partition import SYSTEM_PREFIX, is_unlisted
 from allsource.storage.model.printable import pluralize
@@ -94,10 +94,8 @@ def stream_events(page: StreamPage | PackedStreamPage, call: Call) -> StreamEven
     """A page of a stream, unpacked. Only a read without a filter may take a packed one."""
     if isinstance(page, PackedStreamPage):
         try:
-            events = (
-                None
-                if page.labels
-                else page_events(Event, bytes(page.slices), page.partition, page.forward)
+            events = page_events(
+                bytes(page.slices), page.partition, page.forward, page.labels, EVENT_CLASSES
             )
             if events is not None:
                 return StreamEvents(info_of(page), events, page.next_from, page.deleted)
@@ -136,7 +134,10 @@ def _without_records(page: PartitionPage, call: Call) -> PartitionPage:
     assert isinstance(asked, ReadPartition)
     if asked.prefix[:1] == SYSTEM_PREFIX or asked.notices:
         return page
-    slices = [piece for piece in page.slices if not is_unlisted(piece.stream)]
+    # The first test only saves the call.
+    slices = [
+        piece for piece in page.slices if SYSTEM_PREFIX not in piece.stream or not is_unlisted(piece.stream)
+    ]
     return page if len(slices) == len(page.slices) else page._replace(slices=tuple(slices))
 
 
@@ -151,7 +152,7 @@ def info_of(page: StreamPage | PackedStreamPage) -> StreamInfo:
 def events_of(page: StreamPage | PartitionPage | TagPage | FoundPage, call: Call) -> list[Event]:
     """The events of a page in reading order; raises `UnreadableAnswer`."""
     try:
-        _check_slices(page.slices)
+        check_slices(page.slices, PAGE_RAW_MAX, _check_in_python)
         return page.events()
     except Exception as error:  # untrusted bytes can be invalid in any way
         raise _unreadable(error, call) from error
@@ -160,13 +161,13 @@ def events_of(page: StreamPage | PartitionPage | TagPage | FoundPage, call: Call
 def checked(page: PartitionPage, call: Call) -> PartitionPage:
     """Return the page without its deletion records, if it is safe to unpack. Raises `UnreadableAnswer`."""
     try:
-        _check_slices(page.slices)
+        check_slices(page.slices, PAGE_RAW_MAX, _check_in_python)
     except Corrupt as error:
         raise _unreadable(error, call) from error
     return _without_records(page, call)
 
 
-def _check_slices(slices: Sequence[ChunkSlice]) -> None:
+def _check_in_python(slices: Sequence[ChunkSlice], raw_max: int) -> None:
     raw = largest = 0
     for piece in slices:
         skip, take, chunk = piece.skip, piece.take, piece.chunk
@@ -180,10 +181,8 @@ def _check_slices(slices: Sequence[ChunkSlice]) -> None:
         raw += raw_size
         if raw_size > CHUNK_RAW_MAX:
             largest = max(largest, min(raw_size, EVENT_RAW_MAX))
-    if raw - largest > PAGE_RAW_MAX:
-        raise Corrupt(
-            f"a page whose chunks claim {raw} bytes; at most {PAGE_RAW_MAX + largest} are unpacked"
-        )
+    if raw - largest > raw_max:
+        raise Corrupt(f"a page whose chunks claim {raw} bytes; at most {raw_max + largest} are unpacked")
 
 
 def _unreadable(error: Exception, call: Call) -> UnreadableAnswer:

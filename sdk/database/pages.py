@@ -37,6 +37,7 @@ from allsource.storage.model.reads.pages import (
     Slices,
     StreamPage,
     TagPage,
+    start_of,
 )
 from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.model.times import as_datetime, as_microseconds
@@ -153,7 +154,7 @@ async def _scan(store: Store, read: PageRead, *, is_restricted: bool) -> _Scan:
     if isinstance(read, ReadPartition):
         prefixes, notices, since_us = list(read.prefixes or [read.prefix]), read.notices, read.since_us
     period = [as_datetime(since_us), as_datetime(until_us or _LATEST_US)] if since_us or until_us else []
-    start = read[1] or (1 if forward else NUMBER_MAX)
+    start = start_of(read) or (1 if forward else NUMBER_MAX)
     rows = await store.with_labels(
         lambda has_labels: store.fetch(
             _statement(source.kind, forward, bool(period), has_labels),

@@ -5,6 +5,7 @@
 #include "chunks.h"
 
 #include "spans.h"
+#include "tuples.h"
 
 #define FIELDS 5 /* of a packed event */
 #define GOLDEN_RATIO UINT64_C(0x9E3779B97F4A7C15) /* the multiplier of Fibonacci hashing */
@@ -222,11 +223,6 @@ static bool numbers_of(PyObject *first, Numbers *numbers) {
            PyLong_CheckExact(PyTuple_GetItem(first, PARTITION)) && PyLong_CheckExact(PyTuple_GetItem(first, TIMESTAMP));
 }
 
-/* It takes over the reference to `value`, which is NULL after an error. */
-static inline bool set_field(PyObject *fields, int field, PyObject *value) {
-    return value != NULL && PyTuple_SetItem(fields, field, value) == 0;
-}
-
 static bool set_own_fields(PyObject *fields, const Packed *event, Py_ssize_t row, Numbers first) {
     return set_field(fields, VERSION, PyLong_FromLongLong(first.version + row)) &&
            set_field(fields, POSITION, PyLong_FromLongLong(first.position + row)) &&
@@ -236,48 +232,22 @@ static bool set_own_fields(PyObject *fields, const Packed *event, Py_ssize_t row
            set_field(fields, TAG_NUMBER, PyLong_FromLongLong(first.tag_number ? first.tag_number + row : 0));
 }
 
-static bool is_tuple_subclass(PyObject *kind) {
-    PyTypeObject *type = (PyTypeObject *)kind;
-    return PyType_Check(kind) && type != &PyTuple_Type && PyType_IsSubtype(type, &PyTuple_Type);
-}
-
-/* Each event is made by `tuple.__new__(kind, fields)` from one reused tuple, because the stable ABI has no
- * other way that initializes every part of a tuple in every version of Python. */
-typedef struct {
-    PyObject *kind, *fields, *arguments; /* `arguments` owns `fields` */
-    newfunc new_tuple;
-} Maker;
-
-/* Even after a failure, the caller releases `maker->arguments`. */
-static bool begin_making(Maker *maker, PyObject *kind) {
-    void *slot = PyType_GetSlot(&PyTuple_Type, Py_tp_new);
-    memcpy(&maker->new_tuple, &slot, sizeof maker->new_tuple);
-    maker->kind = kind;
-    maker->fields = PyTuple_New(EVENT_FIELDS);
-    maker->arguments = maker->fields == NULL ? NULL : Py_BuildValue("(N)", maker->fields);
-    return maker->arguments != NULL;
-}
-
-/* Puts an event with the present fields into a new list. */
-static bool make_event(const Maker *maker, PyObject *events, Py_ssize_t at) {
-    PyObject *event = maker->new_tuple((PyTypeObject *)maker->kind, maker->arguments, NULL);
-    if (event == NULL) return false;
-    /* Numbers, bytes and strings cannot form a cycle. Python itself untracks only plain tuples. */
-    PyObject_GC_UnTrack(event);
-    return PyList_SetItem(events, at, event) == 0;
+/* Like `set_field`, for a new list. */
+static inline bool set_item(PyObject *list, Py_ssize_t at, PyObject *value) {
+    return value != NULL && PyList_SetItem(list, at, value) == 0;
 }
 
 static bool fill_events(PyObject *events, PyObject *kind, PyObject *first, const Chunk *chunk, Py_ssize_t skip,
                         Numbers numbers) {
     Maker maker;
-    bool is_ok = begin_making(&maker, kind);
+    bool is_ok = begin_making(&maker, EVENT_FIELDS);
     for (int field = STREAM; is_ok && field <= TIMESTAMP; field++) {
         is_ok = set_field(maker.fields, field, Py_NewRef(PyTuple_GetItem(first, field)));
     }
     for (Py_ssize_t at = 0, count = PyList_Size(events); is_ok && at < count; at++) {
         Py_ssize_t row = skip + at;
         is_ok = set_field(maker.fields, TYPE, Py_NewRef(PyTuple_GetItem(chunk->types, chunk->type_of[row]))) &&
-                set_own_fields(maker.fields, &chunk->events[row], row, numbers) && make_event(&maker, events, at);
+                set_own_fields(maker.fields, &chunk->events[row], row, numbers) && set_item(events, at, make_tuple(&maker, kind));
     }
     Py_XDECREF(maker.arguments);
     return is_ok;
@@ -302,55 +272,177 @@ PyObject *chunks_events_of(PyObject *const *arguments) {
 typedef struct {
     Span stream, chunk;
     Numbers first;
-    long long timestamp, skip, take, count, codec;
+    long long timestamp, skip, take, count, size, codec;
 } Slice;
+
+static inline bool is_within_chunk(const Slice *slice) {
+    return slice->count <= EVENTS_MAX && slice->take >= 1 && slice->take <= slice->count &&
+           slice->skip <= slice->count - slice->take;
+}
 
 static inline bool take_slice(Span *rest, Slice *slice) {
     size_t fields, chunk_fields;
-    long long size;
     return take_array(rest, &fields) && fields == 8 && take_text(rest, &slice->stream) &&
            take_natural(rest, &slice->first.version) && take_natural(rest, &slice->first.position) &&
            take_natural(rest, &slice->first.tag_number) && take_natural(rest, &slice->timestamp) &&
            take_natural(rest, &slice->skip) && take_natural(rest, &slice->take) && take_array(rest, &chunk_fields) &&
-           chunk_fields == 4 && take_natural(rest, &slice->count) && take_natural(rest, &size) &&
-           take_natural(rest, &slice->codec) && take_bin(rest, &slice->chunk) && slice->count <= EVENTS_MAX &&
-           slice->take >= 1 && slice->take <= slice->count && slice->skip <= slice->count - slice->take;
+           chunk_fields == 4 && take_natural(rest, &slice->count) && take_natural(rest, &slice->size) &&
+           take_natural(rest, &slice->codec) && take_bin(rest, &slice->chunk) && is_within_chunk(slice);
 }
 
-/* Sets a field to a text, unless `known` shows that it has that text. Neighbours mostly share theirs. */
-static inline bool set_text(PyObject *fields, int field, Span text, Span *known) {
-    if (known->at != NULL && known->size == text.size && memcmp(known->at, text.at, text.size) == 0) return true;
-    *known = text;
-    return set_field(fields, field, PyUnicode_DecodeUTF8((const char *)text.at, (Py_ssize_t)text.size, NULL));
+/* A `ChunkSlice`. The two makers and classes are its own and those of its chunk. */
+static PyObject *make_slice(const Slice *slice, const Maker *makers, PyObject *const *classes) {
+    const Numbers *first = &slice->first;
+    const long long own[] = {first->version, first->position, first->tag_number, slice->timestamp, slice->skip, slice->take};
+    const long long of_chunk[] = {slice->count, slice->size, slice->codec};
+    bool is_ok = set_numbers(makers[1].fields, 0, of_chunk, 3) && set_field(makers[1].fields, 3, bytes_of(slice->chunk)) &&
+                 set_field(makers[0].fields, 0, string_of(slice->stream)) && set_numbers(makers[0].fields, 1, own, 6) &&
+                 set_field(makers[0].fields, 7, make_tuple(&makers[1], classes[1]));
+    return is_ok ? make_tuple(&makers[0], classes[0]) : NULL;
 }
+
+PyObject *chunks_decode_slices(PyObject *const *arguments) {
+    Py_buffer packed;
+    if (!is_tuple_subclass(arguments[1]) || !is_tuple_subclass(arguments[2])) return NULL;
+    if (PyObject_GetBuffer(arguments[0], &packed, PyBUF_SIMPLE) < 0) return NULL;
+    Span rest = {packed.buf, (size_t)packed.len};
+    Maker makers[2] = {0};
+    PyObject *slices = NULL;
+    size_t count = 0;
+    bool is_ok = take_array(&rest, &count) && begin_making(&makers[0], 8) && begin_making(&makers[1], 4) &&
+                 (slices = PyTuple_New((Py_ssize_t)count)) != NULL;
+    if (is_ok && count > 0) PyObject_GC_UnTrack(slices);
+    for (Py_ssize_t at = 0; is_ok && at < (Py_ssize_t)count; at++) {
+        Slice slice;
+        is_ok = take_slice(&rest, &slice) && set_field(slices, at, make_slice(&slice, makers, arguments + 1));
+    }
+    if (!is_ok || rest.size > 0) Py_CLEAR(slices);
+    Py_XDECREF(makers[0].arguments);
+    Py_XDECREF(makers[1].arguments);
+    PyBuffer_Release(&packed);
+    if (PyErr_Occurred() && PyErr_ExceptionMatches(PyExc_UnicodeDecodeError)) PyErr_Clear(); /* the twin raises it again */
+    return slices;
+}
+
+static inline bool number_at(PyObject *tuple, int at, long long *number) {
+    return (*number = natural_of(PyTuple_GetItem(tuple, at), INT64_MAX - EVENTS_MAX)) >= 0;
+}
+
+/* Reads a `ChunkSlice`, except for its stream. */
+static bool slice_of(PyObject *piece, Slice *slice) {
+    PyObject *chunk = PyTuple_GetItem(piece, 7);
+    return PyUnicode_CheckExact(PyTuple_GetItem(piece, 0)) && number_at(piece, 1, &slice->first.version) &&
+           number_at(piece, 2, &slice->first.position) && number_at(piece, 3, &slice->first.tag_number) &&
+           number_at(piece, 4, &slice->timestamp) && number_at(piece, 5, &slice->skip) && number_at(piece, 6, &slice->take) &&
+           is_tuple_of(chunk, 4) && number_at(chunk, 0, &slice->count) && number_at(chunk, 2, &slice->codec) &&
+           span_of(PyTuple_GetItem(chunk, 3), &slice->chunk) && is_within_chunk(slice);
+}
+
+enum { TEXT_BITS = 6 };
 
 typedef struct {
     Maker maker;
-    PyObject *events;
+    PyObject *kind, *labelled_kind; /* NULL if the page yields the fields of packed events, and no events */
+    PyObject *labels, *attribute;   /* a dict by position and the name `_labels`, or NULL without labels */
+    PyObject *items;
     Py_ssize_t made;
     bool is_forward;
-    Span stream, type; /* those in the maker's fields */
+    bool keeps_error;                /* Python code has raised it, perhaps in a signal handler */
+    PyObject *texts[1 << TEXT_BITS]; /* a cache, because a page repeats a few types and streams */
 } Page;
 
-static bool add_events(Page *page, const Slice *slice) {
+/* A borrowed string, which is valid until the next call. */
+static inline PyObject *cached_text(Page *page, Span text) {
+    uint64_t key = text.size;
+    if (text.size > 0) key = ((key << 8 | text.at[0]) << 8 | text.at[text.size / 2]) << 8 | text.at[text.size - 1];
+    PyObject **slot = &page->texts[key * GOLDEN_RATIO >> (64 - TEXT_BITS)];
+    Span known;
+    if (*slot == NULL || !type_of(*slot, &known) || known.size != text.size || memcmp(known.at, text.at, text.size) != 0) {
+        Py_XDECREF(*slot);
+        *slot = string_of(text);
+    }
+    return *slot;
+}
+
+/* As `Event.with_labels`. `labels` is NULL if there are none. */
+static inline PyObject *make_event(const Page *page, const Packed *event, PyObject *labels) {
+    bool is_erased = event->encoding == 0 && event->data.size == 0 && event->metadata.size == 0;
+    if (labels == NULL || is_erased) return make_tuple(&page->maker, page->kind);
+    PyObject *made = make_tuple(&page->maker, page->labelled_kind);
+    if (made != NULL && PyObject_SetAttr(made, page->attribute, labels) < 0) Py_CLEAR(made);
+    return made;
+}
+
+static inline bool add_fields(PyObject *items, Py_ssize_t at, const Packed *event, PyObject *type) {
+    return set_item(items, at, bytes_of(event->id)) && set_item(items, at + 1, Py_NewRef(type)) &&
+           set_item(items, at + 2, bytes_of(event->data)) && set_item(items, at + 3, bytes_of(event->metadata)) &&
+           set_item(items, at + 4, PyLong_FromLong(event->encoding));
+}
+
+/* Sets what the events of a slice share. `labels` becomes a borrowed tuple, if they have any. */
+static bool begin_slice(Page *page, const Slice *slice, PyObject *stream, PyObject **labels) {
     PyObject *fields = page->maker.fields;
-    Span rest = slice->chunk;
-    size_t count;
-    if (!take_array(&rest, &count) || (long long)count != slice->count ||
-        !set_text(fields, STREAM, slice->stream, &page->stream) ||
-        !set_field(fields, TIMESTAMP, PyLong_FromLongLong(slice->timestamp))) {
+    if (!set_field(fields, STREAM, Py_XNewRef(stream)) || !set_field(fields, TIMESTAMP, PyLong_FromLongLong(slice->timestamp))) {
         return false;
     }
+    if (page->labels == NULL) return true;
+    PyObject *position = PyLong_FromLongLong(slice->first.position);
+    PyObject *found = position == NULL ? NULL : PyDict_GetItemWithError(page->labels, position);
+    Py_XDECREF(position);
+    if (found == NULL) return !PyErr_Occurred();
+    if (!PyTuple_CheckExact(found)) return false;
+    if (PyTuple_Size(found) > 0) *labels = found;
+    return true;
+}
+
+static bool add_events(Page *page, const Slice *slice, PyObject *stream) {
+    PyObject *fields = page->maker.fields, *labels = NULL, *type;
+    Span rest = slice->chunk;
+    size_t count;
+    if (page->kind != NULL && !begin_slice(page, slice, stream, &labels)) return false;
+    if (!take_array(&rest, &count) || (long long)count != slice->count) return false;
     Py_ssize_t skip = (Py_ssize_t)slice->skip, take = (Py_ssize_t)slice->take;
     for (Py_ssize_t row = 0; row < (Py_ssize_t)count; row++) {
         Packed event;
-        if (!take_event(&rest, &event) || !set_text(fields, TYPE, event.type, &page->type)) return false;
+        if (!take_event(&rest, &event) || (type = cached_text(page, event.type)) == NULL) return false;
         if (row < skip || row >= skip + take) continue;
         Py_ssize_t at = page->made + (page->is_forward ? row - skip : skip + take - 1 - row);
-        if (!set_own_fields(fields, &event, row, slice->first) || !make_event(&page->maker, page->events, at)) return false;
+        if (page->kind == NULL) {
+            if (!add_fields(page->items, FIELDS * at, &event, type)) return false;
+        } else if (!set_field(fields, TYPE, Py_NewRef(type)) || !set_own_fields(fields, &event, row, slice->first) ||
+                   !set_item(page->items, at, make_event(page, &event, labels))) {
+            return false;
+        }
     }
     page->made += take;
     return rest.size == 0;
+}
+
+/* Reads the arguments that follow the slices: the partition, the direction, the labels and the two classes. */
+static bool begin_page(Page *page, PyObject *const *arguments) {
+    PyObject *partition = arguments[1], *forward = arguments[2], *labels = arguments[3], *kinds = arguments[4];
+    if (!PyLong_CheckExact(partition) || !PyBool_Check(forward) || !PyTuple_CheckExact(labels) || !is_tuple_of(kinds, 2)) return false;
+    page->is_forward = forward == Py_True;
+    page->kind = PyTuple_GetItem(kinds, 0);
+    page->labelled_kind = PyTuple_GetItem(kinds, 1);
+    return is_tuple_subclass(page->kind) && is_tuple_subclass(page->labelled_kind) && begin_making(&page->maker, EVENT_FIELDS) &&
+           set_field(page->maker.fields, PARTITION, Py_NewRef(partition)) &&
+           (PyTuple_Size(labels) == 0 ||
+            ((page->labels = PyDict_New()) != NULL && PyDict_MergeFromSeq2(page->labels, labels, 1) == 0 &&
+             (page->attribute = PyUnicode_InternFromString("_labels")) != NULL));
+}
+
+/* Releases the page, and returns its items if `is_ok`. */
+static PyObject *end_page(Page *page, bool is_ok) {
+    for (int at = 0; at < 1 << TEXT_BITS; at++) Py_XDECREF(page->texts[at]);
+    Py_XDECREF(page->maker.arguments);
+    Py_XDECREF(page->labels);
+    Py_XDECREF(page->attribute);
+    if (is_ok) return page->items;
+    Py_XDECREF(page->items);
+    if (page->keeps_error) return NULL;
+    if (PyErr_Occurred() && PyErr_ExceptionMatches(PyExc_Exception)) PyErr_Clear(); /* the twin raises it again */
+    return NULL;
 }
 
 /* Checks the slices, and counts their events. The count is -1 if a chunk is compressed. */
@@ -365,25 +457,74 @@ static bool count_events(Span rest, size_t slices, Py_ssize_t *events) {
         *events += (Py_ssize_t)slice.take;
     }
     if (!is_plain) *events = -1;
-    return rest.size == 0 && (is_plain || name_bits < 0x80); /* only `add_events` checks the UTF-8 of names */
+    return rest.size == 0 && (is_plain || name_bits < 0x80); /* only `cached_text` checks the UTF-8 of names */
 }
 
 PyObject *chunks_page_events(PyObject *const *arguments) {
     Span rest;
     size_t slices;
     Py_ssize_t count;
-    if (!is_tuple_subclass(arguments[0]) || !PyLong_CheckExact(arguments[2]) || !PyBool_Check(arguments[3])) return NULL;
-    if (!span_of(arguments[1], &rest) || !take_array(&rest, &slices) || !count_events(rest, slices, &count)) return NULL;
+    if (!span_of(arguments[0], &rest) || !take_array(&rest, &slices) || !count_events(rest, slices, &count)) return NULL;
     if (count < 0) return Py_NewRef(Py_None);
-    Page page = {.is_forward = arguments[3] == Py_True};
-    bool is_ok = begin_making(&page.maker, arguments[0]) && (page.events = PyList_New(count)) != NULL &&
-                 set_field(page.maker.fields, PARTITION, Py_NewRef(arguments[2]));
-    for (Slice slice; is_ok && slices > 0; slices--) is_ok = take_slice(&rest, &slice) && add_events(&page, &slice);
-    Py_XDECREF(page.maker.arguments);
-    if (is_ok) return page.events;
-    Py_XDECREF(page.events);
-    if (PyErr_Occurred() && PyErr_ExceptionMatches(PyExc_UnicodeDecodeError)) PyErr_Clear(); /* the twin raises it again */
-    return NULL;
+    Page page = {0};
+    bool is_ok = begin_page(&page, arguments) && (page.items = PyList_New(count)) != NULL;
+    for (Slice slice; is_ok && slices > 0; slices--) {
+        is_ok = take_slice(&rest, &slice) && add_events(&page, &slice, cached_text(&page, slice.stream));
+    }
+    return end_page(&page, is_ok);
+}
+
+/* Fills the page from a tuple of `ChunkSlice`. Each event becomes `width` items. */
+static bool add_slices(Page *page, PyObject *slices, PyObject *uncompressed, Py_ssize_t width) {
+    if (!PyTuple_Check(slices) || PyTuple_Size(slices) > PY_SSIZE_T_MAX / (FIELDS * EVENTS_MAX)) return false;
+    Py_ssize_t count = PyTuple_Size(slices), events = 0;
+    for (Py_ssize_t at = 0; at < count; at++) {
+        PyObject *piece = PyTuple_GetItem(slices, at);
+        long long take = is_tuple_of(piece, 8) ? natural_of(PyTuple_GetItem(piece, 6), EVENTS_MAX) : -1;
+        if (take < 0) return false;
+        events += (Py_ssize_t)take;
+    }
+    bool is_ok = (page->items = PyList_New(width * events)) != NULL;
+    for (Py_ssize_t at = 0; is_ok && at < count; at++) {
+        PyObject *piece = PyTuple_GetItem(slices, at), *raw = NULL;
+        Slice slice;
+        if (!slice_of(piece, &slice)) return false;
+        if (slice.codec != 0) {
+            raw = PyObject_CallFunctionObjArgs(uncompressed, PyTuple_GetItem(piece, 7), NULL);
+            page->keeps_error = raw == NULL;
+            is_ok = raw != NULL && span_of(raw, &slice.chunk);
+        }
+        is_ok = is_ok && add_events(page, &slice, PyTuple_GetItem(piece, 0));
+        Py_XDECREF(raw);
+    }
+    return is_ok;
+}
+
+PyObject *chunks_slice_events(PyObject *const *arguments) {
+    Page page = {0};
+    return end_page(&page, begin_page(&page, arguments) && add_slices(&page, arguments[0], arguments[5], 1));
+}
+
+PyObject *chunks_slice_fields(PyObject *const *arguments) {
+    Page page = {.is_forward = true};
+    return end_page(&page, add_slices(&page, arguments[0], arguments[1], FIELDS));
+}
+
+PyObject *chunks_check_slices(PyObject *const *arguments) {
+    PyObject *slices = arguments[0];
+    long long bytes_left = natural_of(arguments[1], INT64_MAX);
+    if (bytes_left < 0 || !PyTuple_Check(slices)) return NULL;
+    for (Py_ssize_t at = 0, count = PyTuple_Size(slices); at < count; at++) {
+        PyObject *piece = PyTuple_GetItem(slices, at), *chunk = is_tuple_of(piece, 8) ? PyTuple_GetItem(piece, 7) : Py_None;
+        Slice slice;
+        if (!(is_tuple_of(chunk, 4) && number_at(piece, 5, &slice.skip) && number_at(piece, 6, &slice.take) &&
+              number_at(chunk, 0, &slice.count) && number_at(chunk, 1, &slice.size) && number_at(chunk, 2, &slice.codec) &&
+              is_within_chunk(&slice) && slice.codec <= 1 && slice.size <= CHUNK_RAW_MAX && slice.size <= bytes_left)) {
+            return NULL;
+        }
+        bytes_left -= slice.size;
+    }
+    return Py_NewRef(Py_None);
 }
 
 /* -- ids */

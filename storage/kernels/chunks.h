@@ -17,7 +17,11 @@ PyObject *chunks_distinct_strings(PyObject *const *arguments);
 PyObject *chunks_derive_ids(PyObject *const *arguments);
 PyObject *chunks_summarize(PyObject *const *arguments);
 PyObject *chunks_events_of(PyObject *const *arguments);
+PyObject *chunks_decode_slices(PyObject *const *arguments);
 PyObject *chunks_page_events(PyObject *const *arguments);
+PyObject *chunks_slice_events(PyObject *const *arguments);
+PyObject *chunks_slice_fields(PyObject *const *arguments);
+PyObject *chunks_check_slices(PyObject *const *arguments);
 PyObject *chunks_all_distinct(PyObject *const *arguments, const HashKey *key);
 
 #endif

@@ -3,14 +3,16 @@
 #include "chunks.h"
 #include "json.h"
 #include "records.h"
+#include "sums.h"
 
 #include <string.h>
 
-#define INTERFACE 5 /* as in twins.py */
+#define INTERFACE 9 /* as in twins.py */
 
 typedef struct {
     PyObject *twins;
     HashKey key;
+    Remainders remainders;
 } State;
 
 /* The result of the C code, or else that of the twin. */
@@ -69,16 +71,24 @@ KERNEL(derive_ids, 3, chunks_derive_ids(arguments))
 KERNEL(summarize, 2, chunks_summarize(arguments))
 KERNEL(all_distinct, 1, chunks_all_distinct(arguments, &((State *)PyModule_GetState(module))->key))
 KERNEL(events_of, 6, chunks_events_of(arguments))
-KERNEL(page_events, 4, chunks_page_events(arguments))
+KERNEL(decode_slices, 4, chunks_decode_slices(arguments))
+KERNEL(page_events, 5, chunks_page_events(arguments))
+KERNEL(slice_events, 7, chunks_slice_events(arguments))
+KERNEL(slice_fields, 3, chunks_slice_fields(arguments))
+KERNEL(check_slices, 3, chunks_check_slices(arguments))
+KERNEL(scan_records, 7, records_scan(arguments))
 KERNEL(decode_record, 5, records_decode(arguments))
 KERNEL(are_plain, 4, records_are_plain(arguments))
+KERNEL(derive_rows, 6, records_derive_rows(arguments))
+KERNEL(sum_rows, 2, sums_of_rows(arguments, &((State *)PyModule_GetState(module))->remainders))
 
 #define METHOD(name) {#name, (PyCFunction)(void (*)(void))name, METH_FASTCALL, "See its twin in twins.py."}
 
 static PyMethodDef methods[] = {
     METHOD(is_json),   METHOD(all_json),     METHOD(pack_columns), METHOD(distinct_strings), METHOD(derive_ids),
     METHOD(summarize), METHOD(all_distinct), METHOD(events_of),    METHOD(page_events),      METHOD(decode_record),
-    METHOD(are_plain), {NULL, NULL, 0, NULL},
+    METHOD(are_plain), METHOD(derive_rows),  METHOD(scan_records), METHOD(slice_events),     METHOD(slice_fields),
+    METHOD(decode_slices), METHOD(check_slices), METHOD(sum_rows), {NULL, NULL, 0, NULL},
 };
 
 static int draw_key(HashKey *key) {
@@ -102,6 +112,7 @@ static void release(void *module) { Py_CLEAR(((State *)PyModule_GetState(module)
 
 static int initialize(PyObject *module) {
     State *state = PyModule_GetState(module);
+    sums_prepare(&state->remainders);
     state->twins = PyImport_ImportModule("allsource.storage.kernels.twins");
     if (state->twins == NULL || draw_key(&state->key) < 0) return -1;
     if (PyModule_AddIntConstant(module, "INTERFACE", INTERFACE) < 0) return -1;

@@ -4,13 +4,16 @@
 
 #include "records.h"
 
+#include "rows.h"
+#include "slices.h"
 #include "spans.h"
 
 #define HEADER_BYTES 49
 #define NAME_BYTES_MAX 128       /* of a stream, a mark or a type */
 #define NAMES_MAX 32             /* parts or marks of an ordinary append, or labels of an ordinary part */
-#define CHUNK_RAW_MAX (64 << 10) /* of several events */
 #define EVENT_RAW_MAX (256 << 20)
+#define VALUES_PER_BYTE 10 /* as in `Entry.memory_bytes` */
+#define ENTRY_BYTES 300
 #define NUMBER_MAX ((INT64_C(1) << 62) - 1)
 
 enum { EVENTS = 1, FORMAT = 2, FORMAT_WITH_LABELS = 4 };
@@ -21,6 +24,8 @@ typedef struct {
     PyObject *classes;  /* NULL if the record is only verified: every object is then None */
     PyObject *crc32;
     Span unwanted; /* the prefix of the marks that are declined, if `at` is set */
+    Rows *rows;    /* NULL unless the index rows are derived */
+    Scan *scan;    /* NULL unless a page is built */
     bool is_whole, has_labels;
     long long events;
 } Reader;
@@ -44,10 +49,8 @@ static bool is_new(Seen *seen, Span name) {
 
 static bool has_crc(const Reader *reader, Span span, long long expected) {
     PyObject *data = bytes_of(span);
-    PyObject *crc = data == NULL ? NULL : PyObject_CallFunctionObjArgs(reader->crc32, data, NULL);
-    bool is_equal = crc != NULL && natural_of(crc, UINT32_MAX) == expected;
+    bool is_equal = data != NULL && has_checksum(reader->crc32, data, expected);
     Py_XDECREF(data);
-    Py_XDECREF(crc);
     return is_equal;
 }
 
@@ -85,7 +88,7 @@ static PyObject *text_of(const Reader *reader, Span text) {
         for (size_t at = 0; at < text.size; at++) bits |= text.at[at];
         if (bits < 0x80) return Py_NewRef(Py_None);
     }
-    return PyUnicode_DecodeUTF8((const char *)text.at, (Py_ssize_t)text.size, NULL);
+    return string_of(text);
 }
 
 /* -- the heads */
@@ -108,10 +111,10 @@ static bool take_name(Reader *reader, Seen *seen, Span *name) {
 }
 
 /* As `tag_of` in storage/model/partition.py. */
-static bool has_tag(Span stream) {
+static Span tag_of(Span stream) {
     const uint8_t *start = stream.at[0] == '$' ? NULL : memchr(stream.at, '{', stream.size);
     const uint8_t *end = start == NULL ? NULL : memchr(start, '}', (size_t)(stream.at + stream.size - start));
-    return end != NULL && end > start + 1;
+    return end == NULL ? (Span){stream.at, 0} : (Span){start + 1, (size_t)(end - start - 1)};
 }
 
 static PyObject *read_tuple(Reader *reader, size_t least, ReadItem *read_item) {
@@ -140,7 +143,9 @@ static PyObject *read_type(Reader *reader, Seen *Py_UNUSED(seen)) {
 static PyObject *read_label(Reader *reader, Seen *seen) {
     Span label;
     reader->has_labels = true;
-    return take_text(&reader->heads, &label) && label.size >= 1 && is_new(seen, label) ? text_of(reader, label) : NULL;
+    bool is_ok = take_text(&reader->heads, &label) && label.size >= 1 && is_new(seen, label) &&
+                 (reader->rows == NULL || rows_add_label(reader->rows, label));
+    return is_ok ? text_of(reader, label) : NULL;
 }
 
 static PyObject *read_chunk_head(Reader *reader, Seen *Py_UNUSED(seen)) {
@@ -168,14 +173,31 @@ static PyObject *read_part(Reader *reader, Seen *seen) {
     if (!(take_array(&reader->heads, &length) && (length == 7 || length == 8) && take_name(reader, seen, &stream) &&
           take_between(reader, 1, NUMBER_MAX, &version) && take_between(reader, 1, NUMBER_MAX, &count) &&
           take_bin(&reader->heads, &id) && id.size == ID_BYTES && take_between(reader, 0, NUMBER_MAX, &tag_number) &&
-          (tag_number > 0) == has_tag(stream))) {
+          (tag_number > 0) == (tag_of(stream).size > 0))) {
         return NULL;
     }
+    Rows *rows = reader->rows;
+    if (rows != NULL) {
+        rows->count = count;
+        rows->tag = tag_of(stream);
+        rows->tag_number = tag_number;
+        if (!rows_add_part(rows, stream, version, id)) return NULL;
+    }
+    Part part = {stream, version, count, tag_number, reader->heads, reader->chunks};
     Fields fields = {0};
     bool is_ok = add(&fields, text_of(reader, stream)) && add_number(reader, &fields, version) &&
-                 add_number(reader, &fields, count) && add(&fields, bytes_of(id)) && add_number(reader, &fields, tag_number) &&
+                 add_number(reader, &fields, count) && (reader->classes == NULL || add(&fields, bytes_of(id))) &&
+                 add_number(reader, &fields, tag_number) &&
                  add(&fields, read_tuple(reader, 1, read_type)) && add(&fields, read_tuple(reader, 1, read_chunk_head)) &&
                  reader->events - events_before == count && (length == 7 || add(&fields, read_tuple(reader, 1, read_label)));
+    if (rows != NULL && is_ok) {
+        rows->part++;
+        rows->position += count;
+    }
+    if (reader->scan != NULL && is_ok) {
+        part.heads.size -= reader->heads.size;
+        is_ok = slices_add_part(reader->scan, part);
+    }
     return make(reader, length == 7 ? PART : LABELLED_PART, &fields, is_ok);
 }
 
@@ -190,7 +212,8 @@ static PyObject *read_mark(Reader *reader, Seen *seen) {
     bool is_ok = take_struct(reader, 3) && take_name(reader, seen, &name) && !has_prefix(name, reader->unwanted) &&
                  take_between(reader, 0, NUMBER_MAX, &position) && take_between(reader, 0, NUMBER_MAX, &generation) &&
                  add(&fields, text_of(reader, name)) && add_number(reader, &fields, position) &&
-                 add_number(reader, &fields, generation);
+                 add_number(reader, &fields, generation) &&
+                 (reader->rows == NULL || rows_add_mark(reader->rows, name, position, generation));
     return make(reader, MARK, &fields, is_ok);
 }
 
@@ -198,6 +221,7 @@ static PyObject *read_append(Reader *reader, Seen *Py_UNUSED(seen)) {
     Fields fields = {0};
     bool is_ok = take_struct(reader, 2) && add(&fields, read_tuple(reader, 0, read_part)) &&
                  add(&fields, read_tuple(reader, 0, read_mark));
+    if (reader->rows != NULL) reader->rows->ordinal++;
     return make(reader, APPEND, &fields, is_ok);
 }
 
@@ -226,6 +250,12 @@ static PyObject *read_record(Reader *reader, PyObject *bytes, long long *header)
     bool is_ok = take_header(&reader->chunks, header) &&
                  take_bytes(&reader->chunks, (size_t)header[HEADS_BYTES], &reader->heads) &&
                  has_crc(reader, (Span){record.at + 4, HEADER_BYTES - 4 + reader->heads.size}, header[CRC]);
+    if (reader->rows != NULL) {
+        reader->rows->partition = header[PARTITION];
+        reader->rows->index = header[INDEX];
+        reader->rows->position = header[POSITION];
+        reader->rows->timestamp = header[TIMESTAMP];
+    }
     Fields fields = {0};
     for (size_t at = 0; is_ok && at < sizeof numbers / sizeof *numbers; at++) {
         is_ok = add_number(reader, &fields, header[numbers[at]]);
@@ -257,4 +287,90 @@ PyObject *records_are_plain(PyObject *const *arguments) {
         if (at > 0 && (header[INDEX] != index || header[TERM] != term || header[POSITION] != position)) return NULL;
     }
     return PyBool_FromLong(1);
+}
+
+/* A declined record may have added some of its rows. The Python code adds the same ones again, or raises. */
+PyObject *records_derive_rows(PyObject *const *arguments) {
+    PyObject *records = arguments[0], *whole = arguments[1], *indexes = arguments[2];
+    if (!PyTuple_CheckExact(records) || !PyTuple_CheckExact(indexes) || PyTuple_Size(indexes) != INDEXES) return NULL;
+    for (int at = 0; at < INDEXES; at++) {
+        if (!PyDict_CheckExact(PyTuple_GetItem(indexes, at))) return NULL;
+    }
+    for (Py_ssize_t at = 0, count = PyTuple_Size(records); at < count; at++) {
+        long long header[HEADER_FIELDS] = {0};
+        Rows rows = {.indexes = indexes, .digest = arguments[4]};
+        Reader reader = {.is_whole = whole != Py_False, .crc32 = arguments[3], .rows = &rows};
+        PyObject *record = PyTuple_GetItem(records, at), *none = read_record(&reader, record, header);
+        if (none == NULL && !PyErr_Occurred()) none = PyObject_CallFunctionObjArgs(arguments[5], record, NULL);
+        if (none == NULL) return NULL;
+        Py_DECREF(none);
+    }
+    return Py_NewRef(Py_None);
+}
+
+/* -- a page */
+
+/* The numbers that `scan_records` takes. */
+enum { AT, OF_PARTITION, NEXT_INDEX, NEXT_POSITION, UNTIL, EVENTS_LEFT, BYTES_LEFT, WORK_LEFT, SCAN_NUMBERS };
+
+/* Whether the header is that of the scan's next entry, and the page has room. Nothing is verified yet. */
+static bool is_next(const Scan *scan, PyObject *record, const long long *numbers, long long *header) {
+    const Progress *now = &scan->now;
+    Span rest;
+    return now->events_left > 0 && now->bytes_left > 0 && now->work_left > 0 && span_of(record, &rest) &&
+           take_header(&rest, header) && header[PARTITION] == numbers[OF_PARTITION] && header[INDEX] == numbers[NEXT_INDEX] &&
+           header[POSITION] == now->position && (numbers[UNTIL] == 0 || header[TIMESTAMP] <= numbers[UNTIL]) &&
+           (header[COUNT] <= now->events_left ||
+            PySet_Size(scan->types) + PySet_Size(scan->not_types) + PyTuple_Size(scan->prefixes) > 0);
+}
+
+/* Adds the whole record to the page, or nothing. */
+static bool scan_record(Scan *scan, PyObject *record, long long *header) {
+    Progress before = scan->now;
+    Py_ssize_t slices = PyList_Size(scan->slices), labels = PyList_Size(scan->labels);
+    Reader reader = {.crc32 = scan->crc32, .scan = scan};
+    scan->now.timestamp = header[TIMESTAMP];
+    scan->now.work_left -= PyBytes_Size(record) + VALUES_PER_BYTE * header[HEADS_BYTES] + ENTRY_BYTES;
+    PyObject *none = read_record(&reader, record, header);
+    if (none != NULL) {
+        Py_DECREF(none);
+        return true;
+    }
+    scan->now = before;
+    if (!PyErr_Occurred() && PyList_SetSlice(scan->slices, slices, PY_SSIZE_T_MAX, NULL) == 0) {
+        PyList_SetSlice(scan->labels, labels, PY_SSIZE_T_MAX, NULL);
+    }
+    return false;
+}
+
+PyObject *records_scan(PyObject *const *arguments) {
+    PyObject *records = arguments[0], *wanted = arguments[2], *result = NULL;
+    long long numbers[SCAN_NUMBERS], header[HEADER_FIELDS] = {0};
+    if (!PyTuple_CheckExact(records) || !is_tuple_of(arguments[1], SCAN_NUMBERS) || !is_tuple_of(wanted, 3)) return NULL;
+    for (int at = 0; at < SCAN_NUMBERS; at++) {
+        if ((numbers[at] = natural_of(PyTuple_GetItem(arguments[1], at), INT64_MAX)) < 0) return NULL;
+    }
+    Scan scan = {
+        .now = {numbers[NEXT_POSITION], 0, numbers[EVENTS_LEFT], numbers[BYTES_LEFT], numbers[WORK_LEFT]},
+        .types = PyTuple_GetItem(wanted, 0), .not_types = PyTuple_GetItem(wanted, 1), .prefixes = PyTuple_GetItem(wanted, 2),
+        .is_intact = arguments[3], .slice_class = arguments[4], .chunk_class = arguments[5], .crc32 = arguments[6],
+    };
+    if (PyFrozenSet_CheckExact(scan.types) && PyFrozenSet_CheckExact(scan.not_types) && PyTuple_CheckExact(scan.prefixes) &&
+        is_tuple_subclass(scan.slice_class) && is_tuple_subclass(scan.chunk_class) && begin_making(&scan.slice, 8) &&
+        begin_making(&scan.chunk, 4) && (scan.slices = PyList_New(0)) != NULL && (scan.labels = PyList_New(0)) != NULL) {
+        long long at = numbers[AT];
+        for (; at < PyTuple_Size(records); at++, numbers[NEXT_INDEX]++) {
+            PyObject *record = PyTuple_GetItem(records, (Py_ssize_t)at);
+            if (!is_next(&scan, record, numbers, header) || !scan_record(&scan, record, header)) break;
+        }
+        if (at > numbers[AT] && !PyErr_Occurred()) {
+            result = Py_BuildValue("(LLL)OO(LLL)", at - numbers[AT], scan.now.position, scan.now.timestamp, scan.slices,
+                                   scan.labels, scan.now.events_left, scan.now.bytes_left, scan.now.work_left);
+        }
+    }
+    Py_XDECREF(scan.slice.arguments);
+    Py_XDECREF(scan.chunk.arguments);
+    Py_XDECREF(scan.slices);
+    Py_XDECREF(scan.labels);
+    return result;
 }

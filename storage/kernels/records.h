@@ -7,5 +7,7 @@
 
 PyObject *records_decode(PyObject *const *arguments);
 PyObject *records_are_plain(PyObject *const *arguments);
+PyObject *records_derive_rows(PyObject *const *arguments);
+PyObject *records_scan(PyObject *const *arguments);
 
 #endif

@@ -9,7 +9,8 @@
 #include <string.h>
 
 #define ID_BYTES 16
-#define EVENTS_MAX 256 /* in a chunk */
+#define EVENTS_MAX 256           /* in a chunk */
+#define CHUNK_RAW_MAX (64 << 10) /* of several events */
 
 enum { FIXARRAY = 0x90, FIXSTR = 0xA0, BIN8 = 0xC4, BIN16, BIN32, UINT8 = 0xCC, UINT64 = 0xCF, STR8 = 0xD9, ARRAY16 = 0xDC };
 
@@ -37,6 +38,15 @@ static inline long long natural_of(PyObject *value, long long most) {
 
 static inline PyObject *bytes_of(Span span) {
     return PyBytes_FromStringAndSize((const char *)span.at, (Py_ssize_t)span.size);
+}
+
+static inline PyObject *string_of(Span span) { return PyUnicode_DecodeUTF8((const char *)span.at, (Py_ssize_t)span.size, NULL); }
+
+static inline bool has_checksum(PyObject *crc32, PyObject *data, long long expected) {
+    PyObject *crc = PyObject_CallFunctionObjArgs(crc32, data, NULL);
+    bool is_equal = crc != NULL && natural_of(crc, UINT32_MAX) == expected;
+    Py_XDECREF(crc);
+    return is_equal;
 }
 
 /* -- msgpack */

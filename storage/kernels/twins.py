@@ -6,17 +6,18 @@ A function that reads a chunk takes its uncompressed bytes (`storage.model.chunk
 
 from __future__ import annotations
 
+import zlib
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import lru_cache
 from itertools import filterfalse
-from operator import add
+from operator import add, mul
 from struct import Struct
 from typing import Annotated, Any, TypeVar
 
 import msgspec
 
-INTERFACE = 5
+INTERFACE = 9
 """It rises when a function is added or changed, here and in module.c, so that an older build is ignored."""
 
 ID_BYTES = 16
@@ -37,6 +38,8 @@ _Chunk = tuple[_Natural, _Natural, _Natural, bytes]
 """The count, the uncompressed size, the codec and the bytes."""
 _Slice = tuple[str, _Natural, _Natural, _Natural, _Natural, _Natural, _Natural, _Chunk]
 """`storage.model.reads.pages.ChunkSlice`."""
+_Labels = tuple[tuple[int, tuple[str, ...]], ...]
+"""`storage.model.reads.pages.SliceLabels`."""
 UNREADABLE = (msgspec.DecodeError, UnicodeDecodeError)
 
 decode_events = msgspec.msgpack.Decoder(list[PackedEvent]).decode
@@ -45,6 +48,7 @@ _encode = msgspec.msgpack.Encoder().encode
 _skip = msgspec.json.Decoder(msgspec.Raw).decode
 _new_tuple = tuple.__new__
 _Entry = TypeVar("_Entry")
+_Piece = TypeVar("_Piece")
 _Event = TypeVar("_Event", bound=tuple[Any, ...])
 
 
@@ -159,19 +163,94 @@ def events_of(
     ]
 
 
-def page_events(kind: type[_Event], packed: bytes, partition: int, forward: bool, /) -> list[_Event] | None:
-    """The events of a page's packed slices, in reading order. None if one of their chunks is compressed."""
+def decode_slices(
+    packed: msgspec.Raw,
+    slice_class: type[_Piece],
+    chunk_class: type,
+    decode: Callable[[msgspec.Raw], tuple[_Piece, ...]],
+    /,
+) -> tuple[_Piece, ...]:
+    """A page's slices, as `decode` returns them. The C code hides them from the garbage collector, which
+    would otherwise scan two named tuples for each append."""
+    return decode(packed)
+
+
+def page_events(
+    packed: bytes,
+    partition: int,
+    forward: bool,
+    labels: _Labels,
+    kinds: tuple[type[_Event], type[_Event]],
+    /,
+) -> list[_Event] | None:
+    """The events of a page's packed slices, in reading order. None if one of their chunks is compressed.
+    `kinds` are the classes of events without and with labels."""
     slices = _decode_slices(packed)
     if any(codec for *_, (_, _, codec, _) in slices):
         return None
     events: list[_Event] = []
+    labels_at = dict(labels)
     for stream, version, position, tag_number, timestamp_us, skip, take, (count, _, _, raw) in slices:
         if take < 1 or not skip + take <= count <= _EVENTS_MAX:
             raise msgspec.DecodeError(f"a slice has {take} events behind {skip} in a chunk of {count}")
         first = stream, version, partition, position, timestamp_us, tag_number
-        some = events_of(kind, raw, count, skip, take, first)
+        some: list[Any] = events_of(kinds[0], raw, count, skip, take, first)
+        if shared := labels_at.get(position):
+            some = [event.with_labels(shared) for event in some]
         events += some if forward else reversed(some)
     return events
+
+
+def slice_events(
+    slices: Sequence[_Slice],
+    partition: int,
+    forward: bool,
+    labels: _Labels,
+    kinds: tuple[type[_Event], type[_Event]],
+    uncompressed: Callable[[Any], bytes | None],
+    in_python: Callable[[Any, int, bool, _Labels], list[_Event]],
+    /,
+) -> list[_Event]:
+    """`storage.model.reads.pages.events_in`. Its Python code stays beside the pages, and is passed as
+    `in_python`. The C code calls `uncompressed` for each compressed chunk, and propagates its errors."""
+    return in_python(slices, partition, forward, labels)
+
+
+def slice_fields(
+    slices: Sequence[_Slice],
+    uncompressed: Callable[[Any], bytes | None],
+    unpack: Callable[[Any], list[PackedEvent]],
+    /,
+) -> list[object]:
+    """The fields of the slices' packed events. The list is flat, because the garbage collector would scan
+    each row. `unpack` is `unpack_chunk`."""
+    fields: list[object] = []
+    for _, _, _, _, _, skip, take, chunk in slices:
+        for row in unpack(chunk)[skip : skip + take]:
+            fields += row
+    return fields
+
+
+def check_slices(slices: Sequence[_Slice], raw_max: int, in_python: Callable[[Any, int], None], /) -> None:
+    """Raise if a page's slices are inconsistent, or unpack to more than `raw_max` bytes. `in_python` is the
+    client's check. The C code accepts only pages without a large event."""
+    in_python(slices, raw_max)
+
+
+def scan_records(
+    records: tuple[bytes, ...],
+    numbers: tuple[int, ...],
+    wanted: tuple[frozenset[str], frozenset[str], tuple[str, ...]],
+    is_intact: Callable[[str, int, int], bool] | None,
+    slice_class: type,
+    chunk_class: type,
+    crc32: Callable[[bytes], int],
+    /,
+) -> tuple[tuple[int, int, int], list[Any], list[Any], tuple[int, int, int]] | None:
+    """The shortcut in `PageBuilder.add_records`, which names the arguments and the results. None declines
+    the first record. The twin declines all, because the path that a declined record takes is the
+    definition."""
+    return None
 
 
 def decode_record(
@@ -206,6 +285,28 @@ def are_plain(
             return False
         expected = entry.index + 1, entry.term, entry.next_position
     return True
+
+
+def derive_rows(
+    records: tuple[bytes, ...],
+    whole: bool,
+    indexes: tuple[dict[bytes, bytes], ...],
+    crc32: Callable[[bytes], int],
+    label_digest: Callable[[str, str], bytes],
+    in_python: Callable[[bytes], None],
+    /,
+) -> None:
+    """Verify log records as `decode_record` does, and add their rows to RocksDB's `indexes`. The Python
+    code for one record stays beside the keys (`storage.rocksdb.bulk`), and is passed as `in_python`."""
+    for record in records:
+        in_python(record)
+
+
+def sum_rows(keys: tuple[bytes, ...], values: tuple[bytes, ...], /) -> int:
+    """The sum of the rows' hashes, modulo 2**64. A hash is the product of two checksums. A checksum is
+    linear, so with a single one the sum would often stay the same if two rows exchanged their values."""
+    total: int = sum(map(mul, map(zlib.crc32, keys), map(zlib.crc32, values)))
+    return total % (1 << 64)
 
 
 def _decoded(raw: bytes, count: int) -> list[PackedEvent]:

@@ -249,7 +249,9 @@ class StoredBatch(EventBatch):
         # Only instances of a subclass of `Event` have labels.
         is_plain = set(map(type, events)) == {Event}
         labels = ((),) * len(events) if is_plain else tuple([event.labels for event in events])
-        return cls._of_columns([*zip(*events, strict=True), labels])
+        # `zip(*events)` would hold an iterator for each event, which the garbage collector scans.
+        fields, width = tuple(chain.from_iterable(events)), len(Event._fields)
+        return cls._of_columns([*[fields[at::width] for at in range(width)], labels])
 
     @cached_property
     def erased(self) -> tuple[bool, ...]:

@@ -221,6 +221,14 @@ def _raw(chunk: Chunk) -> bytes:
     return _decompressed_by_zstd(chunk.data)
 
 
+def uncompressed(chunk: Chunk) -> bytes | None:
+    """The array of events for a kernel, or None if it cannot be decompressed. `unpack_chunk` says why."""
+    try:
+        return _raw(chunk)
+    except (_SizeMismatch, zstandard.ZstdError):
+        return None
+
+
 def _compressed(raw: bytes) -> bytes:
     try:
         compressor = _compressors.pop()

@@ -120,6 +120,8 @@ _PLACE_AT = _CRC.size + 3  # the partition, then the term (skipped), then the in
 _HEADS_BYTES_AT = _HEADER.size - 4
 _TIMESTAMP_AT = _HEADS_BYTES_AT - 8
 HEADER_BYTES = _HEADER.size
+unpack_header = _HEADER.unpack_from
+"""`(record)` -> the fields of its header, without verifying them."""
 GAP_BYTES = HEADER_BYTES + _FIRST_INDEX.size
 
 APPENDS_MAX = 100_000

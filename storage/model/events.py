@@ -267,6 +267,9 @@ class _LabelledEvent(Event):
         return f"{new_tuple(Event, self)!r}.with_labels({self._labels!r})"
 
 
+EVENT_CLASSES: tuple[type[Event], type[Event]] = (Event, _LabelledEvent)
+"""What the kernels build. They set `_labels` as `Event.with_labels` does."""
+
 Events: TypeAlias = NewEvent | Sequence[NewEvent]
 """What an append takes: one event, or several."""
 

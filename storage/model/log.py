@@ -110,6 +110,15 @@ class PartitionWrite(NativeStruct):
     """The write only updates the commit index, so it needs no sync."""
 
 
+def damage_key(partition: int) -> str:
+    """The metadata key that says why a replica must not be served. Its value is empty for an intact one."""
+    return f"damaged/{partition}"
+
+
+INCOMPLETE = "the copy of this replica is incomplete"
+"""The value under `damage_key` while a replica arrives as tables."""
+
+
 def progress_key(partition: int) -> str:
     """The metadata key of a partition's `scavenge.ScavengeProgress`. Dropping the partition removes it."""
     return f"scavenged/{partition}"

@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from allsource.config.schema import Limits
-from allsource.storage.interface import Storage
+from allsource.storage import kernels
+from allsource.storage.interface import DeletionFilter, RawLog, Storage
 from allsource.storage.model.answers import StreamInfo
 from allsource.storage.model.appends.stored_ids import IdsPage, LookupIds
 from allsource.storage.model.deletion.deletions import INTACT, listed
@@ -58,6 +59,8 @@ _BYTES_MARGIN = 16 << 10
 """Added to the estimate of a later fetch, so that a third one is rare."""
 _ENTRIES_AT_ONCE = 256
 """Entries per fetch when the filter may exclude most of them."""
+_KERNEL_FROM = 3
+"""A fetch of fewer entries gains nothing from the kernel."""
 
 
 class _CachedPage(NativeStruct, frozen=True):
@@ -140,10 +143,12 @@ class LogReader:
         self._log = log
         self._entries = entries
         self._limits = limits
+        self._raw_log = log if isinstance(log, RawLog) else None
         self.pacer = pacer_of(log)
         self.last_positions: dict[int, tuple[int, int]] = {}
         """By partition: a log index, and its `last_position`. A caller who knows them saves a fetch."""
-        self.deletions = DeletionViews(log)
+        self._lacks_mark = log.lacks_deletion_mark if isinstance(log, DeletionFilter) else None
+        self.deletions = DeletionViews(log, self._lacks_mark)
         self._rereads = Rereads()
 
     @property
@@ -156,7 +161,7 @@ class LogReader:
         can have other entries at the same indexes (RULES.md rule 30)."""
         self._entries.clear()
         self.last_positions.pop(partition, None)
-        self.deletions = DeletionViews(self._log)
+        self.deletions = DeletionViews(self._log, self._lacks_mark)
         self._rereads = Rereads()
 
     def committed(self, partition: int, first: int, last: int) -> Sequence[Entry]:
@@ -327,6 +332,7 @@ class LogReader:
             self._log,
             self._entries,
             page,
+            raw_log=self._raw_log,
             partition=partition,
             bound=bound,
             since_us=request.since_us,
@@ -421,6 +427,7 @@ class Scan:
         entries: RecentEntries,
         page: PageBuilder,
         *,
+        raw_log: RawLog | None,
         partition: int,
         bound: int,
         since_us: int,
@@ -429,17 +436,19 @@ class Scan:
         self._log = log
         self._entries = entries
         self._page = page
+        self._raw_log = raw_log
         self._partition = partition
         self._bound = bound
         self._since_us = since_us
         self._until_us = until_us
+        self._fetched_bytes = 0
         self.reached_us = 0
         """The timestamp of the last entry that a forward scan has examined."""
 
     def forward(self, position: int, last: int) -> int:
         """Collect the events from `position` to `last`. Returns the next position, `last + 1` at the
         end."""
-        page, bound, until_us = self._page, self._bound, self._until_us
+        page, bound = self._page, self._bound
         index = self._index_of(position) if position <= last else None
         if index is None:
             return last + 1
@@ -448,27 +457,50 @@ class Scan:
             if index > bound:
                 return last + 1
             position = self._entry(index).first_position
-        bytes_max, fetched = _BYTES_AT_FIRST, 0
+        bytes_max = _BYTES_AT_FIRST
         events, size = page.events_left, page.bytes_left
         while position <= last and index <= bound and not page.is_full:
             end = index + (page.events_left if page.matches_all else _ENTRIES_AT_ONCE)
-            entries = self._log.entries(
-                self._partition, index, min(bound, end - 1), min(bytes_max, page.bytes_left, _BYTES_AT_ONCE)
+            index, position = self._add_entries(
+                index, min(bound, end - 1), min(bytes_max, page.bytes_left, _BYTES_AT_ONCE), position
             )
-            for entry in entries:
-                if until_us and entry.timestamp_us > until_us:
-                    return last + 1
-                page.charge(entry)
-                fetched += len(entry.record)
-                position = _add_entry(page, entry, position)
-                self.reached_us = entry.timestamp_us
-                if page.is_full:
-                    break  # type: ignore[unreachable, unused-ignore]
-            index = entries[-1].index + 1
+            if not position:
+                return last + 1
             # An entry holds any number of events, so fetch what the entries so far predict.
             filled = max(1 - page.events_left / events, 1 - page.bytes_left / size)
-            bytes_max = int(fetched * (1 - filled) / filled) + _BYTES_MARGIN if filled else size
+            bytes_max = int(self._fetched_bytes * (1 - filled) / filled) + _BYTES_MARGIN if filled else size
         return position
+
+    def _add_entries(self, index: int, last_index: int, bytes_max: int, position: int) -> tuple[int, int]:
+        """Fetch entries once, and add their events from `position` on. Returns the next index, and the next
+        position, which is 0 at the end of the time range."""
+        page, partition, until_us = self._page, self._partition, self._until_us
+        uses_kernel = kernels.IS_NATIVE and last_index + 1 - index >= _KERNEL_FROM
+        raw_log = self._raw_log if uses_kernel else None
+        entries: list[Entry] = []
+        if raw_log is None:
+            entries = self._log.entries(partition, index, last_index, bytes_max)
+            records = tuple([each.record for each in entries])
+        else:
+            records = tuple(raw_log.raw_records(partition, index, last_index, bytes_max))
+        assert records, "the log ends before its committed index"
+        self._fetched_bytes += sum(map(len, records))
+        at = retry_at = backoff = 0
+        while at < len(records) and not page.is_full:
+            if uses_kernel and at >= retry_at:
+                count, position, time_us = page.add_records(records, at, index, position, until_us)
+                if count:
+                    at, index, backoff, self.reached_us = at + count, index + count, 0, time_us
+                backoff += 1  # a long run of declined records costs few attempts
+                retry_at = at + backoff
+                continue
+            entry = entries[at] if raw_log is None else raw_log.entry_of(partition, index, records[at])
+            if until_us and entry.timestamp_us > until_us:
+                return index, 0
+            page.charge(entry)
+            position = _add_entry(page, entry, position)
+            at, index, self.reached_us = at + 1, entry.index + 1, entry.timestamp_us
+        return index, position
 
     def backward(self, position: int) -> int:
         """Collect events backward from `position`. Returns the next position to read, or 0 at the end."""

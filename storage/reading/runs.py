@@ -18,7 +18,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from allsource.config.schema import Limits
+from allsource.storage import kernels
 from allsource.storage.interface import Storage
+from allsource.storage.model import checksum
 from allsource.storage.model.chunks import ZSTD, Chunk, PackedEvent, pack_chunks, unpack_chunk
 from allsource.storage.model.deletion.deletions import INTACT, DeletionState
 from allsource.storage.model.deletion.stored_errors import served_link
@@ -225,6 +227,51 @@ class PageBuilder:
         self.events_left -= count
         self.bytes_left -= size
         return True
+
+    # -- along the log
+
+    def add_records(
+        self, records: tuple[bytes, ...], at: int, index: int, position: int, until_us: int
+    ) -> tuple[int, int, int]:
+        """Verify, charge and add consecutive records without decoding them, from `records[at]` on. That one
+        must have this index and begin at this position.
+
+        It stops before a record that needs a decision: one that is damaged, is later than `until_us`, does
+        not fit whole, or has anything but marks and intact events of users' streams. Returns the number of
+        records that it added, the next position, and the timestamp of the last (0 if there is none).
+        """
+        if self._step_end < 0:  # the page pauses, even without a view
+            return 0, position, 0
+        result = kernels.scan_records(
+            records,
+            (
+                at,
+                self._partition,
+                index,
+                position,
+                until_us,
+                self.events_left,
+                self.bytes_left,
+                self._work_left,
+            ),
+            self._wanted.for_kernel,
+            None if self._deletions is None else self._is_intact,
+            ChunkSlice,
+            Chunk,
+            checksum.crc32,
+        )
+        if result is None:
+            return 0, position, 0
+        added, slices, labels, left = result
+        self.slices += slices
+        self.labels += labels
+        self.events_left, self.bytes_left, self._work_left = left
+        return added
+
+    def _is_intact(self, stream: str, first: int, last: int) -> bool:
+        """Whether none of these versions is deleted or erased. False if this step has done its work."""
+        view = self._deletions
+        return view is not None and view.work <= self._step_end and view.is_intact(stream, first, last)
 
     # -- along a sequence
 

@@ -226,7 +226,8 @@ class Subscription:
         self._founding: Lineage = ()
         """See `expect_founding`."""
         self._tasks: list[asyncio.Task[None]] = []
-        self._ready: deque[tuple[EventSource, Span]] = deque()
+        self._ready: deque[tuple[EventSource, Span, int]] = deque()
+        """The fetched spans, each with its `size_of`."""
         self._begun: tuple[EventSource, Span] | None = None
         self._changed = asyncio.Event()
         self._has_capacity = asyncio.Event()
@@ -423,13 +424,13 @@ class Subscription:
             await self._changed.wait()
             if self.is_closed:  # a span that has arrived meanwhile stays after the cursor
                 raise InvalidRequest("this subscription was closed")
-        source, span = self._ready[0]
+        source, span, size = self._ready[0]
         if span.deleted and self._raises_on_deleted and span is not self._reported:
             self._reported = span
             raise self._deleted_error(source, span)
         self._ready.popleft()
         self.deleted += span.deleted
-        self._held -= size_of(span.events)
+        self._held -= size
         if self._held <= self.held_bytes_max:
             self._has_capacity.set()
         return source, span
@@ -488,8 +489,9 @@ class Subscription:
                 else:
                     self._at_end.discard(source)
                 for piece in self._deliverable(source, span):
-                    self._held += size_of(piece.events)
-                    self._ready.append((source, piece))
+                    size = size_of(piece.events)
+                    self._held += size
+                    self._ready.append((source, piece, size))
                 if self._held > self.held_bytes_max:
                     self._has_capacity.clear()
                 self._changed.set()

@@ -96,7 +96,9 @@ class LogModel:
         return sum(p.count for e in self.entries for p in e.parts if p.stream == stream)
 
     def number(self, tag: str) -> int:
-        return sum(p.count for e in self.entries for p in e.parts if tag_of(p.stream) == tag)
+        return sum(
+            p.count for e in self.entries for p in e.parts if tag in p.stream and tag_of(p.stream) == tag
+        )
 
     def events(
         self,

@@ -39,7 +39,7 @@ from allsource.storage.model.events import JSON
 from allsource.storage.model.expected import NEVER_MET
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.part_labels import may_have_had, repeats_labels
-from allsource.storage.model.partition import DELETIONS, GROUPS, tag_of
+from allsource.storage.model.partition import DELETIONS, GROUPS, POLICY_STREAM, tag_of
 
 
 def result_of(stored: StoredAppend, *, duplicate: bool) -> AppendResult:
@@ -350,12 +350,23 @@ def is_permanent(error: AllsourceError, request: object) -> bool:
     return isinstance(error, EventIdConflict)
 
 
-def unknown_because(error: AllsourceError) -> OutcomeUnknown:
+def advice_in_doubt(request: object) -> str:
+    """What to do about a request whose outcome is unknown. A deletion and a change of the policies travel
+    as appends, but their callers have no event ids."""
+    stream = request.parts[0].stream if isinstance(request, AppendRequest) and request.parts else ""
+    if stream.startswith(DELETIONS):
+        return "read the stream, and repeat the deletion or erasure if it is missing"
+    if stream == POLICY_STREAM:
+        return "list the retention policies, and repeat the change if it is missing"
+    return "retry with the same event ids"
+
+
+def unknown_because(error: AllsourceError, request: object = None) -> OutcomeUnknown:
     """The `OutcomeUnknown` for an append in doubt whose retry failed with `error`."""
     if isinstance(error, OutcomeUnknown):
         return error
     return OutcomeUnknown(
         f"an earlier attempt may have been stored, and the retry failed: {error.message}; "
-        "retry with the same event ids",
+        f"{advice_in_doubt(request)}",
         reason=error.code,
     )

@@ -159,10 +159,11 @@ def cleared_of(store: ScavengeStore, partition: int) -> int:
 def rewritten_as_of(store: ScavengeStore, partition: int) -> int:
     """The `bound` of the newest run that rewrote an entry here, or 0. A copy of the log that ends before
     this index may lack the records that justify a rewrite (rule 119)."""
-    return int(store.get_meta(_bound_key(partition)) or 0)
+    return int(store.get_meta(rewritten_key(partition)) or 0)
 
 
-def _bound_key(partition: int) -> str:
+def rewritten_key(partition: int) -> str:
+    """The metadata key of `rewritten_as_of`."""
     return f"rewritten-as-of/{partition}"
 
 
@@ -610,7 +611,7 @@ class Scavenge:
                     entry = self._joined(entry, self._entry(entry.index + 1)) or entry
             merged.append(entry)
         as_of = max(self._bound, self.progress.pruned)  # an earlier run may have had a higher bound
-        self._store.rewrite(self._partition, merged, {_bound_key(self._partition): b"%d" % as_of})
+        self._store.rewrite(self._partition, merged, {rewritten_key(self._partition): b"%d" % as_of})
 
     def _save(self, progress: ScavengeProgress) -> None:
         if progress != self.progress:

@@ -11,7 +11,7 @@ Lookups block the event loop. They count their cost as `work`, so that callers c
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Protocol
 
@@ -29,12 +29,15 @@ from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.log import MarkAt, StreamHead
 from allsource.storage.model.lookups import STEP_WORK, Lookups
 from allsource.storage.model.partition import (
+    DELETION_MARKS,
     DELETIONS,
     deletions_stream,
 )
 from allsource.storage.model.recent import Recent
 
 _CACHED_STATES = 2048
+_LISTED_MAX = 2048
+_LISTED_AT_ONCE = 64
 _CACHED_RECORD_BYTES = 512 << 10
 _STATE_OVERHEAD = 48
 """The approximate memory of a cached state, besides its bytes."""
@@ -44,6 +47,9 @@ _WORK_PER_RECORD_BYTE = 10
 _MARK_WORK = 2 << 10
 _RECORD_WORK = 8 << 10
 """What it costs to look for a mark, and to find and decode a record, in the unit of `Lookups.work`."""
+
+LacksMark = Callable[[int, str], bool]
+"""`DeletionFilter.lacks_deletion_mark`."""
 
 
 class DeletionLookup(Protocol):
@@ -58,6 +64,8 @@ class DeletionLookup(Protocol):
     def head(self, partition: int, stream: str) -> StreamHead | None: ...
 
     def mark(self, partition: int, name: str, *, index_max: int = NUMBER_MAX) -> MarkAt | None: ...
+
+    def mark_names(self, partition: int, prefix: str, after: str, limit: int) -> list[str]: ...
 
     def entries_at(self, partition: int, indexes: Sequence[int]) -> list[Entry]: ...
 
@@ -151,11 +159,47 @@ def head_of(
     return state.head_version(head.version), max(head.index, index)
 
 
+class _MarkNames:
+    """The names of a partition's deletion marks, if they are few. They save a lookup for each stream.
+
+    Every 64th question lists 64 more, so listing costs no more than the lookups so far. The complete set
+    has every mark that was committed before the first question, unless scavenging has removed it.
+    With `lacks_mark`, nothing is listed, because the storage has no lookups to save.
+    """
+
+    def __init__(self, store: DeletionLookup, partition: int, lacks_mark: LacksMark | None) -> None:
+        self._lacks_mark = lacks_mark
+        self._store, self._partition = store, partition
+        self._names: set[str] = set()
+        self._questions = 0
+        self._after = ""
+        self._is_complete = False
+
+    def lacks(self, stream: str) -> bool:
+        """Whether the stream is known to have no deletion record. Raises `Corrupt`."""
+        if self._lacks_mark is not None:
+            return self._lacks_mark(self._partition, mark_name(stream))
+        if self._is_complete:
+            return mark_name(stream) not in self._names
+        self._questions += 1
+        if self._questions % _LISTED_AT_ONCE == 0 and len(self._names) < _LISTED_MAX:
+            names = self._store.mark_names(self._partition, DELETION_MARKS, self._after, _LISTED_AT_ONCE)
+            self._names.update(names)
+            self._after = names[-1] if names else self._after
+            self._is_complete = len(names) < _LISTED_AT_ONCE
+        return False
+
+
 class DeletionView:
     """The cached states of a partition's streams as of the committed log index `bound`."""
 
     def __init__(
-        self, store: DeletionLookup, partition: int, bound: int, records: DeletionRecords | None = None
+        self,
+        store: DeletionLookup,
+        partition: int,
+        bound: int,
+        records: DeletionRecords | None = None,
+        lacks_mark: LacksMark | None = None,
     ) -> None:
         self.bound = bound
         self._records = records or DeletionRecords(store, partition)
@@ -163,6 +207,7 @@ class DeletionView:
         self.work = 0
         """The cost of its lookups so far. Callers pause when it has grown by a step's worth."""
         self._states: Recent[str, DeletionState] = Recent(_CACHED_STATES)
+        self._marks = _MarkNames(store, partition, lacks_mark)
 
     def end_of_step(self) -> int:
         """The `work` after which a step that begins now must end."""
@@ -183,6 +228,17 @@ class DeletionView:
             self._states.put(stream, state)
         return state
 
+    def is_intact(self, stream: str, first: int, last: int) -> bool:
+        """Whether none of these versions is deleted or erased. It is for a reader that meets many streams.
+        Raises `Corrupt`."""
+        state = self._states.get(stream)
+        if state is None:
+            if self._marks.lacks(stream):
+                self._states.put(stream, INTACT)
+                return True
+            state = self.state_of(stream)
+        return state is INTACT or not state.blanks(first, last)
+
     def is_removed(self, stream: str, version: int) -> bool:
         """Whether an event is deleted or erased. Raises `Corrupt`."""
         return self.state_of(stream).blanks(version, version)
@@ -199,8 +255,8 @@ class DeletionView:
 class DeletionViews:
     """Supplies views to readers, and reuses a partition's view until its next deletion."""
 
-    def __init__(self, store: DeletionLookup) -> None:
-        self._store = store
+    def __init__(self, store: DeletionLookup, lacks_mark: LacksMark | None = None) -> None:
+        self._store, self._lacks_mark = store, lacks_mark
         self._views: dict[int, DeletionView] = {}
 
     def at(self, partition: int, bound: int) -> DeletionView | None:
@@ -214,5 +270,5 @@ class DeletionViews:
         bound = min(bound, newest.index)  # all bounds after the newest deletion share one view
         view = self._views.get(partition)
         if view is None or view.bound != bound:
-            view = self._views[partition] = DeletionView(store, partition, bound)
+            view = self._views[partition] = DeletionView(store, partition, bound, None, self._lacks_mark)
         return view

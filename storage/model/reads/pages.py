@@ -16,18 +16,17 @@ from msgspec import DecodeError, Meta, Raw, msgpack
 
 from allsource.config import compat
 from allsource.storage import kernels
-from allsource.storage.kernels.twins import UNREADABLE
 from allsource.storage.model.answers import Removals
 from allsource.storage.model.batches import RowOrigin, StoredBatch
 from allsource.storage.model.chunks import (
-    COMPRESS_FROM,
     PLAIN,
     Chunk,
     PackedEvent,
     decode_chunk,
+    uncompressed,
     unpack_chunk,
 )
-from allsource.storage.model.events import Event
+from allsource.storage.model.events import EVENT_CLASSES, Event
 from allsource.storage.model.history import HISTORY_MAX
 from allsource.storage.model.labels import Labels, Query
 from allsource.storage.model.packing import Natural, new_tuple, pack
@@ -225,11 +224,16 @@ class PackedStreamPage(NamedTuple):
     def decoded(self) -> StreamPage:
         """The page with its slices decoded. Raises one of `UNREADABLE`."""
         # Field 7 is `slices`. `new_tuple` builds a named tuple without the cost of its constructor.
-        page: StreamPage = new_tuple(StreamPage, (*self[:7], _decode_slices(self.slices), *self[8:]))
+        page: StreamPage = new_tuple(StreamPage, (*self[:7], slices_in(self.slices), *self[8:]))
         return page
 
 
 _decode_slices = msgpack.Decoder(Slices).decode
+
+
+def slices_in(packed: Raw) -> tuple[ChunkSlice, ...]:
+    """Decode a page's slices. Raises one of `UNREADABLE`."""
+    return kernels.decode_slices(packed, ChunkSlice, Chunk, _decode_slices)
 
 
 class PartitionPage(NamedTuple):
@@ -261,10 +265,7 @@ class PartitionPage(NamedTuple):
         """The same events as columns, without an object for each event."""
         if not self.forward:
             return StoredBatch.of_events(self.events())
-        fields: list[object] = []  # flat, because the garbage collector would scan each row
-        for _, _, _, _, _, skip, take, chunk in self.slices:
-            for row in unpack_chunk(chunk)[skip : skip + take]:
-                fields += row
+        fields = kernels.slice_fields(self.slices, uncompressed, unpack_chunk)
         return StoredBatch(tuple(fields), partial(_origins, self.slices, self.partition, self.labels))
 
     @property
@@ -319,8 +320,6 @@ def _origins(slices: Sequence[ChunkSlice], partition: int, labels: SliceLabels) 
     ]
 
 
-_KERNEL_FROM = 10
-"""The number of slices from which the C kernel is faster, although they must be packed for it."""
 _decode_one = msgpack.Decoder(tuple[PackedEvent]).decode
 
 
@@ -328,7 +327,16 @@ def events_in(
     slices: Sequence[ChunkSlice], partition: int, forward: bool, labels: SliceLabels = ()
 ) -> list[Event]:
     """The events of a page's slices, in reading order. Raises `Corrupt`."""
-    collected = _of_small_chunks(slices, partition, forward) or _of_each_chunk(slices, partition, forward)
+    return kernels.slice_events(
+        slices, partition, forward, labels, EVENT_CLASSES, uncompressed, events_in_python
+    )
+
+
+def events_in_python(
+    slices: Sequence[ChunkSlice], partition: int, forward: bool, labels: SliceLabels
+) -> list[Event]:
+    """`events_in`. It defines what the kernel returns."""
+    collected = _of_each_chunk(slices, partition, forward)
     if labels:
         labels_at, start = dict(labels), 0
         for piece in slices:
@@ -337,21 +345,6 @@ def events_in(
                     collected[at] = collected[at].with_labels(shared)
             start += piece.take
     return collected
-
-
-def _of_small_chunks(slices: Sequence[ChunkSlice], partition: int, forward: bool) -> list[Event] | None:
-    """The fast path for many small chunks: decode them in one call of the C kernel. None if it does not
-    apply or fails; `_of_each_chunk` then reports any error."""
-    if (
-        len(slices) < _KERNEL_FROM
-        or not kernels.IS_NATIVE
-        or max(slices[0].chunk.raw_size, slices[-1].chunk.raw_size) >= COMPRESS_FROM
-    ):
-        return None
-    try:
-        return kernels.page_events(Event, pack(slices), partition, forward)
-    except UNREADABLE:
-        return None
 
 
 def _of_each_chunk(slices: Sequence[ChunkSlice], partition: int, forward: bool) -> list[Event]:
@@ -399,6 +392,11 @@ def addressed_partition(read: PageRead, partition_count: int) -> int:
     if isinstance(read, ReadStream):
         return partition_of(read.stream, partition_count)
     return partition_of_tag(read.tag, partition_count) if isinstance(read, ReadTag) else read.partition
+
+
+def start_of(read: PageRead) -> int:
+    """The version, position or tag number at which the read starts, or 0 if it names none."""
+    return read[1]
 
 
 def read_from(read: PageRead, number: int) -> PageRead:

@@ -236,7 +236,7 @@ def _check_index(
             for ordinal, append in enumerate(appends):
                 for part in append.parts:
                     if not is_filler(part) and (
-                        not _is_deleted(part, replay.partition, indexed)
+                        not is_deleted(part, replay.partition, indexed)
                         or indexed.place_of_append(replay.partition, part.first_id) == (index, ordinal)
                     ):
                         yield part.first_id, index, ordinal
@@ -255,7 +255,7 @@ def _check_index(
     return iter(faults)
 
 
-def _is_deleted(part: Part, partition: int, indexed: Indexed) -> bool:
+def is_deleted(part: Part, partition: int, indexed: Indexed) -> bool:
     """Whether the part's data is scavenged, or its stream now begins after it."""
     if not part.chunks:
         return True

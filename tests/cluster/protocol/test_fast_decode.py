@@ -284,6 +284,7 @@ def test_any_bytes(data: bytes) -> None:
     same(b"\x92\x21\xdc\x00\x01" + data)
 
 
+@pytest.mark.completeness
 def test_the_samples_cover_the_fast_path() -> None:
     assert len(APPENDS) > 2
     assert {type(result) for result in RESULTS} > set(QUICK)
@@ -302,3 +303,10 @@ def test_an_append_keeps_its_other_fields_beside_the_clock() -> None:
     for request in [one._replace(after_us=5) for one in REQUESTS if isinstance(one, AppendRequest)]:
         ((_, _, decoded),) = quick_requests(requests_of(request))
         assert decoded == request
+
+
+@pytest.mark.parametrize("kind", [StreamPage, PartitionPage])
+def test_slices_that_are_nested_too_deeply_fall_back(kind: type) -> None:
+    page = next(result for result in RESULTS if isinstance(result, kind))
+    payload = results_of(page._replace(slices=("deep",))).replace(b"\xa4deep", b"\x91" * 50_000 + b"\0")
+    assert quick_results(payload, True) is None

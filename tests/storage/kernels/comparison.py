@@ -21,15 +21,31 @@ import time
 import zlib
 from pathlib import Path
 from random import Random
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from unittest import mock
 
 import msgpack
+import msgspec
+import zstandard
 
+from allsource.client.unpacking import PAGE_RAW_MAX, _check_in_python
+from allsource.config.schema import Limits
 from allsource.storage.kernels import twins
+from allsource.storage.memory import MemoryStorage
+from allsource.storage.model.chunks import CHUNK_RAW_MAX, ZSTD, Chunk, uncompressed, unpack_chunk
 from allsource.storage.model.entry import RECORD_CLASSES, Entry, decode_in_python
-from allsource.storage.model.events import Event
+from allsource.storage.model.errors import Corrupt
+from allsource.storage.model.events import EVENT_CLASSES, Event
+from allsource.storage.model.index_rows import label_digest
 from allsource.storage.model.partition import tag_of
+from allsource.storage.model.reads.pages import ChunkSlice, Slices, events_in_python
+from allsource.storage.model.recent import Recent
+from allsource.storage.reading.entries import RecentEntries
+from allsource.storage.reading.filters import Filter
+from allsource.storage.reading.reader import _add_entry
+from allsource.storage.reading.runs import WORK_BYTES_MAX, PageBuilder
+from allsource.storage.rocksdb import keys
+from allsource.storage.rocksdb.batch import RowBuilder
 
 SOURCE = Path(twins.__file__).parent
 ROOT = Path(__file__).parents[3]
@@ -51,6 +67,7 @@ CHUNK_PIECES = [
     *(b"\xcc\0", b"\xda\0\1", b"\xdd\0\0\0\1", b"\xc6\xff\xff\xff\xff", b"\xc5\xff\xff", b"\xdc\1\1"),
 ]
 PAGE_PIECES = [*CHUNK_PIECES, b"\x98", b"\x7f", b"\x80", b"\xcd\1\1", b"\xcf\x7f" + b"\xff" * 7, b"\xd0\1"]
+SLICE_DECODING = ChunkSlice, Chunk, msgspec.msgpack.Decoder(Slices).decode
 
 
 def text(random: Random) -> str:
@@ -107,6 +124,8 @@ def outcome(module: ModuleType, name: str, arguments: tuple) -> object:
         result = getattr(module, name)(*arguments)
     except Exception as error:
         return type(error), str(error)
+    if type(result) is list:  # events compare without their labels
+        return result, [(type(each), getattr(each, "labels", None)) for each in result]
     return result, repr(result) if type(result) is Entry else type(result)  # entries compare only records
 
 
@@ -170,27 +189,63 @@ def pages_are_read_alike(native: ModuleType, random: Random) -> None:
 
     slices, forward = [piece() for _ in range(random.choice((0, 1, 1, 2, 3, 17)))], random.random() < 0.5
     valid = msgpack.packb(slices)
-    events = agree(native, "page_events", Event, valid, 3, forward, is_ordinary=True)
+    labels = tuple((each[2], random.choice(((), ("a",), ("é", "b")))) for each in slices[::2])
+    rest = 3, forward, labels, EVENT_CLASSES
+
+    def as_objects(**options: bool) -> object:
+        pieces = tuple(
+            ChunkSlice(*each[:7], Chunk(*each[7]) if type(each[7]) is list and each[7] else each[7])
+            for each in slices
+        )
+        agree(native, "check_slices", pieces, PAGE_RAW_MAX, _check_in_python)
+        agree(native, "slice_fields", pieces, uncompressed, unpack_chunk, **options)
+        return agree(native, "slice_events", pieces, *rest, uncompressed, events_in_python, **options)
+
+    events = agree(native, "page_events", valid, *rest, is_ordinary=True)
     assert len(events) == sum(each[6] for each in slices)
-    assert all(type(event) is Event and not gc.is_tracked(event) for event in events)
+    assert not any(map(gc.is_tracked, events))
     for _ in range(20 if len(valid) < 2000 else 2):
-        agree(native, "page_events", Event, damaged(random, valid, PAGE_PIECES), 3, forward)
+        agree(native, "page_events", raw := damaged(random, valid, PAGE_PIECES), *rest)
+        agree(native, "decode_slices", raw, *SLICE_DECODING)
+    for each in agree(native, "decode_slices", msgspec.Raw(valid), *SLICE_DECODING, is_ordinary=True):
+        assert (type(each), type(each.chunk), gc.is_tracked(each)) == (ChunkSlice, Chunk, False)
+    for each in slices:
+        if random.random() < 0.2:
+            each[7][2:] = ZSTD, zstandard.compress(each[7][3])
+    assert as_objects(is_ordinary=True) == events
     for each in random.sample(slices, min(1, len(slices))):
+        intact = each[7][3]
+        for _ in range(6 if len(valid) < 2000 else 1):
+            each[7][3] = damaged(random, intact, CHUNK_PIECES)
+            as_objects()
+        each[7][3] = intact
         fields = random.choice((each, each[7]))
         at = random.randrange(len(fields))
         fields[at] = random.choice((0, 1, 2, 257, -1, (1 << 63) - 1, 1 << 63, True, None, b"", "", []))
+        as_objects()
         odd = msgpack.packb(slices)
         for raw in (odd, damaged(random, odd, PAGE_PIECES)):
-            agree(native, "page_events", Event, raw, 3, forward)
-    agree(native, "page_events", random.choice((tuple, int, None)), valid, 3, forward)
-    agree(
-        native,
-        "page_events",
-        Event,
-        random.choice((valid, bytearray(valid))),
-        None,
-        random.choice((0, True)),
-    )
+            agree(native, "page_events", raw, *rest)
+            agree(native, "decode_slices", raw, *SLICE_DECODING)
+    at, odd = random.randrange(4), random.choice((None, 0, (), (tuple, int), ((1, ["a"]),), (([], ()),)))
+    agree(native, "page_events", random.choice((valid, bytearray(valid))), *rest[:at], odd, *rest[at + 1 :])
+
+
+def slices_are_checked_alike(native: ModuleType, random: Random) -> None:
+    def piece(skip: int, take: int, *of_chunk: int) -> ChunkSlice:
+        return ChunkSlice("s", 1, 1, 0, 1, skip, take, Chunk(*of_chunk, b""))
+
+    count, size = random.choice((1, 2, 256)), random.choice((1, CHUNK_RAW_MAX))
+    numbers = [skip := random.randrange(count), count - skip, count, size, random.randrange(2)]
+    valid = piece(*numbers)
+    agree(native, "check_slices", (valid, valid), 2 * size, _check_in_python, is_ordinary=True)
+    assert agree(native, "check_slices", (valid, valid), 2 * size - 1, _check_in_python) is Corrupt
+    for at, number in enumerate(numbers):
+        for odd in (number + 1, number - 1, 0, 1 << 62, 1 << 63, None):
+            other = piece(*numbers[:at], odd, *numbers[at + 1 :])
+            agree(native, "check_slices", (valid, other), PAGE_RAW_MAX, _check_in_python)
+    for slices in ([valid], (None,), (valid[1:],), None, ()):
+        agree(native, "check_slices", slices, random.choice((size, -1, None)), _check_in_python)
 
 
 def columns_are_packed_alike(native: ModuleType, random: Random) -> None:
@@ -242,6 +297,7 @@ def ids_are_compared_alike(native: ModuleType, random: Random) -> None:
     agree(native, "all_distinct", b"".join(ids)[: random.randrange(18)])
 
 
+NO_ENTRIES = RecentEntries(MemoryStorage())
 NAMES = ("s", "a b", "~" * 128, "{t}", "a{t}b}", "a{}{t}", "}{", "{{}", "${t}", "$")
 ODD_FIELDS = (
     *(-1, 0, 1, 2, 257, 65537, 1 << 29, 1 << 32, 1 << 62, 1 << 63, True, None, b"", bytes(17), (), *NAMES),
@@ -282,6 +338,82 @@ def arrays_in(array: list) -> list[list]:
     return [array, *(inner for item in array if type(item) is list and item for inner in arrays_in(item))]
 
 
+def rows_agree(native: ModuleType, *records: bytes, whole: bool, is_ordinary: bool = False) -> None:
+    """Both derive the same index rows, or raise the same error."""
+
+    def rows_from(module: ModuleType) -> object:
+        families = {name: {} for name in keys.COLUMN_FAMILIES}
+        batch = SimpleNamespace(put=lambda key, value, family: family.update({key: value}))
+
+        def in_python(record: bytes) -> None:
+            assert module is twins or not is_ordinary
+            RowBuilder(batch, families, Recent(1)).index(decode_in_python(record, whole))
+
+        indexes = tuple(families[name] for name in keys.INDEXES)
+        arguments = records, whole, indexes, zlib.crc32, label_digest, in_python
+        error, message = outcome(module, "derive_rows", arguments)
+        return (error, message) if error else indexes
+
+    assert rows_from(native) == rows_from(twins), records
+
+
+def slices_agree(
+    native: ModuleType,
+    random: Random,
+    records: tuple[bytes, ...],
+    header: list[int],
+    is_ordinary: bool = False,
+) -> None:
+    """The records that the kernel takes are valid, and the Python code makes the same page of them."""
+    types, not_types, prefixes = (
+        tuple(random.sample(NAMES, random.choice((0, 0, 0, 4)))) for _ in range(3)
+    )
+    wanted = Filter(types, not_types, prefixes or "")
+    events, size = 1 << 20, 1 << 25
+    if not is_ordinary:
+        events, size = random.choice((events, events, 1, 257)), random.choice((size, size, 9, 400, 65600))
+    limits = Limits(read_events_max=events, read_bytes_max=size)
+    partition, _, index, position = header[3:7]
+    page = PageBuilder(NO_ENTRIES, partition, limits, events, wanted)
+    refused = None if is_ordinary else random.choice(NAMES)
+
+    def is_intact(stream: str, first: int, last: int) -> bool:
+        if stream == refused and last % 2:
+            raise Corrupt("a lookup has failed")
+        return stream != refused
+
+    numbers = 0, partition, index, position, 0, events, size, WORK_BYTES_MAX
+    arguments = [
+        records,
+        numbers,
+        wanted.for_kernel,
+        random.choice((None, is_intact)),
+        ChunkSlice,
+        Chunk,
+        zlib.crc32,
+    ]
+    result, _ = outcome(native, "scan_records", tuple(arguments))
+    if result in (None, Corrupt):
+        assert not is_ordinary or any(
+            each.stream[0] == "$" for each in decode_in_python(records[0], False).parts
+        )
+        return
+    entries = [decode_in_python(record, False) for record in records[: result[0][0]]]
+    for expected, entry in enumerate(entries, index):
+        assert (entry.partition, entry.index, entry.first_position, page.is_full) == (
+            partition,
+            expected,
+            position,
+            False,
+        )
+        position = _add_entry(page, entry, position)
+    left = page.events_left, page.bytes_left, WORK_BYTES_MAX - sum(entry.memory_bytes for entry in entries)
+    assert result == ((len(entries), position, entries[-1].timestamp_us), page.slices, page.labels, left)
+    assert arguments[3] is None or refused not in {piece.stream for piece in page.slices}
+    arguments[random.choice((0, 1, 2, 4, 5))] = random.choice((None, tuple, (), (None,) * 3, (-1,) * 8))
+    assert native.scan_records(*arguments) is None
+
+
 def records_are_decoded_alike(native: ModuleType, random: Random) -> None:
     def sealed(header: list[int], packed: bytes) -> bytes:
         body = struct.pack(">BBBHQQQIQI", *header, len(packed)) + packed
@@ -293,6 +425,8 @@ def records_are_decoded_alike(native: ModuleType, random: Random) -> None:
     def decode(record: bytes, **options: bool) -> object:
         agree(native, "are_plain", (record,), b"absent", zlib.crc32, in_python, **options)
         arguments = record, random.random() < 0.8, RECORD_CLASSES, zlib.crc32, decode_in_python
+        rows_agree(native, record, whole=arguments[1], **options)
+        slices_agree(native, random, (record,), header, **options)
         return agree(native, "decode_record", *arguments, **options)
 
     header, heads, data = record_fields(random)
@@ -303,6 +437,8 @@ def records_are_decoded_alike(native: ModuleType, random: Random) -> None:
         second[changed] ^= 1
         prefix = random.choice((b"absent", b"", b"a", b"s", b"s2"))
         agree(native, "are_plain", (valid, sealed(second, packed)), prefix, zlib.crc32, in_python)
+        slices_agree(native, random, (valid, sealed(second, packed)), header)
+    rows_agree(native, valid, sealed(second, packed), whole=True)
     for _ in range(6):  # the checksum would hide most damage, so it is computed afterwards
         decode(damaged(random, valid, PAGE_PIECES))
         decode(sealed(header, damaged(random, packed, PAGE_PIECES)))
@@ -317,17 +453,30 @@ def records_are_decoded_alike(native: ModuleType, random: Random) -> None:
         array[:] = before
 
 
+def rows_are_summed_alike(native: ModuleType, random: Random) -> None:
+    count = random.choice((0, 1, 2, 40))
+    row_keys, values = (
+        tuple(random.randbytes(random.randrange(longest)) for _ in range(count)) for longest in (200, 30)
+    )
+    agree(native, "sum_rows", row_keys, values, is_ordinary=True)
+    odd = random.choice((None, list(values), values[1:], (*values[1:], "a"), (*values[1:], bytearray(3))))
+    agree(native, "sum_rows", row_keys, odd)
+    agree(native, "sum_rows", odd, values)
+
+
 PROPERTIES = {
     each.__name__: each
     for each in (
         json_is_validated_alike,
         chunks_are_read_alike,
         pages_are_read_alike,
+        slices_are_checked_alike,
         columns_are_packed_alike,
         distinct_strings_are_found_alike,
         ids_are_derived_alike,
         ids_are_compared_alike,
         records_are_decoded_alike,
+        rows_are_summed_alike,
     )
 }
 

@@ -9,10 +9,15 @@ import tracemalloc
 from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
+import zstandard
 
 from allsource.storage import kernels
+from allsource.storage.model.chunks import pack_chunks
+from allsource.storage.model.events import NewEvent
+from allsource.storage.model.reads.pages import ChunkSlice, PartitionPage
 from tests.seeds import draw_seed
 from tests.storage.kernels import comparison
 
@@ -73,6 +78,17 @@ def test_json_is_validated_alike_at_every_depth_and_for_every_pair_of_bytes(nati
     for pair in map(int.to_bytes, range(1 << 16), [2] * (1 << 16)):
         for text in (pair, b'"%b\x80"' % pair, b'"%b%b"' % (pair, b"x" * 16)):
             assert native.is_json(text) == kernels.twins.is_json(text), text
+
+
+@pytest.mark.parametrize("unpack", [PartitionPage.events, PartitionPage.batch])
+def test_an_exception_that_interrupts_decompression_reaches_the_caller(monkeypatch, unpack):
+    """A signal handler raises only once, so a second attempt would hide a task's time limit."""
+    (chunk,) = pack_chunks([NewEvent.json("Noted", "x" * 20_000)], compress=True)
+    page = PartitionPage(0, 1, 2, True, (ChunkSlice("s", 1, 1, 0, 1, 0, 1, chunk),))
+    interrupted = mock.Mock(side_effect=[TimeoutError, chunk.raw_size])
+    monkeypatch.setattr(zstandard, "frame_content_size", interrupted)
+    with pytest.raises(TimeoutError):
+        unpack(page)
 
 
 @needs_compiler

@@ -61,6 +61,7 @@ def test_the_tree_in_the_docstring_matches_the_hierarchy() -> None:
     }
 
 
+@pytest.mark.completeness
 def test_the_hierarchy_is_complete() -> None:
     """It includes the most recently added errors."""
     assert {WrongExpectedTag, MarkRefused, WrongExpectedVersion} < set(FAMILY)
