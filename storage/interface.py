@@ -373,3 +373,26 @@ def is_block_fault(message: str) -> bool:
     """Whether a `Corrupt` of a `Suspect` storage quotes RocksDB's report of a corrupt block. Such a fault
     starts a repair, whose end shows that the fault is gone."""
     return ": Corruption: " in message
+
+
+@runtime_checkable
+class DeletionFilter(Protocol):
+    """A storage that rules out deletion marks in memory, so that a scan need not list them."""
+
+    def lacks_deletion_mark(self, partition: int, name: str) -> bool:
+        """Whether the mark is known to be absent. It makes no lookup."""
+        ...
+
+
+@runtime_checkable
+class RawLog(Protocol):
+    """A storage that offers the two steps of `Storage.entries` separately, so that a scan decodes only the
+    records that its kernel declines."""
+
+    def raw_records(self, partition: int, first: int, last: int, bytes_max: int) -> list[bytes]:
+        """The records that `entries` would decode. The caller must verify them."""
+        ...
+
+    def entry_of(self, partition: int, index: int, record: bytes) -> Entry:
+        """Verify and decode the record that stands for this index. Raises `Corrupt`."""
+        ...

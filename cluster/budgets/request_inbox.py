@@ -111,7 +111,7 @@ class RequestInbox:
         self.origin = ""
         """The address of a client."""
         self.name = ""
-        """The name that a client has given itself."""
+        """The name that a client has given itself, or a peer's id."""
         self.host = ""
         """Its whole IP address. For IPv6, `origin` has only the network."""
         self._frames: deque[_Frame] = deque()

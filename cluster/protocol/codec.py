@@ -43,6 +43,7 @@ from allsource.cluster.protocol.requests import (
     LookupIds,
     MarkState,
     MemberShare,
+    OfferRows,
     OnBehalf,
     PartitionPage,
     PassOn,
@@ -53,12 +54,15 @@ from allsource.cluster.protocol.requests import (
     ReadMark,
     ReadPartition,
     ReadRequest,
+    ReadRows,
     ReadStats,
     ReadStream,
     ReadTag,
     ReadTimers,
     Request,
     Result,
+    RowsOffer,
+    RowsPage,
     StatsPage,
     StreamPage,
     StreamsPage,
@@ -101,6 +105,8 @@ class Op(IntEnum):
     READ_TIMERS = 16
     READ_DELETED = 17
     LOOKUP_IDS = 18
+    OFFER_ROWS = 19
+    READ_ROWS = 20
 
 
 def _layout(op: Op, cls: Any, required: int, head: dict[str, Any]) -> Layout:
@@ -141,6 +147,8 @@ REQUESTS = (
     _request(Op.READ_TIMERS, ReadTimers, required=6),
     _request(Op.READ_DELETED, ReadDeleted, required=8),
     _request(Op.LOOKUP_IDS, LookupIds, required=3),
+    _request(Op.OFFER_ROWS, OfferRows, required=2),
+    _request(Op.READ_ROWS, ReadRows, required=3),
 )
 """All requests except PASS_ON and ON_BEHALF, which wrap another request."""
 
@@ -161,6 +169,8 @@ RESULTS = (
     _result(Op.READ_TIMERS, TimersPage, required=4),
     _result(Op.READ_DELETED, DeletedPage, required=3),
     _result(Op.LOOKUP_IDS, IdsPage, required=4),
+    _result(Op.OFFER_ROWS, RowsOffer, required=1),
+    _result(Op.READ_ROWS, RowsPage, required=2),
 )
 PACKED_STREAM_PAGE = _result(Op.READ_STREAM, PackedStreamPage, required=8)
 """Another way to read that result."""
@@ -269,7 +279,7 @@ def _read_on_behalf(item: list[Any]) -> OnBehalf:
     return OnBehalf(user, _read_forwarded(item, 4))
 
 
-_NEVER_FORWARDED = (Op.DESCRIBE_CLUSTER, Op.PING, Op.PASS_ON, Op.ON_BEHALF)
+_NEVER_FORWARDED = (Op.DESCRIBE_CLUSTER, Op.PING, Op.PASS_ON, Op.ON_BEHALF, Op.OFFER_ROWS, Op.READ_ROWS)
 
 
 def _read_forwarded(item: list[Any], at: int) -> AppendRequest | ReadRequest:

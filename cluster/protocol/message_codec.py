@@ -109,7 +109,9 @@ MESSAGES = (
     _layout(9, Echo),
     _layout(10, EchoReply),
 )
-BEAT = _layout(Kind.BEAT, Heartbeat, optional=((), None, 0, None, False, False, 0, False, None))
+BEAT = _layout(
+    Kind.BEAT, Heartbeat, optional=((), None, 0, None, False, False, 0, False, None, None, None, None, ())
+)
 
 _beat_values = attrgetter(*BEAT.fields)
 _BY_CLASS = {layout.cls: layout for layout in MESSAGES}

@@ -246,7 +246,35 @@ class OnBehalf:
     request: AppendRequest | ReadRequest | PassOn
 
 
-Request = AppendRequest | ReadRequest | DescribeCluster | Ping | PassOn | OnBehalf
+class OfferRows(NamedTuple):
+    """Asks a peer to offer its replica for a copy: from this `checkpoint`, if it still has it."""
+
+    partition: Natural
+    checkpoint: str
+
+
+class ReadRows(NamedTuple):
+    """Asks a peer for the page of an offered partition that begins at `cursor`."""
+
+    partition: Natural
+    checkpoint: str
+    cursor: bytes
+
+
+Request = AppendRequest | ReadRequest | DescribeCluster | Ping | PassOn | OnBehalf | OfferRows | ReadRows
+
+
+class RowsOffer(NamedTuple):
+    """The response to `OfferRows`. `storage.rocksdb.copying.stream` defines offers, batches and cursors."""
+
+    offer: bytes
+
+
+class RowsPage(NamedTuple):
+    """The response to `ReadRows`. `next_cursor` is empty in the last page."""
+
+    batches: tuple[bytes, ...]
+    next_cursor: bytes
 
 
 class MarkState(NamedTuple):
@@ -431,4 +459,6 @@ Result = (
     | MemberShare
     | ClusterView
     | Pong
+    | RowsOffer
+    | RowsPage
 )

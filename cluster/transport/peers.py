@@ -68,18 +68,18 @@ class PeerLinks:
         connect_timeout_s: float = CONNECT_TIMEOUT_S,
         certificates: NodeCertificates | None = None,
         alternatives: Callable[[str], Sequence[Address]] = lambda peer: (),
+        arriving_bytes: Callable[[str], int] = lambda peer: 0,
     ) -> None:
         """`addresses` lists all members; this node's own is skipped (see `set_members`). `config.channel`
         and `config.expected_node` are set per link. `jitter` returns a random number from 0 to 1, to spread
         the redials. Without `certificates`, TLS is off. `alternatives` returns further addresses at which a
-        peer may listen."""
+        peer may listen. `arriving_bytes` is `Server.arriving_bytes`, if peers can connect to this node."""
         self._alternatives = alternatives
         self._listener = listener
         self._settings = LinkSettings(
             config, self, jitter, outgoing_bytes_max, connect_timeout_s, certificates
         )
-        self.arriving_bytes: Callable[[str], int] = lambda peer: 0
-        """Set to `Server.arriving_bytes` if peers can connect to this node."""
+        self.arriving_bytes = arriving_bytes
         self._self_id = config.identity.node_id
         self._wanted = dict(addresses)
         self._data: dict[str, Link] = {}

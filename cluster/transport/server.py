@@ -159,6 +159,27 @@ def worked_us() -> int:
     return time.thread_time_ns() // 1000
 
 
+class ServerCallbacks(NamedTuple):
+    """What a `Server` reports about its connections."""
+
+    on_peer: Callable[[Hello, bool], None] = lambda _hello, _again: None
+    """A peer has authenticated; the flag says whether it already had a connection.
+    `PeerLinks.peer_dialled_in` uses this to dial back immediately."""
+    on_refusal: Callable[[str, ProtocolError], None] = lambda _peer, _error: None
+    """An authenticated peer closed its connection with this error."""
+    on_violation: Callable[[str, ProtocolError], None] = lambda _peer, _error: None
+    """A peer's connection was closed for a protocol violation."""
+    on_error: Callable[[str, str], None] = lambda _why, _origin: None
+    """A new connection failed; the arguments are the reason and the source."""
+    on_wrong_secret: Callable[[str], None] = lambda _origin: None
+    """A connection from this source presented a wrong secret."""
+    on_limit: OnLimit = lambda *_: None
+    """A connection was refused or evicted at one of the server's limits."""
+
+
+_NO_CALLBACKS = ServerCallbacks()
+
+
 class Server:
     """Accepts peers and clients. After `start`, `port` is the bound port."""
 
@@ -175,24 +196,14 @@ class Server:
         client_idle_s: float = CLIENT_IDLE_S,
         held_bytes_max: int = HELD_BYTES_MAX,
         now_us: Callable[[], int] = _monotonic_us,
-        on_peer: Callable[[Hello, bool], None] = lambda _hello, _again: None,
-        on_refusal: Callable[[str, ProtocolError], None] = lambda _peer, _error: None,
-        on_violation: Callable[[str, ProtocolError], None] = lambda _peer, _error: None,
-        on_error: Callable[[str, str], None] = lambda _why, _origin: None,
+        callbacks: ServerCallbacks = _NO_CALLBACKS,
         certificates: NodeCertificates | None = None,
-        on_wrong_secret: Callable[[str], None] = lambda _origin: None,
         shares: FairShares | None = None,
         refusal_of: Callable[[RequestInbox], ProtocolError | None] = lambda _client: None,
         on_plain: Callable[[Hello, str], Callable[[], None]] | None = None,
     ) -> None:
         """A `port` of 0 lets the system choose. Without `certificates`, TLS is off.
 
-        * `on_peer`: a peer has authenticated; the flag says whether it already had a connection.
-          `PeerLinks.peer_dialled_in` uses this to dial back immediately.
-        * `on_refusal`: an authenticated peer closed its connection with this error.
-        * `on_violation`: a peer's connection was closed for a protocol violation.
-        * `on_error`: a new connection failed; the arguments are the reason and the source.
-        * `on_wrong_secret`: a connection from this source presented a wrong secret.
         * `shares`: the users' windows of requests in flight, shared with the other listeners.
         * `refusal_of`: returns the reason to reject an authenticated client, or None.
         * `on_plain`: makes TLS optional. It is called when a connection without TLS has authenticated, with
@@ -208,20 +219,13 @@ class Server:
         self.shares = shares or FairShares(now_us, worked_us)
         self._now_us = now_us
         self._stall_timer: asyncio.TimerHandle | None = None
-        self._on_peer = on_peer
-        self._on_refusal = on_refusal
-        self._on_violation = on_violation
-        self._on_wrong_secret = on_wrong_secret
+        self._callbacks = callbacks
         self._refusal_of = refusal_of
         self._on_plain = on_plain
-        self.on_limit: OnLimit = lambda *_: None
-        """Called when a connection is refused or evicted at one of this server's limits."""
         self._plain: dict[ServerConnection, Callable[[], None]] = {}
         self._connections_max = connections_max
         self._clients: set[ServerConnection] = set()
-        self._accept_policy = AcceptPolicy(
-            unauthenticated_max, on_error, lambda *limit: self.on_limit(*limit)
-        )
+        self._accept_policy = AcceptPolicy(unauthenticated_max, callbacks.on_error, callbacks.on_limit)
         self.certificates = certificates
         self._connections: set[ServerConnection] = set()
         self._peers: dict[_PeerChannel, ServerConnection] = {}
@@ -310,7 +314,7 @@ class Server:
         if hello.role != PEER:
             full = len(self._clients) >= self._connections_max
             if full:
-                self.on_limit("clients", self._connections_max, connection.origin)
+                self._callbacks.on_limit("clients", self._connections_max, connection.origin)
             refusal = self._too_many() if full else self._refusal_of(connection.caller)
             if refusal is not None:
                 connection.fail(refusal)
@@ -323,7 +327,7 @@ class Server:
         if old is not None:
             old.fail(ProtocolError("superseded", f"node {hello.node_id} has connected again"))
         self._end_earlier_starts(hello)
-        self._on_peer(hello, old is not None)
+        self._callbacks.on_peer(hello, old is not None)
 
     def _end_earlier_starts(self, hello: Hello) -> None:
         """Close the connections of the peer's earlier processes, so that their messages cannot arrive after
@@ -367,17 +371,17 @@ class Server:
         hello = connection.hello
         if hello is None or hello.role != PEER:
             if hello is None and connection.error is not None and connection.error.code == WRONG_SECRET:
-                self._on_wrong_secret(connection.origin)
+                self._callbacks.on_wrong_secret(connection.origin)
             return
         key = _PeerChannel(hello.node_id, hello.channel)
         error = connection.error
         if error is not None and not error.by_peer and error.code in VIOLATION:
-            self._on_violation(hello.node_id, error)
+            self._callbacks.on_violation(hello.node_id, error)
         if self._peers.get(key) is connection:
             del self._peers[key]
             self.handler.lost(hello.node_id)
         if connection.error is not None and connection.error.by_peer:
-            self._on_refusal(hello.node_id, connection.error)
+            self._callbacks.on_refusal(hello.node_id, connection.error)
 
 
 def _cannot_listen(host: str, port: int, error: OSError) -> CannotListen:

@@ -353,7 +353,7 @@ class ServerConnection(Connection[ServerEvent]):
         assert hello is not None
         self._is_peer = hello.role == PEER
         if self._is_peer:
-            self._peer = hello.node_id
+            self._peer = self.caller.name = hello.node_id
             self.caller.in_flight_max = None
             scheduler = TimeSlices(self._loop.call_soon, self._server.scheduler.now_us, SLICE_US)
             self._peer_inbox = PeerInbox(self, scheduler)

@@ -7,15 +7,21 @@ memtables.
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
+from collections import deque
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cache
+from itertools import repeat
+from operator import setitem
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from rocksdict import IngestExternalFileOptions, Options, SstFileWriter
 
 from allsource.config.resources import usable_cores, usable_memory
-from allsource.storage.model.entry import Entry
+from allsource.storage import kernels
+from allsource.storage.model import checksum
+from allsource.storage.model.entry import Entry, decode_entry, with_deletions
+from allsource.storage.model.index_rows import label_digest
 from allsource.storage.model.recent import Recent
 from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.batch import RowBuilder, Tail
@@ -63,6 +69,46 @@ class _DictBatch:
         family[key] = value
 
 
+def derive_rows(
+    records: Iterable[bytes], families: Mapping[str, dict[bytes, bytes]], *, whole: bool
+) -> None:
+    """Verify records as `decode_entry` does, and add their index rows to `families`. Raises `Corrupt`."""
+    builder = RowBuilder(_DictBatch(), families, Recent(1))
+
+    def in_python(record: bytes) -> None:
+        builder.index(decode_entry(record, whole=whole))
+
+    indexes = tuple(families[name] for name in keys.INDEXES)
+    kernels.derive_rows(tuple(records), whole, indexes, checksum.crc32, cache(label_digest), in_python)
+
+
+def no_rows() -> dict[str, dict[bytes, bytes]]:
+    """An empty dictionary for each column family."""
+    return {name: {} for name in keys.COLUMN_FAMILIES}
+
+
+class TableWriter:
+    """Writes one table file of a column family. It raises the exceptions of rocksdict."""
+
+    def __init__(self, family: str, path: Path) -> None:
+        self.path = path
+        self._writer: Any = SstFileWriter(_table_options()[family])
+        self._writer.open(str(path))
+
+    def add(self, ascending_keys: Iterable[bytes], values: Iterable[bytes]) -> None:
+        """Add rows. No Python code runs for a single one."""
+        deque(map(setitem, repeat(self._writer), ascending_keys, values), maxlen=0)
+
+    @property
+    def size(self) -> int:
+        """The bytes of the file so far."""
+        return int(self._writer.file_size())
+
+    def finish(self) -> None:
+        """Complete the file, and sync it."""
+        self._writer.finish()
+
+
 class LoadBuilder:
     """Collects entries and their index rows. The rows of `meta` are left to the caller, because they cannot
     be written atomically with a table."""
@@ -70,13 +116,25 @@ class LoadBuilder:
     def __init__(self) -> None:
         self.size = 0
         self._blob_bytes = 0
-        self._families: dict[str, dict[bytes, bytes]] = {name: {} for name in keys.COLUMN_FAMILIES}
-        self._rows = RowBuilder(_DictBatch(), self._families, Recent(1))
+        self._families = no_rows()
+        self._needs_deletions = self._has_format_4 = self._has_format_5 = False
 
     def add(self, entries: Sequence[Entry], tail: Tail) -> None:
         """Add the entries that follow `tail`."""
-        self._rows.append(entries[0].partition, entries, tail)
-        sizes = [len(entry.record) for entry in entries]
+        events, partition = self._families[keys.EVENTS], entries[0].partition
+        index, position = tail.last_index, tail.next_position
+        for entry in entries:
+            begin = entry.partition, entry.first_index, entry.first_position
+            assert begin == (partition, index + 1, position), f"{begin} after entry {partition}/{index}"
+            index, position = entry.index, position + entry.count
+            events[keys.entry_key(partition, index)] = entry.record
+        if deleting := with_deletions(entries):
+            self._needs_deletions = True
+            self._has_format_5 |= any(entry.has_format_5 for entry in deleting)
+        self._has_format_4 = self._has_format_4 or any(entry.has_format_4 for entry in entries)
+        records = [entry.record for entry in entries]
+        derive_rows(records, self._families, whole=False)
+        sizes = list(map(len, records))
         self.size += sum(sizes)
         self._blob_bytes += sum([size for size in sizes if size >= BLOB_BYTES_MIN])
 
@@ -87,20 +145,19 @@ class LoadBuilder:
 
     def finish(self, stem: Path) -> Load:
         """Write the tables to files whose paths begin with `stem`. Raises `StorageFault` or a subclass."""
-        families, built, options = self._families, self._rows, _table_options()
+        families = self._families
         # Large entries belong in blob files, which only a flush or a compaction can write.
         rows = {keys.EVENTS: families.pop(keys.EVENTS)} if self._blob_bytes > self.size // 8 else {}
         tables = {name: Path(f"{stem}-{name}.sst") for name in keys.BY_PARTITION if families.get(name)}
         try:
             for name, path in tables.items():
-                writer, values = SstFileWriter(options[name]), families.pop(name)
-                writer.open(str(path))
-                for key in sorted(values):
-                    writer[key] = values[key]
+                writer, values = TableWriter(name, path), families.pop(name)
+                ascending = sorted(values)
+                writer.add(ascending, map(values.__getitem__, ascending))
                 writer.finish()
         except Exception as error:
             raise fault_of(error, stem.parent) from error
-        return Load(rows, tables, self.size, built.needs_deletions, built.has_format_4, built.has_format_5)
+        return Load(rows, tables, self.size, self._needs_deletions, self._has_format_4, self._has_format_5)
 
 
 def ingest_tables(database: Database, tables: Mapping[str, Path], *, moves: bool) -> None:
@@ -118,3 +175,21 @@ def ingest_tables(database: Database, tables: Mapping[str, Path], *, moves: bool
                 break
             time.sleep(0.05)  # write stalls are disabled
         family.ingest_external_file([str(tables[name])], options)
+
+
+def link_tables(database: Database, family: str, paths: Sequence[Path]) -> bool:
+    """Durably move tables to a database that is serving. Returns False, and adds none, while their range
+    of keys has a row or a tombstone, or is being compacted. rocksdict holds the GIL during the syncs."""
+    options = IngestExternalFileOptions()
+    options.set_move_files(True)
+    # A sequence number would be missing from the write-ahead log, which `wal` takes for a lost write.
+    options.set_allow_global_seqno(False)
+    options.set_snapshot_consistency(False)
+    options.set_allow_blocking_flush(False)
+    try:
+        database.families[family].ingest_external_file(list(map(str, paths)), options)
+    except Exception as error:
+        if "Global seqno is required" in str(error) or "requires flush" in str(error):
+            return False
+        raise
+    return True

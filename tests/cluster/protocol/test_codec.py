@@ -447,23 +447,23 @@ def test_a_heartbeat_of_0_7_says_nothing_about_pauses_and_users() -> None:
     beat = replace(BEAT, pausing=False, users_digest=1 << 48)
     listed = unpack(encode_beat(beat))
     assert decode_beat(listed) == beat
-    assert decode_beat(listed[:-8]) == replace(BEAT, pausing=None, users_digest=0)
+    assert decode_beat(listed[:10]) == replace(BEAT, pausing=None, users_digest=0)
 
 
 def test_a_heartbeat_of_0_8_says_nothing_about_links_space_and_backups() -> None:
     beat = replace(BEAT, unreached=("n2",), cannot_store=True, stuck=True, backup_us=1 << 52, outage=True)
     listed = unpack(encode_beat(beat))
     assert decode_beat(listed) == beat
-    assert decode_beat(listed[:-6]) == BEAT
+    assert decode_beat(listed[:12]) == BEAT
 
 
 def test_a_heartbeat_may_have_a_sample() -> None:
     beat = replace(BEAT, sample=(1, 2_000_000, 7))
     listed = unpack(encode_beat(beat))
     assert decode_beat(listed) == beat
-    assert decode_beat(listed[:-9]) == BEAT, "as release 103af6a sends it"
+    assert decode_beat(listed[:9]) == BEAT, "as release 103af6a sends it"
     for sample in (None, [-1], [1.5], [True], [[1]], [0] * 65):
-        assert refusal(decode_beat, msgpack.packb([*listed[:-9], sample])).code == "malformed"
+        assert refusal(decode_beat, msgpack.packb([*listed[:9], sample])).code == "malformed"
 
 
 @pytest.mark.parametrize("message", MESSAGES)
@@ -801,6 +801,7 @@ def test_any_change_of_a_valid_frame_ends_in_a_protocol_error_or_values(data: st
     try_all(bytes(frame[: data.draw(st.integers(1, len(frame)))]))
 
 
+@pytest.mark.completeness
 def test_every_message_has_a_row_and_a_sample() -> None:
     assert {row.cls for row in message_codec.MESSAGES} == set(get_args(Message))
     for row in message_codec.MESSAGES:

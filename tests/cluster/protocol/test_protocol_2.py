@@ -25,15 +25,19 @@ from allsource.cluster.protocol.requests import (
     GroupHeartbeat,
     Lag,
     ListStreams,
+    OfferRows,
     OnBehalf,
     PartitionPage,
     PassOn,
     ReadDeleted,
     ReadLag,
     ReadPartition,
+    ReadRows,
     ReadStream,
     ReadTag,
     ReadTimers,
+    RowsOffer,
+    RowsPage,
     StreamPage,
     StreamsPage,
     TagPage,
@@ -294,7 +298,7 @@ def test_every_sample_survives_the_translation() -> None:
             )
         )
         is_new = has_timers or isinstance(
-            request, FindEvents | FindEventId | ReadTimers | ReadDeleted | LookupIds
+            request, FindEvents | FindEventId | ReadTimers | ReadDeleted | LookupIds | OfferRows | ReadRows
         )
         if is_new or getattr(request, "query", None) is not None:
             with pytest.raises(UpgradeRequired):
@@ -302,7 +306,7 @@ def test_every_sample_survives_the_translation() -> None:
         elif not isinstance(request, ReadLag) and getattr(request, "token", "") != "3:99":
             assert Connection().request(request)[1] == request
     for result in RESULTS:
-        if isinstance(result, FoundPage | TimersPage | DeletedPage | IdsPage):
+        if isinstance(result, FoundPage | TimersPage | DeletedPage | IdsPage | RowsOffer | RowsPage):
             continue
         if getattr(result, "labels", ()):  # an older reader gets the events without them
             assert Connection().reply(result)[1] == result._replace(labels=())

@@ -134,11 +134,13 @@ def test_operations() -> None:
     assert f"`slice = [{tuple_notation(requests.ChunkSlice)}]`" in PAGE
 
 
+@pytest.mark.completeness
 def test_messages() -> None:
     assert numbered("| type | message | fields |") == described(message_codec.MESSAGES)
     assert {layout.cls for layout in message_codec.MESSAGES} == set(get_args(Message))
 
 
+@pytest.mark.completeness
 def test_limits() -> None:
     rows = table("| limit | default | meaning |")
     assert {name.strip("`"): int(default) for name, default, _ in rows} == {
@@ -146,6 +148,7 @@ def test_limits() -> None:
     }
 
 
+@pytest.mark.completeness
 def test_rejection_codes() -> None:
     """The page lists exactly the codes that the source raises."""
     listed = {code.strip("`") for code, _ in table("| code | meaning |")}

@@ -44,6 +44,7 @@ from allsource.cluster.protocol.requests import (
     ListStreams,
     MarkState,
     MemberShare,
+    OfferRows,
     OnBehalf,
     PartitionPage,
     PassOn,
@@ -53,6 +54,7 @@ from allsource.cluster.protocol.requests import (
     ReadLag,
     ReadMark,
     ReadPartition,
+    ReadRows,
     ReadStats,
     ReadStream,
     ReadTag,
@@ -60,6 +62,8 @@ from allsource.cluster.protocol.requests import (
     RememberedTimers,
     Request,
     Result,
+    RowsOffer,
+    RowsPage,
     StatsPage,
     StreamPage,
     StreamsPage,
@@ -220,6 +224,8 @@ REQUESTS: list[Request] = [
     AppendRequest((), compares_data=True),
     LookupIds("order-1", (bytes(16),), True),
     AppendRequest((), own_key=bytes(8)),
+    OfferRows(3, ""),
+    ReadRows(3, "a checkpoint", b"a cursor"),
 ]
 
 RUN = ChunkSlice("account-1", 1, 10, 0, 1_700_000_000_000_000, 0, 2, CHUNK)
@@ -282,6 +288,8 @@ RESULTS: list[Result | AllsourceError] = [
     ),
     DeletedPage(3, (("order-1", DeletedPart(4, 2, bytes(16), ("A", "B"))),), 9),
     IdsPage(3, 1, (FoundAppend(7, 8, 9, (AppendedStream("order-1", 4, 5),), 2, 6, ((0, 4, 5),)),), True),
+    RowsOffer(b"an offer"),
+    RowsPage((b"a batch", b"another"), b"a cursor"),
 ]
 
 

@@ -1,0 +1,132 @@
+"""Decides which new replicas arrive as tables, from which peers, and in which order (rule 53).
+
+The evidence is the peers' heartbeats. A wrong decision only costs time, because the receiver verifies what
+it gets, and Raft can fill any replica.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+ATTEMPTS_MAX = 3
+LEADERLESS_US = 600_000_000
+"""How long a copy waits for a leader, without which Raft could not fill the replica either."""
+WORKERS_MAX = 8
+_MEMORY_PER_WORKER = 1 << 30
+"""Most of this is left to the node."""
+_CURRENT = 0.9
+"""A sender has this share of the leader's log. Raft sends the rest."""
+
+
+class Holder(NamedTuple):
+    """A replica on a peer that is up."""
+
+    node: str
+    leads: bool
+    term: int
+    commit: int
+    size: int
+    """An estimate of its bytes."""
+    can_send: bool
+    is_near: bool
+    """Whether it is in the receiver's zone."""
+
+
+@dataclass(slots=True)
+class NewReplica:
+    """A replica that is not hosted yet."""
+
+    partition: int
+    led_at_us: int
+    """When the partition last had a leader, or else when the wait began."""
+    sender: str = ""
+    """The sender of the latest attempt, from whose checkpoint the copy can continue."""
+    failures: int = 0
+    unfit: set[str] = field(default_factory=set)
+    """The peers that have refused, or have sent invalid rows."""
+
+
+class CopyPlan(NamedTuple):
+    """What to do now. The replicas that it does not name wait."""
+
+    by_raft: list[int]
+    senders: dict[int, str]
+    """The copies to start, by partition."""
+
+
+class Capacity(NamedTuple):
+    """What a node can spend on copies."""
+
+    cores: int
+    """How many workers may handle a page at once."""
+    workers: int
+    """How many partitions it may receive at once."""
+
+
+def capacity_of(cores: int, memory: int, nodes: int) -> Capacity:
+    """The capacity of each of a machine's `nodes`. Its event loop keeps a core."""
+    workers = max(1, min(memory // nodes // _MEMORY_PER_WORKER, WORKERS_MAX))
+    return Capacity(max(1, min(cores // nodes - 1, workers)), workers)
+
+
+def plan_copies(
+    waiting: Collection[NewReplica],
+    holders: Mapping[int, Sequence[Holder]],
+    running: Collection[str],
+    *,
+    capacity: Capacity,
+    bytes_min: int,
+    now_us: int,
+    stalls_quorum: bool = False,
+) -> CopyPlan:
+    """Plan the `waiting` replicas, and update their `led_at_us`. `running` has the sender of each copy that
+    occupies a worker. The rate limits each sender, so an idle one is used even if no core is spare.
+
+    With `stalls_quorum`, ingestions would delay appends, so Raft fills the replicas whose turn has come."""
+    plan, load = CopyPlan([], {}), Counter(running)
+    current = {new.partition: _current(holders.get(new.partition, ())) for new in waiting}
+    for new in sorted(waiting, key=lambda new: (not new.sender, len(current[new.partition]))):
+        replicas = current[new.partition]
+        if replicas:
+            new.led_at_us = now_us
+        elif now_us - new.led_at_us < LEADERLESS_US:
+            continue
+        able = [holder for holder in replicas if holder.can_send and holder.node not in new.unfit]
+        if not able or new.failures >= ATTEMPTS_MAX or max(each.size for each in replicas) < bytes_min:
+            plan.by_raft.append(new.partition)
+        elif load.total() < capacity.workers:
+            has_core = load.total() < capacity.cores
+            sender = _best_sender(new, able, load, spares_leader=has_core)
+            if has_core or not load[sender]:
+                plan.senders[new.partition] = sender
+                load[sender] += 1
+    return CopyPlan([*plan.by_raft, *plan.senders], {}) if stalls_quorum else plan
+
+
+def quorum_needs_receiver(replicas: int, holders: int) -> bool:
+    """Whether a partition lacks a majority without the receiver, now or after its move. The map gives it
+    `replicas`, the receiver's included, and `holders` peers that are up have one."""
+    return min(holders, replicas - 1) <= replicas // 2
+
+
+def _best_sender(
+    new: NewReplica, able: Sequence[Holder], load: Counter[str], *, spares_leader: bool
+) -> str:
+    """With `spares_leader`, a busy follower is better than an idle leader."""
+    again = {new.sender: -1 if new.failures <= 1 else 1}  # it gets a second attempt, but no third
+    ranks = {
+        h.node: (again.get(h.node, 0), not h.is_near, h.leads and spares_leader, load[h.node], h.leads)
+        for h in able
+    }
+    return min(ranks, key=ranks.__getitem__)
+
+
+def _current(holders: Sequence[Holder]) -> list[Holder]:
+    """The newest leader, and the replicas of its term that have nearly all of its log."""
+    leader = max((each for each in holders if each.leads), key=lambda each: each.term, default=None)
+    if leader is None:
+        return []
+    return [h for h in holders if h.term == leader.term and h.commit >= _CURRENT * leader.commit]

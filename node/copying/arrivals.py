@@ -1,0 +1,305 @@
+"""The new replicas that this node does not host yet, because they may arrive as tables (rule 53).
+
+A replica leaves in one way, `_conclude`, which hosts it: with the verified tables if there are any, and
+otherwise empty, for Raft to fill. That includes a replica that the map no longer names, which rule 18 then
+drops like any other. So nothing here deletes a replica that was ever hosted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from structlog.typing import FilteringBoundLogger
+
+from allsource.cluster.consensus.multiraft import MultiRaft
+from allsource.cluster.consensus.validation import INDEX_MAX, TIMESTAMP_US_MAX, check_term
+from allsource.cluster.membership.cluster_map import ClusterMap
+from allsource.cluster.membership.copy_plan import (
+    ATTEMPTS_MAX,
+    Capacity,
+    CopyPlan,
+    Holder,
+    NewReplica,
+    plan_copies,
+    quorum_needs_receiver,
+)
+from allsource.cluster.shell.replica import Replica
+from allsource.node.activity.traffic import Sample
+from allsource.node.copying.download import Downloader
+from allsource.storage.model.errors import AllsourceError, Corrupt, DiskFull, NotFound, StorageFault
+from allsource.storage.model.log import PartitionState
+from allsource.storage.rocksdb.copying import incoming
+from allsource.storage.rocksdb.copying.receiving import Progress, received
+from allsource.storage.rocksdb.storage import RocksStorage
+
+INSTALLATION_WAIT_S = 3600.0
+"""How long one step of an installation may wait, for example for a compaction."""
+_REPORTED_WAIT_S = 30.0
+_RETRY_S = 5.0
+_BUSY_PLAN_US = 1_000_000
+"""The time between two plans while no core is spare, unless a download ends."""
+_STORED_BYTES = Sample._fields.index("stored_bytes")
+
+
+@dataclass(slots=True)
+class _Arrival(NewReplica):
+    checkpoint: str = ""
+    """The id of the `sender`'s checkpoint."""
+    copied: int = 0
+    """The progress, in entries plus events."""
+    download: asyncio.Task[None] | None = None
+    """Runs while it occupies a worker."""
+    conclusion: asyncio.Task[None] | None = None
+
+
+class Arrivals:
+    """The receiving side of all copies of one node."""
+
+    def __init__(
+        self,
+        storage: RocksStorage,
+        replica: Replica,
+        kept: Mapping[int, int],
+        downloader: Downloader,
+        *,
+        host: Callable[[PartitionState, int], None],
+        newest_map: Callable[[], ClusterMap],
+        capacity: Capacity,
+        bytes_min: int,
+        log: FilteringBoundLogger,
+    ) -> None:
+        """`kept` has the number of each replica on the disk."""
+        self._storage = storage
+        self._core = replica.core
+        self._now_us = replica.now
+        self._kept = kept
+        self._downloader = downloader
+        self._host = host
+        self._map = newest_map
+        self._capacity = capacity
+        self._bytes_min = bytes_min
+        self._log = log
+        self._arrivals: dict[int, _Arrival] = {}
+        self._installing = asyncio.Lock()
+        self._planned_at_us = 0
+        self._announce()  # the first heartbeat must say that this node can send tables
+
+    def start(self) -> None:
+        """Continue the copies that the last process has left."""
+        for partition in self._kept:
+            if incoming.is_incomplete(self._storage, partition):
+                new = self._arrivals[partition] = _Arrival(partition, self._now_us())
+                source = self._storage.get_meta(_source_key(partition)) or b""
+                new.sender, _, new.checkpoint = source.decode().partition(" ")
+                if received(self._folder(new)):
+                    self._start_conclusion(new)
+                elif new.sender and len(self._senders()) < self._capacity.workers:
+                    self._start_download(new, new.sender)
+        self._announce()
+
+    def stop(self) -> None:
+        """Interrupt all copies."""
+        for new in self._arrivals.values():
+            for task in filter(None, (new.download, new.conclusion)):
+                task.cancel()
+        self._downloader.workers.stop()
+
+    def take(self, partitions: Collection[int]) -> Collection[int]:
+        """Of these new, empty replicas, take those that may be worth a copy. The caller hosts the others.
+        A replica with the number 0 is a voter from its beginning, so its group may need it."""
+        control, now_us = self._map().control, self._now_us()
+        fresh = {p: _Arrival(p, now_us) for p in partitions if p != control and self._kept[p]}
+        with suppress(AllsourceError):
+            for partition in sorted(fresh.keys() - self._plan(fresh.values()).by_raft):
+                self._storage.stage_meta({_source_key(partition): b""})
+                incoming.mark_incomplete(self._storage, partition)
+                self._arrivals[partition] = fresh[partition]
+        self._announce()
+        return fresh.keys() & self._arrivals.keys()
+
+    def poll(self) -> None:
+        """Start and cancel copies. Call this regularly."""
+        if not self._arrivals:
+            return
+        self._announce()
+        is_busy = len(self._senders()) >= self._capacity.cores
+        if is_busy and self._now_us() - self._planned_at_us < _BUSY_PLAN_US:
+            return
+        self._planned_at_us = self._now_us()
+        for new in self._arrivals.values():
+            if new.conclusion is None and not self._is_wanted(new):
+                self._start_conclusion(new)
+        plan = self._plan([new for new in self._arrivals.values() if not (new.download or new.conclusion)])
+        for partition in plan.by_raft:
+            self._start_conclusion(self._arrivals[partition])
+        for partition, sender in plan.senders.items():
+            self._start_download(self._arrivals[partition], sender)
+
+    def folders(self) -> set[Path]:
+        """The folders of the unfinished copies."""
+        return set(map(self._folder, self._arrivals.values()))
+
+    def _plan(self, waiting: Collection[_Arrival]) -> CopyPlan:
+        is_slow = self._storage.pause_gate.outlasts_suspicion
+        if is_slow and self._awaits_peers():  # a quorum would seem to need this node
+            return CopyPlan([], {})
+        stalls_quorum = is_slow and self._is_needed()
+        plan = plan_copies(
+            waiting,
+            _holders(self._core, self._map(), {new.partition for new in waiting}) if waiting else {},
+            self._senders(),
+            capacity=self._capacity,
+            bytes_min=self._bytes_min,
+            now_us=self._now_us(),
+            stalls_quorum=stalls_quorum,
+        )
+        if stalls_quorum and plan.by_raft:
+            self._log.info("syncs are too slow to add tables; Raft fills replicas", partitions=plan.by_raft)
+        return plan
+
+    def _awaits_peers(self) -> bool:
+        """Whether a member is neither down nor has reported its replicas."""
+        core = self._core
+        peers = [member.id for member in self._map().members if member.id != core.node_id]
+        return any(core.reaches(peer) and not _has_reported(core, peer) for peer in peers)
+
+    def _is_needed(self) -> bool:
+        """Whether any partition's quorum needs this node. An ingestion pauses all its replicas."""
+        newest = self._map()
+        own = [p for p in range(newest.partitions) if self._core.node_id in newest.nodes_of(p)]
+        holders = _holders(self._core, newest, own)
+        return any(quorum_needs_receiver(len(newest.nodes_of(p)), len(holders[p])) for p in own)
+
+    def _senders(self) -> list[str]:
+        return [new.sender for new in self._arrivals.values() if new.download]
+
+    def _is_wanted(self, new: _Arrival) -> bool:
+        return self._core.node_id in self._map().nodes_of(new.partition)
+
+    def _folder(self, new: _Arrival) -> Path:
+        return incoming.folder_of(self._storage.path.absolute(), new.partition)
+
+    def _announce(self) -> None:
+        self._core.copies = tuple((new.partition, new.copied) for new in self._arrivals.values())
+
+    # -- one attempt
+
+    def _start_download(self, new: _Arrival, sender: str) -> None:
+        new.sender = sender
+        new.download = asyncio.create_task(self._download(new), name="copying a partition")
+
+    async def _download(self, new: _Arrival) -> None:
+        partition, sender = new.partition, new.sender
+
+        def report(share: float) -> None:
+            new.copied = int(share * (offer.commit + offer.events))
+
+        try:
+            offer = await self._downloader.offer(sender, partition, new.checkpoint)
+            check_term(offer.term, self._core.term_of(partition), partition)
+            continues, new.checkpoint = offer.checkpoint == new.checkpoint, offer.checkpoint
+            self._storage.stage_meta({_source_key(partition): f"{sender} {new.checkpoint}".encode()})
+            self._log.info("copying a partition", partition=partition, sender=sender, continues=continues)
+            await self._downloader.fetch(sender, offer, self._folder(new), report)
+        except Exception as error:  # whatever it is, Raft can still fill the replica
+            self._log.warning("a copy failed", partition=partition, sender=sender, reason=str(error))
+            new.failures += ATTEMPTS_MAX if isinstance(error, DiskFull) else 1
+            if not isinstance(error, OSError | NotFound):
+                new.unfit.add(sender)
+            new.download, new.led_at_us = None, self._now_us()
+        else:
+            new.download, self._planned_at_us = None, 0
+            self._start_conclusion(new)
+
+    # -- the end
+
+    def _start_conclusion(self, new: _Arrival) -> None:
+        if new.download is not None:
+            new.download.cancel()
+        new.conclusion = asyncio.create_task(self._conclude(new), name="hosting a new replica")
+
+    async def _conclude(self, new: _Arrival) -> None:
+        partition, folder = new.partition, self._folder(new)
+        if new.download is not None:
+            await asyncio.wait([new.download])
+            new.download = None
+        if all(each.conclusion for each in self._arrivals.values()):
+            await self._downloader.workers.end_idle()
+        try:
+            if progress := received(folder):
+                await self._install(new, progress)
+        except Exception as error:
+            self._log.warning("a copy failed", partition=partition, reason=str(error))
+        try:
+            await asyncio.to_thread(incoming.discard, folder)
+        except AllsourceError as error:  # a scavenge reports the folder, and the next start removes it
+            self._log.warning("cannot remove the files of a copy", reason=error.message)
+        state = await self._final_state(partition)
+        del self._arrivals[partition]
+        self._announce()
+        self._host(state, self._kept[partition])
+        if state.last_index:
+            self._log.info("copied a partition", partition=partition, entries=state.last_index)
+        elif new.sender and self._is_wanted(new):
+            self._log.warning("gave up a copy; Raft fills the replica instead", partition=partition)
+
+    async def _install(self, new: _Arrival, progress: Progress) -> None:
+        end = progress.log.tail
+        if max(end.last_index, end.next_position) > INDEX_MAX or end.last_timestamp_us > TIMESTAMP_US_MAX:
+            raise Corrupt("the copied log ends at an implausible index, position or time")
+        async with self._installing:
+            installation, waited_s = incoming.Installation(self._storage, new.partition), 0.0
+            while self._is_wanted(new) and not installation.step():
+                waited_s = waited_s + installation.pause_s if installation.waits_for else 0.0
+                if waited_s - installation.pause_s < _REPORTED_WAIT_S <= waited_s:
+                    self._log.info("a copy waits", partition=new.partition, awaited=installation.waits_for)
+                if waited_s > INSTALLATION_WAIT_S:
+                    raise StorageFault(f"its tables have waited too long for {installation.waits_for}")
+                await asyncio.sleep(installation.pause_s)
+
+    async def _final_state(self, partition: int) -> PartitionState:
+        """Empty the replica unless it is complete, and load it. Waits while the store cannot write."""
+        is_corrupt = False
+        while True:
+            try:
+                if is_corrupt:
+                    self._storage.drop(partition)
+                incoming.abandon(self._storage, partition)
+                return self._storage.load(partition)
+            except AllsourceError as error:
+                is_corrupt = isinstance(error, Corrupt)
+                self._log.warning("cannot host a new replica", partition=partition, reason=error.message)
+                await asyncio.sleep(_RETRY_S)
+
+
+def _source_key(partition: int) -> str:
+    return f"copied-from/{partition}"
+
+
+def _has_reported(core: MultiRaft, peer: str) -> bool:
+    """A peer's first heartbeats lack the size of its store."""
+    beat = core.newest_beats.get(peer)
+    return beat is not None and (beat.copies is None or bool(beat.sample))
+
+
+def _holders(core: MultiRaft, newest: ClusterMap, partitions: Collection[int]) -> dict[int, list[Holder]]:
+    """The replicas of these partitions, by the heartbeats. A store's size is divided by their entries."""
+    zones = {member.id: member.zone for member in newest.members}
+    holders: dict[int, list[Holder]] = {partition: [] for partition in partitions}
+    for peer, beat in core.newest_beats.items():
+        if not (core.reaches(peer) and _has_reported(core, peer)):
+            continue
+        stored = beat.sample[_STORED_BYTES] if len(beat.sample) > _STORED_BYTES else 0
+        entries = sum(line.last for line in beat.groups) or 1
+        can_send = beat.copies is not None and not beat.yields
+        is_near = zones.get(peer) == zones.get(core.node_id)
+        for line in beat.groups:
+            if line.partition in holders:
+                size, leads = stored * line.last // entries, line.leader == peer
+                holder = Holder(peer, leads, line.term, line.commit, size, can_send, is_near)
+                holders[line.partition].append(holder)
+    return holders
