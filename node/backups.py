@@ -53,7 +53,9 @@ class Backups:
 
     async def page(self, partition: int, first: int, last: int) -> LogPage:
         """The first of the records `first..last`; none if `first` is greater. Raises `Unavailable`."""
-        return await self._host_of(partition).scavenger.background.run(self._page, partition, first, last)
+        return await self._host_of(partition).tasks.scavenger.background.run(
+            self._page, partition, first, last
+        )
 
     def _host_of(self, partition: int) -> ServingNode:
         member = self._member()
@@ -70,7 +72,7 @@ class Backups:
             )
         try:
             pending = self._first_pending(partition)
-            keeps_errors = member.stored_errors.is_refused or self._awaits_errors(partition)
+            keeps_errors = member.tasks.stored_errors.is_refused or self._awaits_errors(partition)
             records = self._storage.records(partition, first, last, PAGE_BYTES) if first <= last else []
         except Corrupt as error:
             member.driver.quarantine(partition, error)
@@ -124,7 +126,7 @@ class Backups:
     async def waiting(self) -> WaitingDeletions:
         """The deletions in this node's replicas that wait for the next backup."""
         member, counts = self._member(), [0] * self._storage.partition_count
-        wait = member.scavenger.last_backup.wait() if member and self._storage.has_deletions else None
+        wait = member.tasks.scavenger.last_backup.wait() if member and self._storage.has_deletions else None
         if member is None or wait is None:
             return WaitingDeletions(counts, [], is_complete=True)
         walks = deque((p, self._waiting_in(member, p, wait)) for p in range(len(counts)))
@@ -139,7 +141,7 @@ class Backups:
                 examined += count
                 walks.append((partition, walk))
                 await asyncio.sleep(0)
-        wait_us = member.scavenger.last_backup.wait_us
+        wait_us = member.tasks.scavenger.last_backup.wait_us
         listed = [
             WaitingDeletion(
                 each.stream, each.operation, p, number, rfc3339(at_us), rfc3339(at_us + wait_us)
@@ -180,7 +182,7 @@ class Backups:
 
         while low <= high:
             try:
-                pieces, records = await member.scavenger.background.run(read)
+                pieces, records = await member.tasks.scavenger.background.run(read)
             except Corrupt as error:
                 member.driver.quarantine(partition, error)
                 return
@@ -205,7 +207,7 @@ class Backups:
     async def completed(self, age_s: float, *, ends_wait: bool = True) -> None:
         """Remember a complete backup of the cluster as it was `age_s` ago."""
         if (member := self._member()) is not None:
-            member.scavenger.last_backup.record_backup(age_s, ends_wait=ends_wait)
+            member.tasks.scavenger.last_backup.record_backup(age_s, ends_wait=ends_wait)
         elif not stored_backup_us(self._storage):  # the peers will tell the time
             note_backup(self._storage, UNDATED, self._wall_us())
         await asyncio.to_thread(self._storage.sync_meta)

@@ -3,7 +3,7 @@
 A checkpoint contains everything that the node acknowledged before the request. For that, the commit indexes
 are written first; otherwise storage gets them only with the heartbeats. That write is the only work on the
 event loop. The copy is made in a thread, which holds the GIL for some milliseconds at the end
-(`storage.rocksdb.checkpoint`). That time grows with the files, so a large store's node stops leading first.
+(`storage.rocksdb.checkpoint`). With many files or slow syncs it takes longer, so the node stops leading.
 
 A client chooses a name, never a path: checkpoints are stored under `checkpoints/` in the data directory.
 Their number is limited (`limits.checkpoints_max`), because each keeps old files on the disk. They are never
@@ -13,8 +13,9 @@ removed automatically. The file PURGED in each says which deleted data it does n
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager, nullcontext, suppress
+import math
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
@@ -36,7 +37,7 @@ from allsource.storage.files.checkpoint import (
     remove_checkpoint,
     write_cut,
 )
-from allsource.storage.files.directory import CHECKPOINTS, UNFINISHED
+from allsource.storage.files.directory import CHECKPOINTS, INCOMING, UNFINISHED
 from allsource.storage.files.durable import explained, write_durably
 from allsource.storage.interface import Storage
 from allsource.storage.model.errors import (
@@ -46,12 +47,12 @@ from allsource.storage.model.errors import (
     NotFound,
     Overloaded,
 )
+from allsource.storage.pause_gate import pause_gate_of
 
 MANY_FILES = 2000
 """Linking this many files takes a fifth of the default `suspicion_timeout`, if one link takes 50 us."""
-_HANDOVER_S = 10.0
-"""After this time, the checkpoint is made even if a peer has not taken a leadership."""
-_HANDOVER_POLL_S = 0.02
+_CHECKPOINT_SYNCS = 20
+"""The syncs of a checkpoint's pause, if every column family has new data."""
 _PURGED = "PURGED"
 
 
@@ -79,7 +80,7 @@ class Checkpoints:
         """This node's share of a consistent cut (`CutParticipant.commit_indexes`), as JSON."""
         self._check_supported()
         if (member := self._member()) is not None:
-            member.scavenger.cuts.expect_cut()
+            member.tasks.scavenger.cuts.expect_cut()
         return {"node": self._node_id, "commit_indexes": await self._cuts.commit_indexes(hold=hold)}
 
     async def make(self, name: str, cut: Sequence[int] | None = None) -> dict[str, Any]:
@@ -99,10 +100,12 @@ class Checkpoints:
                 member.driver.save_commits()
             purged = self._purged()
             with (
-                nullcontext() if member is None or cut is None else member.scavenger.cuts.checkpointing(cut)
+                nullcontext()
+                if member is None or cut is None
+                else member.tasks.scavenger.cuts.checkpointing(cut)
             ):
-                files = await asyncio.to_thread(lambda: len(list(self._data_dir.glob("db/*"))))
-                async with nullcontext() if member is None or files < MANY_FILES else _following(member):
+                copies = member.tasks.copies if member else None
+                async with copies.sender.checkpointing if copies else nullcontext():
                     await asyncio.to_thread(self._take, place, cut)
             if purged == self._purged():  # otherwise the copy may have caught a new replica
                 await asyncio.to_thread(_write_purged, place, purged)
@@ -115,7 +118,9 @@ class Checkpoints:
         return self._metadata(info)
 
     def _take(self, place: Path, cut: Sequence[int] | None) -> None:
-        self._storage.checkpoint(place)
+        has_many_files = len(list(self._data_dir.glob("db/*"))) >= MANY_FILES
+        with pause_gate_of(self._storage).pause(math.inf if has_many_files else _CHECKPOINT_SYNCS):
+            self._storage.checkpoint(place)
         if cut is not None:
             try:
                 write_cut(place, Cut(place.name, tuple(cut)))
@@ -137,20 +142,30 @@ class Checkpoints:
     async def copies(self) -> tuple[list[tuple[dict[str, Any], Purged]], list[Path]]:
         """Every copy of the store in the data directory: the checkpoints, as JSON and with what they do not
         hold, and the paths of all others, such as unfinished or unreadable checkpoints."""
-        return ([], []) if self._storage.no_checkpoints else await asyncio.to_thread(self._find_copies)
+        if self._storage.no_checkpoints:
+            return [], []
+        before = self._folders_in_use()
+        checkpoints, others = await asyncio.to_thread(self._find_copies)
+        return checkpoints, sorted(set(others) - before - self._folders_in_use())
+
+    def _folders_in_use(self) -> set[Path]:
+        """Those of the partitions that are being copied. The scavenger itself waits for them."""
+        copies = member.tasks.copies if (member := self._member()) else None
+        return {copies.sender.folder, *copies.arrivals.folders()} if copies else set()
 
     def _find_copies(self) -> tuple[list[tuple[dict[str, Any], Purged]], list[Path]]:
         folder = self._data_dir.absolute() / CHECKPOINTS
         with explained(folder, "read"):
             paths = set(folder.iterdir() if folder.is_dir() else ()) - {folder / "lost+found"}
-            paths.update(folder.parent.glob(f".*{UNFINISHED}"))
+            paths.update(folder.parent.glob(f".*{UNFINISHED}"), folder.parent.glob(f"{INCOMING}/[0-9]*"))
+            paths.discard(folder.parent / INCOMING)
             listed = {folder / info.name: info for info in list_checkpoints(folder)}
         checkpoints = [(self._metadata(info), _read_purged(path)) for path, info in listed.items()]
         return checkpoints, sorted(paths.difference(listed))
 
     def _purged(self) -> Purged:
         member = self._member()
-        return Purged() if member is None else member.scavenger.purged()
+        return Purged() if member is None else member.tasks.scavenger.purged()
 
     def _check_supported(self) -> None:
         if why := self._storage.no_checkpoints:
@@ -181,13 +196,15 @@ class ScavengeControl:
         """Request a scavenge, and return the report."""
         member = self._serving()
         with suppress(NotFound):  # the scavenge must cover the replicas that the newest map assigns here
-            member.reconciler.apply_map(map_in(await call(member.service.submit, NEWEST, StreamPage)))
-        await member.scavenger.request()
+            member.placement.reconciler.apply_map(
+                map_in(await call(member.requests.service.submit, NEWEST, StreamPage))
+            )
+        await member.tasks.scavenger.request()
         return await self.report()
 
     async def report(self) -> dict[str, Any]:
         """The scavenger's state, and the checkpoints that may hold deleted data, as JSON."""
-        scavenger = self._serving().scavenger
+        scavenger = self._serving().tasks.scavenger
         report = scavenger.report()  # first, so that the listing has every copy from before the purge
         checkpoints, others = await self._checkpoints.copies()
         if others and scavenger.may_hold_deleted(Purged()):
@@ -201,25 +218,6 @@ class ScavengeControl:
         if member is None:
             raise NoOwner("this node has not joined its cluster yet")
         return member
-
-
-@asynccontextmanager
-async def _following(member: ServingNode) -> AsyncIterator[None]:
-    """Let other nodes lead during the block, wherever one can."""
-    core = member.core
-
-    def has_successor(partition: int) -> bool:
-        return core.is_leader(partition) and core.registry.owner_of(partition) != core.node_id
-
-    member.driver.expect_pause(True)
-    try:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_HANDOVER_S):
-                while any(map(has_successor, core.groups)):  # noqa: ASYNC110
-                    await asyncio.sleep(_HANDOVER_POLL_S)
-        yield
-    finally:
-        member.driver.expect_pause(False)
 
 
 def _write_purged(checkpoint: Path, purged: Purged) -> None:

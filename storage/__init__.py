@@ -5,6 +5,7 @@ Modules
     kernels/        the loops over every event, in C and in Python
     interface       the `Storage` protocol that a node uses, and its guarantees
     pacing          interrupts a reader that would make the event loop wait for the disk
+    pause_gate      delays the calls that pause the process, until its node leads nothing
     memory          the in-memory backend
     rocksdb/        the RocksDB backend
     postgres/       the PostgreSQL backend and repository

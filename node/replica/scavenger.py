@@ -8,6 +8,7 @@ as that pays. A *complete* purge, which leaves the data in no file, runs at most
 A request first asks each partition's leader for its newest deletion record. It is finished when every local
 replica has cleared that record and the files are purged, or when it can name what prevents that. If
 the node restarts first, the background rounds continue the work, and end it with a complete purge.
+A request also waits for the copies that read a checkpoint from before its purge (`copying.sender`).
 
 Background rounds leave a user's deletions for the next backup (`model.cleanup.backup_wait`).
 
@@ -24,14 +25,14 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 from structlog.typing import FilteringBoundLogger
 
 from allsource.cluster.protocol.requests import ReadStream, StreamPage
-from allsource.cluster.shell.replica import Replica
 from allsource.config.schema import ScavengeSettings
+from allsource.node.replica.driver import Driver
 from allsource.node.replica.last_backup import LastBackup
 from allsource.node.requests.background import Background
 from allsource.node.requests.internal import SubmitSystem, call
@@ -47,6 +48,9 @@ from allsource.storage.model.cleanup.scavenge import (
 )
 from allsource.storage.model.errors import AllsourceError, Corrupt, NotFound, Overloaded
 from allsource.storage.model.partition import deletions_stream
+
+if TYPE_CHECKING:  # it needs rocksdict
+    from allsource.node.copying.sender import Sender
 
 ROUND_S = 2.0
 AFTER_FAILURE_S = 30.0
@@ -185,16 +189,16 @@ class Scavenger:
     def __init__(  # noqa: PLR0913
         self,
         storage: Storage,
-        replica: Replica,
+        driver: Driver,
         kept: Mapping[int, int],
         settings: ScavengeSettings,
         *,
         background: Background,
         submit: SubmitSystem,
-        quarantine: Callable[[int, Corrupt], None],
         upgrades: UpgradeGate,
         preparations: Mapping[str, Callable[[], Awaitable[None]]],
         last_backup: LastBackup,
+        sender: Sender | None,
         map_version: Callable[[], int],
         steady_us: Callable[[], int],
         wall_us: Callable[[], int],
@@ -203,15 +207,16 @@ class Scavenger:
         """`kept` has the number of each replica on disk, in service or not. `preparations` are the
         deletions that a request makes first, each under the problem to report if it fails."""
         self._storage = storage
-        self._replica = replica
+        self._replica = driver.replica
         self._kept = kept
         self._settings = settings
         self.background = background
         self._submit = submit
-        self._quarantine = quarantine
+        self._quarantine = driver.quarantine
         self._refusal = upgrades.deletion_refusal
         self._preparations = preparations
         self.last_backup = last_backup
+        self._sender = sender
         self._examined: dict[int, int] = {}
         """By partition, `Scavenge.examined`."""
         self._map_version = map_version
@@ -280,10 +285,11 @@ class Scavenger:
     def report(self) -> dict[str, Any]:
         """The state of scavenging on this node, as JSON."""
         stored = self._stored or _DurableState()
+        is_held = self._sender is not None and self._sender.has_retired
         return {
-            "state": self._state,
+            "state": "waiting" if is_held else self._state,
             "requested": self._requested,
-            "finished": self._finished,
+            "finished": 0 if is_held else self._finished,
             "problems": self._problems,
             "pending_deletions": sum(self._pending.values()),
             "rewritten_entries": self._rewritten_entries,
@@ -391,7 +397,8 @@ class Scavenger:
             commits = {p: index for p, index in commits.items() if p in unfinished} | {
                 p: 0 for p in left if p not in unfinished
             }
-            now = [(self._replica.commit_index(p), progress_of(self._storage, p)) for p in left]
+            now: list[object] = [self._copies_awaited(left)]
+            now += [(self._replica.commit_index(p), progress_of(self._storage, p)) for p in left]
             now += [(0, progress_of(self._storage, p)) for p in unfinished]
             if now != seen and not self._obstacle():
                 seen, moved_at = now, self._loop.time()
@@ -409,6 +416,11 @@ class Scavenger:
             by_reason.setdefault(obstacle or why, []).append(str(partition))
         return [f"partition {', '.join(numbers)}: {why}" for why, numbers in by_reason.items()]
 
+    def _copies_awaited(self, partitions: Collection[int]) -> Mapping[int, int]:
+        """The progress of all copies to this node, if one of these partitions is among them."""
+        copies = dict(self._replica.core.copies or ())
+        return {} if copies.keys().isdisjoint(partitions) else copies
+
     async def _newest_record(self, partition: int) -> int | str:
         """The version of the partition's newest deletion record, or why it is unknown."""
         read = ReadStream(deletions_stream(partition, len(self._partitions)), limit=1)
@@ -425,6 +437,8 @@ class Scavenger:
             return ""
         if isinstance(record, str):
             return record
+        if record and self._copies_awaited([partition]):
+            return "the copy of the replica makes no progress"
         if record and partition not in self._replica.core.groups:  # its records may be of a lost history
             return "the replica is corrupt or has moved, and is not erased yet"
         if progress_of(self._storage, partition).cleared < record:
@@ -547,6 +561,8 @@ class Scavenger:
         cleared, began_s = await self.background.run(self._cleared), self._wall_us() // 1_000_000
         absent = _Absent(self._map_version(), tuple(p for p in self._partitions if p not in self._kept))
         await self._purge(complete=True)
+        if self._sender and request > self._finished and self.may_hold_deleted(Purged()):
+            self._sender.retire()
         async with self._saving:
             stored = _DurableState(began_s, cleared, self._wall_us() // 1_000_000)
             await self._save(stored, absent, is_purge_due=self._requested > request)

@@ -27,7 +27,7 @@ from uuid import uuid4
 
 import msgspec
 
-from allsource.storage.files.directory import CHECKPOINTS, UNFINISHED, take_lock
+from allsource.storage.files.directory import CHECKPOINTS, INCOMING, UNFINISHED, take_lock
 from allsource.storage.files.disk_full import means_full
 from allsource.storage.files.durable import DIRECTORY_MODE, explained, fsync, fsync_directory, write_durably
 from allsource.storage.files.format import CheckpointMark, Format, now_rfc3339, read_format
@@ -196,7 +196,7 @@ def scratch(directory: Path) -> Iterator[Path]:
 def sweep(directory: Path) -> None:
     """Remove what killed processes left unfinished in a directory; what cannot be removed stays."""
     for left in directory.glob(f".*{UNFINISHED}"):
-        if left.is_symlink():
+        if left.is_symlink() or left.name == INCOMING:
             continue
         try:
             lock = take_lock(left)

@@ -56,10 +56,13 @@ RESTORING = "RESTORING"
 """The marker file of an incomplete restore."""
 UNFINISHED = ".unfinished"
 """The name suffix of a checkpoint under construction. Such a directory is never opened."""
+INCOMING = f".incoming{UNFINISHED}"
+"""It has a folder for each replica that arrives as tables. Because of its name, a release that cannot
+continue those copies removes it when it opens the store."""
 _TOKEN = os.urandom(8).hex()
 """Distinguishes processes with the same pid, such as in containers that share a volume."""
 # A new file system's root counts as empty, and checkpoints can outlive their database.
-HARMLESS = frozenset((_LOCK, "lost+found", CHECKPOINTS))
+HARMLESS = frozenset((_LOCK, "lost+found", CHECKPOINTS, INCOMING))
 """The names that a directory may contain and still count as empty."""
 _HALF_MADE = HARMLESS | {FORMAT_NEW, _SYNCED, _DATABASE}
 

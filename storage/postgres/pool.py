@@ -442,7 +442,7 @@ class Pool:
     def _unknown_outcome(self, error: BaseException) -> OutcomeUnknown:
         return OutcomeUnknown(
             f"the connection to {self._target.description} was lost during a commit ({error!r});"
-            " retry with the same event ids"
+            " repeat the call, with the same event ids if it is an append"
         )
 
     async def without_time_limit(self, work: Callable[[Any, bool], Awaitable[T]]) -> T:

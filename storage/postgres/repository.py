@@ -77,7 +77,7 @@ from allsource.storage.model.partition import (
 )
 from allsource.storage.model.queries import StreamsRead
 from allsource.storage.model.reads.finding import Found, Search
-from allsource.storage.model.reads.pages import PageRead, ReadStream, ReadTag
+from allsource.storage.model.reads.pages import PageRead, ReadStream, ReadTag, start_of
 from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.model.stream_names.snapshots import is_snapshot_stream
 from allsource.storage.model.timer_state.timer_records import listed
@@ -529,7 +529,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
                 where.require(_IS_LISTED)
         if read.not_types:
             where.add("event_type <> ALL ({}::text[])", list(read.not_types))
-        if start := read[1]:
+        if start := start_of(read):
             where.add(f"{column} >= {{}}" if read.forward else f"{column} <= {{}}", start)
         page = f"{column} {order} {where.limit(read.limit)}"
         if column == "position" and 0 < len(read.types) <= MERGED_TYPES_MAX:

@@ -568,7 +568,7 @@ class PostgresStorage:
         newest = self._marks[partition, name]
         if newest is not None and newest.index <= index_max:
             return newest
-        if name.startswith(DELETION_MARKS) and not self._seen.may_hold(partition, name):
+        if name.startswith(DELETION_MARKS) and self.lacks_deletion_mark(partition, name):
             return None
         overlay, last = self._overlay(partition), index_max
         while True:
@@ -582,6 +582,9 @@ class PostgresStorage:
         if move is not None and index_max == INDEX_MAX:
             self._marks.put((partition, name), move)
         return move
+
+    def lacks_deletion_mark(self, partition: int, name: str) -> bool:
+        return not self._seen.may_hold(partition, name)
 
     def mark_names(self, partition: int, prefix: str, after: str, limit: int) -> list[str]:
         self._check_open()

@@ -2,6 +2,7 @@
 
 Modules
     storage     `RocksStorage`, the implementation of `Storage`
+    reader      its reads of logs and indexes, which the pacer can interrupt
     keys        the encoding of keys and small values
     batch       turns one write into one RocksDB batch, including indexes and truncation
     pacer       decides when a reader has waited too long for the disk, and what to read ahead
@@ -23,6 +24,7 @@ Modules
     checkpoint  copies an open database
     adoption    turns a checkpoint into an independent store
     bulk        builds table files from entries, and ingests them
+    copying/    copies a partition from a checkpoint to a running store
     log_copy    copies one log of a restore, and saves its progress
     restoring   builds the data directories of a new cluster from checkpoints
     migration   converts a directory of log format 1 when it is opened

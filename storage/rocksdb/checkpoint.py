@@ -8,7 +8,7 @@ a heartbeat. `flush` releases the GIL (other threads wait at most 5 ms), so this
 until little or nothing is left. The checkpoint call then costs 3 fsyncs, or 20 if every family has data.
 Measured pauses are 5 to 16 ms under 2 and 20 MB/s of writes, and 30 ms beside two processes that write and
 fsync constantly. A slower disk makes them longer, so `allsource checkpoint` handles one node at a time.
-Each file adds a link, so a node with many files transfers its leaderships first (`node.checkpoints`).
+Each file adds a link. With many files or slow syncs, a node stops leading first (`node.checkpoints`).
 
 Hard links cannot cross file systems, and RocksDB would copy every file inside that same call. A checkpoint
 for another file system is therefore created beside the database first, and copied from there.
@@ -59,7 +59,7 @@ def take_checkpoint(
         near = can_link(database.path / "CURRENT", place)
         _check_free_space(database, place, disk_free_bytes_min, near=near)
         try:
-            _flush_the_bulk(database)
+            flush_the_bulk(database)
             if near:
                 _link_files(database, place / "db")
             else:
@@ -112,12 +112,12 @@ def _check_free_space(database: Database, place: Path, disk_free_bytes_min: int,
         )
 
 
-def _flush_the_bulk(database: Database) -> None:
+def flush_the_bulk(database: Database, rounds_min: int = _FLUSHES_MIN) -> None:
     """Flush until the memtables are empty, or, under constant writes, small."""
     if database.copy is not None:
         database.copy.flush(wait=True)
     for done in range(_FLUSHES_MAX):
-        if _is_flushed(database) or (done >= _FLUSHES_MIN and _memtable_bytes(database) <= _LITTLE_BYTES):
+        if _is_flushed(database) or (done >= rounds_min and _memtable_bytes(database) <= _LITTLE_BYTES):
             return
         for family in database.families.values():
             family.flush(wait=True)

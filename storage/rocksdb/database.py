@@ -20,14 +20,24 @@ import os
 import re
 import shutil
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import cache, wraps
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Concatenate, NamedTuple, ParamSpec, Protocol, TypeAlias, TypeVar
 from weakref import WeakSet
 
-from rocksdict import AccessType, Cache, DbClosedError, DBRecoveryMode, Rdict, WriteBatch, WriteOptions
+from rocksdict import (
+    AccessType,
+    BottommostLevelCompaction,
+    Cache,
+    CompactOptions,
+    DbClosedError,
+    DBRecoveryMode,
+    Rdict,
+    WriteBatch,
+    WriteOptions,
+)
 
 from allsource.storage.files.checkpoint import NO_LINKS
 from allsource.storage.files.disk_full import disk_full, means_full
@@ -39,6 +49,7 @@ from allsource.storage.model.errors import (
     DirectoryInUse,
     StorageFault,
 )
+from allsource.storage.pause_gate import PauseGate
 from allsource.storage.rocksdb.families import (
     CURSOR,
     MirroredBatch,
@@ -52,6 +63,7 @@ from allsource.storage.rocksdb.families import (
 from allsource.storage.rocksdb.keys import (
     EVENTS,
     IDS,
+    INCARNATION,
     MARKS,
     META,
     PARTITION_INDEX,
@@ -102,6 +114,7 @@ class Database:
         below `path`, and read the log files in `cuts` only up to those sizes."""
         protect_from_children(self)
         self.path = path
+        self.pause_gate = PauseGate()
         self._links = _link_files(path, cuts or {}) if read_only else None
         access = AccessType.read_only(False) if read_only else AccessType.read_write()
         self._options, self._cache = options, Cache(options.block_cache_bytes)
@@ -178,25 +191,28 @@ class Database:
         """Start deleting the inputs of finished compactions that nothing reads any more.
 
         If a point read is running when a compaction ends, RocksDB keeps the inputs until its next flush or
-        compaction, which an idle store never runs. It has no call that deletes them. But it also deletes
-        them when an outdated iterator is released, and setting any option outdates an iterator.
+        compaction, which an idle store never runs. It has no call that deletes them. So this compacts a
+        table of `meta`, which is small, and must not be corrupt.
         """
         if self.db.property_int_value("rocksdb.obsolete-sst-files-size"):
-            cursor = self.db.iter()
-            with suppress(Exception):  # a full disk only prevents saving the option, which has this value
-                self.db.set_options({"report_bg_io_stats": "false"})
-            del cursor
+            options = CompactOptions()
+            options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
+            self.meta.compact_range(INCARNATION, INCARNATION, options)
 
     def fit_cache(self) -> None:
         """Adjust the block cache to what the open tables have pinned in it. Call this regularly."""
         self._cache.set_capacity(cache_capacity(self._options, self._cache.get_pinned_usage()))
 
-    # -- replacing a column family with a copy (`repair`)
+    # -- replacing a column family with a copy (`repair`). Its begin and its end pause the process.
 
     @property
     def copied_family(self) -> str | None:
         """The role of the family that has an unfinished copy."""
         return None if self._copied is None else self._copied[0]
+
+    def name_of(self, family: str) -> str:
+        """The name of a family on disk. It changes when a copy replaces the family."""
+        return self._names[family]
 
     @property
     def copy_handle(self) -> Any:
@@ -373,6 +389,17 @@ def fault_of(error: Exception, path: Path, *, advice: str = _REPAIRED) -> Allsou
     if means_full(error):
         return disk_full("use", path)
     return StorageFault(f"{path}: {text}; check the disk and the permissions", path=str(path))
+
+
+@contextmanager
+def translating_errors(path: Path) -> Iterator[None]:
+    """Apply `fault_of` to the errors of rocksdict and of file operations. Other errors pass unchanged."""
+    try:
+        yield
+    except Exception as error:
+        if type(error) is Exception or isinstance(error, OSError):
+            raise fault_of(error, path) from error
+        raise
 
 
 def of_partition(error: Exception, partition: int, path: Path) -> Exception:

@@ -7,14 +7,16 @@ every synced write (`database.open_recovered`), and that the two belong together
 from __future__ import annotations
 
 import shutil
+from time import monotonic
 from typing import NamedTuple
 
 from allsource.storage.files.checkpoint import sweep
-from allsource.storage.files.directory import CHECKPOINTS, DataDirectory
+from allsource.storage.files.directory import CHECKPOINTS, INCOMING, DataDirectory
 from allsource.storage.files.durable import flush_drive_cache
 from allsource.storage.files.synced import SyncedMark
 from allsource.storage.model.errors import STORE_ADVICE, Corrupt
 from allsource.storage.model.identity import Identity
+from allsource.storage.model.log import INCOMPLETE, damage_key
 from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.database import Database, open_recovered
 from allsource.storage.rocksdb.options import RocksOptions
@@ -35,7 +37,9 @@ class Opened(NamedTuple):
     def sync(self) -> None:
         """Make everything written before durable, and mark how far that is."""
         covered = self.database.db.latest_sequence_number()
+        began = monotonic()
         self.database.db.flush_wal(True)
+        self.database.pause_gate.record_sync(monotonic() - began)
         flush_drive_cache(self.database.path)
         self.mark.advance(covered)
 
@@ -81,6 +85,7 @@ def open_database(directory: DataDirectory, options: RocksOptions, *, read_only:
         opened = opened._replace(identity=_stored_identity(directory, database))
         if not read_only:
             opened = opened.start_incarnation(opened.identity.replica_id, opened.identity.incarnation + 1)
+            _remove_ended_copies(directory, database)
         if directory.is_new:
             directory.made()
         elif not read_only:
@@ -90,6 +95,14 @@ def open_database(directory: DataDirectory, options: RocksOptions, *, read_only:
         opened.close()
         raise
     return opened
+
+
+def _remove_ended_copies(directory: DataDirectory, database: Database) -> None:
+    """Remove the received tables that no replica waits for. No erasure would reach them."""
+    for folder in (directory.path / INCOMING).glob("*"):
+        damage = folder.name.isdecimal() and database.meta.get(keys.named_key(damage_key(int(folder.name))))
+        if damage != INCOMPLETE.encode():
+            shutil.rmtree(folder, ignore_errors=True)
 
 
 def _stored_identity(directory: DataDirectory, database: Database) -> Identity:

@@ -32,12 +32,12 @@ from allsource.storage.rocksdb.keys import COLUMN_FAMILIES, EVENTS, IDS
 MEMTABLES_MAX = 8
 """Write buffers per column family; writes would stop when all are full."""
 BLOB_FILE_BYTES = 256 << 20
-COMPACTION_BYTES_MAX = 1600 << 20
-"""`reclaim` and `purge` lower these two temporarily."""
+"""`reclaim` lowers this temporarily."""
 _NEVER = 1 << 20
 _NEVER_BYTES = 1 << 50
 _BLOOM_BITS = 10
 _LEVEL0_FILES = 4
+TABLES_PER_JOB = 2
 BLOB_BYTES_MIN = 4 << 10
 _ARENA_BLOCK_BYTES = 256 << 10
 """The step by which a write buffer grows. RocksDB's default of 1 MiB would be mapped and faulted in each
@@ -158,8 +158,12 @@ def _family(cache: Cache, write_buffer_bytes: int, *, background_jobs: int) -> O
     o.set_max_write_buffer_number(MEMTABLES_MAX)
     # Each compaction of level 0 rewrites the whole next level, so keep that about as large as level 0.
     o.set_max_bytes_for_level_base(_LEVEL0_FILES * write_buffer_bytes)
-    o.set_target_file_size_base(min(_LEVEL0_FILES * write_buffer_bytes, 64 << 20))
-    o.set_max_compaction_bytes(COMPACTION_BYTES_MAX)
+    table_bytes = min(_LEVEL0_FILES * write_buffer_bytes, 64 << 20)
+    o.set_target_file_size_base(table_bytes)
+    # A new table spans all partitions. If that fits into one job, a purge moves it down whole, and then
+    # rewrites all tables below it. This limit makes RocksDB split it at their boundaries. Small jobs also
+    # need little free space, and leave the threads to other families in between.
+    o.set_max_compaction_bytes(TABLES_PER_JOB * table_bytes)
     o.set_level_compaction_dynamic_level_bytes(True)
     o.set_max_subcompactions(background_jobs)
     # Never stall the writer, which is the event loop.

@@ -32,7 +32,6 @@ from allsource.storage.model.errors import DiskFull, Overloaded, StorageFault
 from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.blobs import in_groups, live_blobs
 from allsource.storage.rocksdb.database import BlobFile, Database
-from allsource.storage.rocksdb.options import COMPACTION_BYTES_MAX
 from allsource.storage.rocksdb.pressure import free_bytes
 from allsource.storage.rocksdb.reclaim import collecting, files_to_collect, unshared
 from allsource.storage.rocksdb.small_files import Table, table_names, tables_of
@@ -55,8 +54,7 @@ _COUNTING_S = 10.0
 without a compaction, at which counting the tables is enough."""
 _POLL_S = 0.02
 _POLL_S_MAX = 0.5
-"""The pause grows to this, because each poll may write RocksDB's options file."""
-_JOB_BYTES_MIN = 32 << 20
+"""The pause grows to this, because each poll may run a compaction."""
 _BASE_LEVEL_BYTES = 256 << 20
 """What a compaction of level 0 rewrites besides level 0, whatever the limit on its size."""
 _LEVEL0_MIB = re.compile(r"^ +0 +\d+ +(\d+)", re.MULTILINE)
@@ -167,27 +165,13 @@ class Purge:
         family = self._database.families[role]
         level0 = _LEVEL0_MIB.search(family.property_value("rocksdb.levelstats") or "")
         largest_job = (int(level0[1]) << 20 if level0 else 0) + _BASE_LEVEL_BYTES
-        free = self._need(min(_table_bytes(family), largest_job))
-        tables = [] if EVERYTHING in extent.prefixes else tables_of(family)
-        job_bytes = COMPACTION_BYTES_MAX
-        if self._complete and len(tables) > TABLES_BETWEEN_MIN:
-            # A new table spans all partitions. If that fits into one job, RocksDB moves it down whole, and
-            # then rewrites all tables below it. This limit makes RocksDB split it at their boundaries.
-            job_bytes = min(_JOB_BYTES_MIN, max(table.size for table in tables))
-        elif role == keys.EVENTS and free // 4 < _table_bytes(family):
-            job_bytes = max(_JOB_BYTES_MIN, free // 4)  # a job frees its input only at its end
-        if is_limited := job_bytes < COMPACTION_BYTES_MAX:
-            family.set_options({"max_compaction_bytes": str(job_bytes)})
-        try:
-            # A table that overlaps no other is only moved, with its tombstones, unless that is forced.
-            if EVERYTHING in extent.prefixes:  # in `tags`, a tombstone's key can hold the digest of a label
-                self._compact(family, forced=role == keys.TAGS or self._are_many(role, extent.tombstones))
-            else:
-                for begin, end in ranges_to_compact(extent.prefixes, tables):
-                    self._compact(family, begin, end, forced=extent.tombstones > 0)
-        finally:
-            if is_limited:
-                family.set_options({"max_compaction_bytes": str(COMPACTION_BYTES_MAX)})
+        self._need(min(_table_bytes(family), largest_job))
+        # A table that overlaps no other is only moved, with its tombstones, unless that is forced.
+        if EVERYTHING in extent.prefixes:  # in `tags`, a tombstone's key can hold the digest of a label
+            self._compact(family, forced=role == keys.TAGS or self._are_many(role, extent.tombstones))
+        else:
+            for begin, end in ranges_to_compact(extent.prefixes, tables_of(family)):
+                self._compact(family, begin, end, forced=extent.tombstones > 0)
 
     def _collect_blobs(self) -> None:
         database = self._database

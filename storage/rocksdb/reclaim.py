@@ -25,7 +25,7 @@ from rocksdict import BottommostLevelCompaction, CompactOptions
 from allsource.storage.model.errors import Overloaded, StorageFault
 from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.database import BlobFile, Database
-from allsource.storage.rocksdb.options import BLOB_FILE_BYTES, COMPACTION_BYTES_MAX
+from allsource.storage.rocksdb.options import BLOB_FILE_BYTES
 from allsource.storage.rocksdb.pressure import free_bytes
 from allsource.storage.rocksdb.repair import Damage
 
@@ -33,18 +33,9 @@ RETRY_S = 10.0
 """Pause while garbage collection waits for free space, or for a checkpoint to be removed."""
 _GARBAGE_MIN = 1 / 100
 """A smaller share of garbage is not worth copying the rest."""
-# Small jobs leave the compaction threads to other column families in between, and small files let the next
-# collection start with little free space.
-_COLLECTING = {
-    "enable_blob_garbage_collection": "true",
-    "max_compaction_bytes": str(32 << 20),
-    "blob_file_size": str(32 << 20),
-}
-_NOT_COLLECTING = {
-    "enable_blob_garbage_collection": "false",
-    "max_compaction_bytes": str(COMPACTION_BYTES_MAX),
-    "blob_file_size": str(BLOB_FILE_BYTES),
-}
+# Small files let the next collection start with little free space.
+_COLLECTING = {"enable_blob_garbage_collection": "true", "blob_file_size": str(32 << 20)}
+_NOT_COLLECTING = {"enable_blob_garbage_collection": "false", "blob_file_size": str(BLOB_FILE_BYTES)}
 
 
 def has_garbage(files: Sequence[BlobFile]) -> bool:
@@ -73,11 +64,13 @@ def unshared(files: Sequence[BlobFile]) -> int:
 def collecting(database: Database, count: int, total: int) -> Iterator[None]:
     """Make compactions copy the live entries of the `count` oldest of `total` blob files."""
     events, cutoff = database.events, min(1.0, (count + 0.5) / total)
-    events.set_options({**_COLLECTING, "blob_garbage_collection_age_cutoff": str(cutoff)})
+    with database.pause_gate.pause():
+        events.set_options({**_COLLECTING, "blob_garbage_collection_age_cutoff": str(cutoff)})
     try:
         yield
     finally:
-        events.set_options(_NOT_COLLECTING)
+        with database.pause_gate.pause():
+            events.set_options(_NOT_COLLECTING)
 
 
 class Reclaimer:
@@ -157,7 +150,8 @@ class Reclaimer:
             options = CompactOptions()
             options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
             self._database.families[family].compact_range(begin, end, options)
-            self._database.delete_obsolete_files()
+            if keys.META not in self._damage.families:
+                self._database.delete_obsolete_files()
 
     def _retry_later(self) -> None:
         if self._retry is not None:

@@ -22,6 +22,7 @@ import struct
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from rocksdict import DbClosedError, Rdict, WriteBatch
@@ -89,19 +90,29 @@ class Damage:
             return
         if damaged or (is_in_copy and fault.message not in self._directory.suspicion):
             self.families += damaged
-            self._compact(damaged, "true")
-            with suppress(OSError):
-                self._directory.suspect(fault.message)
+            self._database.pause_gate.defer(partial(self._record, damaged, fault.message))
+
+    def _record(self, families: Iterable[str], message: str) -> None:
+        self._compact(families, "true")
+        with suppress(OSError):
+            self._directory.suspect(message)
 
     def repair_step(self, bytes_max: int, sync: Callable[[], None]) -> bool:
         """Copy the next part of the first corrupt family. Returns False if no corrupt family remains."""
         if not self.families:
             return False
+        gate = self._database.pause_gate
         if self._copying is None:
+            if not gate.request():
+                return True
+            gate.run_deferred()  # or `_record` might follow the end of the repair
             # An unfinished copy is first. `meta` is last, because its repair may be impossible.
             self.families.sort(key=lambda name: (name != self._database.copied_family, name == keys.META))
             self._copying = Copying(self._database, self.families[0], self._log, self._partitions)
         if self._awaits_flush() or self._copying.step(bytes_max):
+            return True
+        # The copy of `meta` cannot be continued, so it ends in the pause in which it began.
+        if self._copying.family != keys.META and not gate.request():
             return True
         self._database.take_copy(sync)
         self._copying = None
@@ -152,6 +163,11 @@ def rebuild_indexes(
         while copying.step(_REBUILD_STEP_BYTES):
             pass
         database.take_copy(sync)
+
+
+def is_in_table(fault: Corrupt) -> bool:
+    """Whether RocksDB has found this fault in a table or a blob file."""
+    return bool(_CORRUPT_TABLE.search(fault.message) or _BLOB.search(fault.message))
 
 
 def families_with(database: Database, messages: str) -> list[str]:

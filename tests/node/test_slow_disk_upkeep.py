@@ -57,9 +57,7 @@ class Site:
         self.nodes = Nodes(replace(settings, scavenge=replace(settings.scavenge, loop_percent=100)))
         self.scrub_at(0)
         await self.nodes.start()
-        await self.nodes.ready()
-        for node in self.nodes.running:
-            await self.nodes.shows(node, lambda view: view["map_version"] == 1)
+        await self.nodes.settled()
         return self.nodes.client()
 
     def scrub_at(self, rate):
@@ -92,8 +90,8 @@ class Site:
         return Backups(self.storage, lambda: self.member, assembly.wall_us)
 
     async def scavenge(self):
-        await self.member.scavenger.request()
-        report = self.member.scavenger.report
+        await self.member.tasks.scavenger.request()
+        report = self.member.tasks.scavenger.report
         await until(lambda: report()["finished"])
         assert (report()["problems"], report()["pending_deletions"]) == ([], 0)
         return report()
@@ -129,7 +127,7 @@ async def test_timers(site, partitions):
         for number in range(COUNT):
             await client.append(f"s-{number}", block(), timers=[Timer("t", LATER, NewEvent.json("Due", 1))])
     async with site.cold(days_later=1):
-        await until(lambda: site.member.timers.fired == COUNT)
+        await until(lambda: site.member.tasks.timers.fired == COUNT)
 
 
 @pytest.mark.parametrize("partitions", [1, COUNT])
@@ -174,8 +172,8 @@ async def test_the_scrub(site):
         await fill(client, ["s"], COUNT)
     site.scrub_at(1 << 30)
     async with site.cold():
-        await until(lambda: site.member.scrub.passed_s)
-        assert site.member.scrub.bytes > COUNT * BLOCK_BYTES
+        await until(lambda: site.member.tasks.scrub.passed_s)
+        assert site.member.tasks.scrub.bytes > COUNT * BLOCK_BYTES
 
 
 @pytest.mark.parametrize("family", ["events", "ids"])
@@ -235,7 +233,7 @@ async def test_retention_of_many_streams(site):
             await client.append_many([(name, NewEvent.json("T", 1), "any") for name in names])
         await client.set_retention([RetentionPolicy("{a}", max_age="12h")])
     async with site.cold(days_later=1):
-        await until(lambda: site.member.retention.deleted_events == 100 * COUNT)
+        await until(lambda: site.member.tasks.retention.deleted_events == 100 * COUNT)
 
 
 async def test_retention_by_size(site):
@@ -243,22 +241,24 @@ async def test_retention_by_size(site):
         await fill_and_truncate(client)
         await fill(client, ["s-live"], COUNT)
     policies = (RetentionPolicy("s-", max_bytes=COUNT // 2 * BLOCK_BYTES),)
-    expected = await site.member.retention.preview(policies, ("",))
+    expected = await site.member.tasks.retention.preview(policies, ("",))
     assert expected[0][0].events >= COUNT // 2
     async with site.cold():
-        assert await site.member.retention.preview(policies, ("",)) == expected
+        assert await site.member.tasks.retention.preview(policies, ("",)) == expected
 
 
 async def test_the_removal_of_stored_errors(site):
     parked, facts = parked_stream("g", 0, 1), {"version": 1, "type": "T", "attempts": 1, "error": "pin"}
     async with await site.start() as client:
         await fill_and_truncate(client)
-    site.member.stored_errors._refusal = lambda: Unavailable("not before the restart")
+    site.member.tasks.stored_errors._refusal = lambda: Unavailable("not before the restart")
     links = [NewEvent.json(PARKED, {"position": n + 1, "stream": f"s-{n}", **facts}) for n in range(COUNT)]
     await call(
-        site.member.service.submit, AppendRequest((append_part(parked, links, "any"),)), AppendResult
+        site.member.requests.service.submit,
+        AppendRequest((append_part(parked, links, "any"),)),
+        AppendResult,
     )
     async with site.cold():
-        await site.member.stored_errors.remove_now()
-    page = await call(site.member.service.submit, ReadStream(parked), StreamPage)
+        await site.member.tasks.stored_errors.remove_now()
+    page = await call(site.member.requests.service.submit, ReadStream(parked), StreamPage)
     assert [link.json()["error"] for link in page.events()] == [REMOVED] * COUNT

@@ -14,7 +14,7 @@ from time import monotonic, sleep
 
 import pytest
 
-from tests.storage.postgres_server import DEADLINE_S, PostgresServer, _die_with_parent
+from tests.storage.postgres_server import DEADLINE_S, PostgresServer, as_owner
 
 
 @contextmanager
@@ -32,9 +32,7 @@ def pgbouncer(server: PostgresServer, mode: str, more: str = "") -> Iterator[str
     )
     for name in ("users.txt", "pgbouncer.ini"):
         (directory / name).chmod(0o644)  # PgBouncer may run as another user
-    process = subprocess.Popen(
-        [program, "-q", "pgbouncer.ini"], cwd=directory, preexec_fn=_die_with_parent, **server._identity
-    )
+    process = subprocess.Popen(**as_owner(program, "-q", "pgbouncer.ini"), cwd=directory)
     try:
         deadline = monotonic() + DEADLINE_S
         while not _accepts(f"{directory}/.s.PGSQL.6432"):

@@ -21,6 +21,7 @@ import stat
 import subprocess
 import sys
 import tempfile
+from functools import cache
 from pathlib import Path
 from time import monotonic, sleep
 from urllib.parse import parse_qs, urlsplit
@@ -85,12 +86,10 @@ class PostgresServer:
         options = [text for name, value in self._settings.items() for text in ("-c", f"{name}={value}")]
         with (self.directory / "log").open("ab") as log:
             self._process = subprocess.Popen(
-                [self._bin / "postgres", "-D", "data", "-k", str(self.directory), *options],
+                **as_owner(self._bin / "postgres", "-D", "data", "-k", self.directory, *options),
                 cwd=self.directory,
                 stdout=log,
                 stderr=log,
-                preexec_fn=_die_with_parent,
-                **self._identity,
             )
         deadline = monotonic() + DEADLINE_S
         while not self._is_ready():
@@ -159,16 +158,13 @@ class PostgresServer:
         return len(lines) >= 8 and lines[0] == str(self._process.pid) and lines[7].strip() == "ready"
 
     def _run(self, program: str, *arguments: str, stdin: str = "") -> str:
-        # To change the user, `subprocess` must fork the large test process. psql can run as root.
-        identity = {} if program == "psql" else self._identity
         done = subprocess.run(
-            [self._bin / program, *arguments],
+            **as_owner(self._bin / program, *arguments),
             cwd=self.directory,
             input=stdin,
             capture_output=True,
             text=True,
             check=False,
-            **identity,
         )
         assert done.returncode == 0, done.stderr
         return done.stdout
@@ -242,6 +238,25 @@ def _new_directory() -> Path:
     if identity := _unprivileged():
         os.chown(directory, identity["user"], identity["group"])
     return directory
+
+
+def as_owner(*command: str | Path) -> dict:
+    """The arguments of `Popen` for a program that runs as the server's user, and ends with the test run.
+
+    Without `setpriv`, `subprocess` must fork the large test process, which then has a page fault for each
+    page that it writes to.
+    """
+    identity = _unprivileged()
+    if not _has_setpriv():
+        return {"args": command, "preexec_fn": _die_with_parent, **identity}
+    user = "--reuid={user} --regid={group} --clear-groups".format(**identity).split() if identity else []
+    return {"args": ["setpriv", *user, "--pdeathsig=QUIT", *command]}
+
+
+@cache
+def _has_setpriv() -> bool:
+    """BusyBox and old versions of util-linux lack the option."""
+    return subprocess.getstatusoutput("setpriv --pdeathsig=QUIT true")[0] == 0
 
 
 def _die_with_parent() -> None:

@@ -66,7 +66,7 @@ async def test_a_repository_fires_few_timers_in_one_iteration(backend, request, 
 
 async def test_a_node_fires_few_timers_in_one_iteration_for_all_its_partitions():
     async with Cluster(1) as cluster:
-        partitions, firing = range(cluster.settings.partitions), cluster.members["n1"].timers
+        partitions, firing = range(cluster.settings.partitions), cluster.members["n1"].tasks.timers
         assert len(partitions) > 1
         with mock.patch.object(firing, "_earliest_us", return_value=0):  # nothing fires before all are set
             for stream in [stream for partition in partitions for stream in streams_in(partition, 3)]:

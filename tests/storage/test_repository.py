@@ -301,7 +301,7 @@ async def test_many_writers_share_few_syncs_and_each_is_covered() -> None:
 async def test_closing_waits_for_a_checkpoint_without_blocking_the_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    begun, go_on = block_calls(monkeypatch, rocksdb_checkpoint, "_flush_the_bulk")
+    begun, go_on = block_calls(monkeypatch, rocksdb_checkpoint, "flush_the_bulk")
     async with RocksDBEventStreamRepository(tmp_path / "store") as events:
         await events.append_to_stream("a", new())
         making = asyncio.create_task(events.checkpoint(tmp_path / "copy"))

@@ -84,7 +84,7 @@ def moves(cluster):
 
 async def requested(cluster, node="n1"):
     """Run a requested scavenge, and return its problems."""
-    service = cluster.members[node].scavenger
+    service = cluster.members[node].tasks.scavenger
     await service.request()
     await until(lambda: service.report()["finished"] == service.report()["requested"])
     return service.report()["problems"]
@@ -92,7 +92,7 @@ async def requested(cluster, node="n1"):
 
 async def rounds(cluster, monkeypatch):
     """Wait until a whole background round has run."""
-    service, begun = cluster.members["n1"].scavenger, []
+    service, begun = cluster.members["n1"].tasks.scavenger, []
     wake = service._wake
     monkeypatch.setattr(service, "_wake", lambda: (begun.append(1), wake()))
     await until(lambda: len(begun) > 2)
@@ -105,7 +105,9 @@ async def test_every_replica_removes_deleted_data_without_being_asked():
         await until(lambda: all(secrets(cluster, node) == 5 for node in cluster.members))
         await delete(cluster)
         for node, member in cluster.members.items():
-            await until(lambda m=member: m.scavenger.metrics()["scavenge_last_purge_timestamp_seconds"])
+            await until(
+                lambda m=member: m.tasks.scavenger.metrics()["scavenge_last_purge_timestamp_seconds"]
+            )
             await until(lambda node=node: GAP in {entry.kind for entry in log_of(cluster, node)})
             assert secrets(cluster, node) == 0
             assert list(cluster.storages[node].verify(0)) == []
@@ -158,7 +160,7 @@ async def test_only_the_truncations_of_retention_do_not_wait(monkeypatch):
             await append(cluster, stream=stream)
         await write(cluster, deletion_request(deletions.truncation(STREAM, 4), uuid4().bytes, PARTITIONS))
         await write(cluster, policy_request((RetentionPolicy("", max_count=1),), uuid4().bytes, 0))
-        await cluster.members["n1"].retention.apply_now()
+        await cluster.members["n1"].tasks.retention.apply_now()
         await until(lambda: secrets(cluster) < 5)
         await rounds(cluster, monkeypatch)
         assert secrets(cluster) == 3 + 1
@@ -209,7 +211,7 @@ async def test_a_node_that_missed_the_backup_learns_of_it(monkeypatch):
         await cluster.settled()
         await append(cluster, 2)
         await delete(cluster)
-        await until(lambda: cluster.members["n3"].scavenger.metrics()["scavenge_pending_deletions"])
+        await until(lambda: cluster.members["n3"].tasks.scavenger.metrics()["scavenge_pending_deletions"])
         await rounds(cluster, monkeypatch)
         assert [secrets(cluster, node) for node in ("n1", "n2", "n3")] == [2, 2, 2]
         await report_backup(cluster)
@@ -266,22 +268,22 @@ async def test_nothing_above_the_stored_commit_index_is_rewritten(monkeypatch):
         await delete(cluster)
         assert len(await requested(cluster)) == 1
         assert secrets(cluster) == 1
-        assert cluster.members["n1"].scavenger.report()["pending_deletions"] == 1
+        assert cluster.members["n1"].tasks.scavenger.report()["pending_deletions"] == 1
 
 
 async def test_no_rewrite_rests_on_a_record_after_the_cut_of_a_checkpoint(monkeypatch):
     async with nodes(1) as cluster:
         member = cluster.members["n1"]
         await append(cluster)
-        member.scavenger.cuts.expect_cut()
+        member.tasks.scavenger.cuts.expect_cut()
         cut = [member.replica.commit_index(partition) for partition in range(PARTITIONS)]
         await delete(cluster)
         await rounds(cluster, monkeypatch)
-        with member.scavenger.cuts.checkpointing(cut):
+        with member.tasks.scavenger.cuts.checkpointing(cut):
             await rounds(cluster, monkeypatch)
             assert secrets(cluster) == 1
         await until(lambda: not secrets(cluster))
-        with pytest.raises(Overloaded), member.scavenger.cuts.checkpointing(cut):
+        with pytest.raises(Overloaded), member.tasks.scavenger.cuts.checkpointing(cut):
             pass
 
 
@@ -289,7 +291,7 @@ async def test_a_cut_without_a_checkpoint_delays_a_request_only_briefly(monkeypa
     monkeypatch.setattr(scavenger, "REQUESTED_LIMIT_US", 50_000)
     async with nodes(1) as cluster:
         await append(cluster)
-        cluster.members["n1"].scavenger.cuts.expect_cut()
+        cluster.members["n1"].tasks.scavenger.cuts.expect_cut()
         await delete(cluster)
         assert await requested(cluster) == []
         assert not secrets(cluster)
@@ -330,7 +332,7 @@ async def test_a_run_is_abandoned_when_its_partition_is_quarantined(monkeypatch)
 
 async def test_a_failed_purge_is_reported_and_repeated(monkeypatch):
     async with nodes(1) as cluster:
-        service = cluster.members["n1"].scavenger
+        service = cluster.members["n1"].tasks.scavenger
 
         def full(*, complete):
             raise DiskFull("no room")
@@ -349,7 +351,7 @@ async def test_a_failed_purge_is_reported_and_repeated(monkeypatch):
 
 async def test_a_copy_is_judged_by_the_deletions_of_all_partitions_and_by_no_clock():
     async with Cluster(2, partitions=PARTITIONS, replication_factor=1) as cluster:
-        services = {node: member.scavenger for node, member in cluster.members.items()}
+        services = {node: member.tasks.scavenger for node, member in cluster.members.items()}
         await append(cluster)
         before = {node: service.purged() for node, service in services.items()}
         for node, service in services.items():
@@ -368,9 +370,11 @@ async def test_a_newer_map_voids_what_a_purge_showed_about_partitions_of_other_n
     async with Cluster(2, partitions=PARTITIONS, replication_factor=1) as cluster:
         member = cluster.members["n1"]
         assert await requested(cluster) == []
-        assert member.scavenger.purged().absent
-        await member.controller.change(lambda now: now.with_rows(list(map(now.nodes_of, range(3)))))
-        assert not member.scavenger.purged().absent
+        assert member.tasks.scavenger.purged().absent
+        await member.placement.controller.change(
+            lambda now: now.with_rows(list(map(now.nodes_of, range(3))))
+        )
+        assert not member.tasks.scavenger.purged().absent
 
 
 async def test_the_deletion_records_of_a_replica_out_of_service_prove_nothing(monkeypatch):
@@ -380,14 +384,14 @@ async def test_the_deletion_records_of_a_replica_out_of_service_prove_nothing(mo
         await delete(cluster)
         assert await requested(cluster, "n3") == []
         monkeypatch.setattr(scavenger, "STALL_S", 0.05)
-        monkeypatch.setattr(cluster.members["n3"].controller.eraser, "poll", lambda: None)
+        monkeypatch.setattr(cluster.members["n3"].placement.controller.eraser, "poll", lambda: None)
         cluster.members["n3"].driver.quarantine(0, Corrupt("a bad block"))
         assert len(await requested(cluster, "n3")) == 1
 
 
 async def test_rewriting_pauses_for_the_rest_of_its_share(monkeypatch):
     async with nodes(1, loop_percent=20) as cluster:
-        service, now, pauses = cluster.members["n1"].scavenger, [10**7], []
+        service, now, pauses = cluster.members["n1"].tasks.scavenger, [10**7], []
         service.stop()
 
         async def sleep(seconds):
@@ -405,7 +409,7 @@ async def test_rewriting_pauses_for_the_rest_of_its_share(monkeypatch):
 
 async def test_slices_grow_when_a_busy_loop_prolongs_the_pauses(monkeypatch):
     async with nodes(1, loop_percent=50) as cluster:
-        service, now = cluster.members["n1"].scavenger, [10**7]
+        service, now = cluster.members["n1"].tasks.scavenger, [10**7]
         service.stop()
 
         async def sleep(seconds):
@@ -437,7 +441,7 @@ async def test_a_request_gets_its_complete_purge_after_a_restart(monkeypatch):
         await append(cluster)
         assert await requested(cluster) == []
         await delete(cluster)
-        await cluster.members["n1"].scavenger.request()
+        await cluster.members["n1"].tasks.scavenger.request()
         cluster.kill("n1")
         purges = []
         monkeypatch.setattr(cluster.storages["n1"], "purge", lambda complete: purges.append(complete))

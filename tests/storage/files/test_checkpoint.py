@@ -354,7 +354,7 @@ class SignallingLock:
 def test_checkpoints_are_serialized_and_close_waits_for_them(
     storage: RocksStorage, writing: Writing, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    begun, go_on = block_calls(monkeypatch, rocksdb_checkpoint, "_flush_the_bulk")
+    begun, go_on = block_calls(monkeypatch, rocksdb_checkpoint, "flush_the_bulk")
     lock = SignallingLock()
     monkeypatch.setattr(storage, "_checkpointing", lock)
     with ThreadPoolExecutor(2) as pool:

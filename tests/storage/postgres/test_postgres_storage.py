@@ -6,13 +6,16 @@ import asyncio
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 from random import Random
 from time import monotonic
 from typing import Any
+from unittest import mock
 
 import pytest
 
+from allsource.storage.model.deletion.deletions import deletion, mark_name
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
     AllsourceError,
@@ -24,6 +27,8 @@ from allsource.storage.model.errors import (
     StorageFault,
 )
 from allsource.storage.model.log import HardState, PartitionWrite
+from allsource.storage.model.partition import partition_of
+from allsource.storage.model.reads.pages import ReadPartition
 from allsource.storage.open import open_storage
 from allsource.storage.postgres.key_filter import BloomFilter, KeyFilter
 from allsource.storage.postgres.storage import PostgresStorage
@@ -31,13 +36,15 @@ from allsource.storage.postgres.target import parse_target
 from tests.storage.contract import (
     PARTITIONS,
     Backend,
+    P,
     RandomHistory,
     StorageContract,
     check_equal,
 )
 from tests.storage.logs import LogModel
 from tests.storage.postgres_server import LossyProxy, PostgresServer
-from tests.storage.scavenge_contract import ScavengeContract
+from tests.storage.scavenge_contract import ScavengeContract, Writer
+from tests.support.pages import pages_of
 from tests.support.postgres import InFlight, PostgresBackend, drop, open_postgres, sql, wait_for
 from tests.support.samples import amount
 
@@ -521,6 +528,22 @@ def test_new_ids_and_new_streams_need_no_query(postgres_url: str) -> None:
     assert storage.properties()["postgres_reads"] - before < 10
     check_equal(storage, [log])
     storage.close()
+
+
+def test_a_scan_after_a_deletion_does_not_list_the_deletion_marks(postgres_url: str) -> None:
+    streams = [name for n in range(200 * PARTITIONS) if partition_of(name := f"o-{n}", PARTITIONS) == P]
+    with closing(open_postgres(postgres_url)) as storage:
+        writer, pages, deadline = Writer(storage), pages_of(storage), monotonic() + 60
+        while not storage.lacks_deletion_mark(P, mark_name(streams[0])):
+            assert monotonic() < deadline
+        for stream in streams:
+            writer.write(writer.request(stream))
+        for stream in streams[-2:]:
+            writer.remove(deletion(stream))
+            with mock.patch.object(storage, "mark_names", wraps=storage.mark_names) as listing:
+                page = pages.answer(ReadPartition(P, prefix="o-"), P, writer.last)
+            assert page.events() == list(writer.data.values())
+            listing.assert_not_called()
 
 
 def test_a_bloom_filter_has_no_false_negatives_and_few_false_positives() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 from functools import partial
 from types import SimpleNamespace
 
@@ -16,7 +16,7 @@ from allsource.storage.model.deletion import deletions
 from allsource.storage.model.errors import Corrupt, StorageFault
 from allsource.storage.model.events import BINARY, NewEvent
 from allsource.storage.model.log import PartitionWrite
-from allsource.storage.pacing import Interrupted
+from allsource.storage.pacing import Interrupted, background_scan
 from allsource.storage.rocksdb import fetching, keys, pacer
 from allsource.storage.rocksdb.storage import claim_and_open
 from tests.storage.contract import PARTITIONS
@@ -283,3 +283,19 @@ def test_a_reader_recalls_a_value_until_the_log_is_truncated(writer):
     assert recalled(2) == 1
     writer.storage.write([PartitionWrite(P, None, ENTRIES, [])])
     assert recalled(3) == 3
+
+
+def test_a_copy_of_a_log_in_short_steps_makes_few_large_reads(tmp_path):
+    count, size = 700, 3000
+    writer = Writer(opened(tmp_path))
+    for _ in range(count):
+        event = NewEvent("Tested", writer.random.randbytes(size), encoding=BINARY)
+        writer.write(AppendRequest((append_part(A, [event], "any"),)))
+    expected, records = writer.storage.records(P, 1, count, ALL_BYTES), []
+    writer.storage.close()
+    with closing(opened(tmp_path)) as store, slow_disk() as disk:
+        while len(records) < count:
+            with background_scan(store.pacer):
+                records += store.records(P, len(records) + 1, count, 512 << 10)
+    assert records == expected
+    assert disk.reads <= count * size // (128 << 10)

@@ -15,7 +15,7 @@ from allsource.storage.model.deletion import deletions
 from allsource.storage.model.errors import Corrupt, DiskFull, Overloaded, StorageFault
 from allsource.storage.model.events import BINARY, NewEvent
 from allsource.storage.model.log import HardState, PartitionWrite
-from allsource.storage.rocksdb import keys, purge, superseded
+from allsource.storage.rocksdb import keys, options, purge, superseded
 from allsource.storage.rocksdb.contiguity import count_keys
 from allsource.storage.rocksdb.database import BlobFile
 from allsource.storage.rocksdb.storage import claim_and_open
@@ -250,7 +250,9 @@ def test_a_purge_rewrites_no_more_files_in_a_larger_store(tmp_path, size):
 def test_new_rows_in_all_partitions_do_not_widen_a_purge(writer, role):
     storage, database = writer.storage, writer.storage._database
     family = database.families[role]
-    family.set_options({"max_bytes_for_level_base": "100000"})  # two levels, as in a large store
+    # Two levels, and jobs of as many tables as in a large store.
+    job_bytes = options.TABLES_PER_JOB * 30_000
+    family.set_options({"max_bytes_for_level_base": "100000", "max_compaction_bytes": str(job_bytes)})
     for partition in range(PARTITIONS):
         for index in range(1, 11):
             family[keys.entry_key(partition, index)] = writer.random.randbytes(3000)
