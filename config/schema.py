@@ -41,6 +41,7 @@ from allsource.config.values import (
     Networks,
     Origins,
     Period,
+    PeriodOrNever,
     Processes,
     Secret,
     Size,
@@ -50,6 +51,8 @@ from allsource.config.values import (
 
 NODES_MAX = 64
 """Every node exchanges heartbeats with every other, so its idle cost grows with the node count."""
+CATCH_UP_RATE = Size(1 * MIB, 1 * GIB)
+"""The bytes per second that a node may be told to copy to other replicas."""
 REPLICAS_MAX = 15
 """A leader sends every entry to each replica. Releases 0.2 and 0.3 have the same bound."""
 
@@ -296,7 +299,7 @@ class StorageSettings:
     """How fast a node verifies its stored data in the background, to find corruption early. It runs at most
     one pass a day; 4 MiB/s covers about 340 GiB a day. 0 disables it."""
 
-    catch_up_bytes_per_s: Annotated[int, Size(1 * MIB, 1 * GIB)] = 32 * MIB
+    catch_up_bytes_per_s: Annotated[int, CATCH_UP_RATE] = 32 * MIB
     """How fast a node reads its log for replicas that lag far: those of a node that joins, is replaced or
     was down. A lower rate disturbs writers less and takes longer. Keep it well above twice the append rate
     of the partitions that one node leads, or those replicas never catch up."""
@@ -306,6 +309,10 @@ class StorageSettings:
     in the schema `allsource_n1`, or in `NAME_n1` with `?schema=NAME`; use that for a second cluster in the
     same database. A pooler must be in session mode. Never printed. Replicas in one server fail
     together (see `config.durability`)."""
+
+    copy_bytes_min: Annotated[int, Size(0, 1024 * GIB)] = 16 * MIB
+    """rocksdb: a new replica of a partition of about this size or more arrives as tables, which worker
+    processes build from a peer's checkpoint. Raft fills a smaller one."""
 
     @property
     def traits(self) -> Traits:
@@ -409,6 +416,10 @@ class Settings:
     """How long a node may be silent before its partitions elect other leaders. At least twice the heartbeat
     interval. A killed process is detected at once, because its connections close. Raise it if machines
     pause: a false suspicion interrupts writes briefly but never loses an event."""
+
+    reassign_after_ms: Annotated[int, PeriodOrNever(1000, 30 * 86_400_000)] = 30 * 60_000
+    """How long no member may hear from a node before its replicas move to other members. `never` (0) leaves
+    that to an operator. While nodes disagree, the longest time counts."""
 
     durability: Annotated[str, Choice(("fsync", "os"))] = "fsync"
     """When a replica acknowledges an entry. `fsync`: once it is on disk. `os`: once the operating system

@@ -152,6 +152,22 @@ class Period(Duration):
         return f"{value // _HOUR}h" if value % _DAY or value == _DAY else f"{value // _DAY}d"
 
 
+class PeriodOrNever(Period):
+    """A `Period`, or `never`, which is 0."""
+
+    @property
+    def allowed(self) -> str:
+        return f"never, or {super().allowed}"
+
+    def parse(self, text: str) -> int:
+        return 0 if text.lower() == "never" else super().parse(text)
+
+    def show(self, value: int) -> str:
+        if value % _HOUR and not value % 60_000:
+            return f"{value // 60_000}m"
+        return super().show(value) if value else "never"
+
+
 @dataclass(frozen=True)
 class Count:
     """A whole number without a unit."""

@@ -106,9 +106,10 @@ class Environment(ABC):
         """A node's rank among the healthy successors (0 campaigns first); None if it is not one."""
 
     @abstractmethod
-    def may_send(self, partition: int, now: int, *, from_disk: bool) -> bool:
+    def may_send(self, partition: int, now: int, *, from_disk: bool, is_urgent: bool) -> bool:
         """Whether the send budget allows entries to a follower now. If not, the group is touched again when
-        it does (rules 23 and 37). `from_disk`: the entries must be read from storage."""
+        it does (rules 23 and 37). `from_disk`: the entries must be read from storage. `is_urgent`: a
+        quorum waits for them, so the rate limit does not apply."""
 
     @abstractmethod
     def may_read(self, partition: int, now: int) -> bool:
@@ -121,5 +122,5 @@ class Environment(ABC):
         touched again when there may be capacity."""
 
     @abstractmethod
-    def sent(self, size: int, *, from_disk: bool) -> None:
+    def sent(self, size: int, *, from_disk: bool, is_urgent: bool) -> None:
         """Charge `size` bytes of entries to the send budget."""

@@ -344,18 +344,14 @@ class Leadership:
         is_large = from_disk or progress.inflight_bytes + log.size_at(first) > self._config.append_bytes_max
         if is_large and not self._environment.has_room(progress.node, partition, from_disk=from_disk):
             return None
-        bytes_max = self._config.append_bytes_max
-        if not self._environment.may_send(partition, now, from_disk=from_disk):
-            # A rejected probe may have used up the catch-up rate. If the next one waited, this leader could
-            # step down before it finds the match, and so could each successor (rule 23).
-            if not (from_disk and progress.was_rejected):
-                return None
-            bytes_max = 0  # one record
+        is_urgent = from_disk and self._quorum_awaits(progress)
+        if not self._environment.may_send(partition, now, from_disk=from_disk, is_urgent=is_urgent):
+            return None
         size, last_sent = 0, first - 1
         if from_disk:
             if not self._environment.may_read(partition, now):
                 return None
-            entries, records = [], log.records(first, last, bytes_max)
+            entries, records = [], log.records(first, last, self._config.append_bytes_max)
             size = sum(map(len, records))
             progress.fetched = last_sent = indexes_of(records[-1])[1]
         else:
@@ -363,10 +359,19 @@ class Leadership:
             for entry in entries:
                 size += len(entry.record)
                 last_sent = entry.index
-        self._environment.sent(size, from_disk=from_disk)
+        self._environment.sent(size, from_disk=from_disk, is_urgent=is_urgent)
         progress.commit_sent = commit
         progress.sent(last_sent, size, now)
         return Append(partition, self.term, first - 1, prev_term, commit, entries, records)
+
+    def _quorum_awaits(self, progress: Progress) -> bool:
+        """Whether this is a voter, and the voters that need nothing from the disk are no majority."""
+        log, current = self._log, [self._replica]
+        for replica, each in self.progress.items():
+            is_recent = each.match == log.last_index or log.in_memory(each.match + 1)
+            if is_recent and each.state == REPLICATE and self._environment.reaches(each.node):
+                current.append(replica)
+        return not has_majority(log.configuration, current) and progress not in self.non_voters()
 
     def notices(self, commit: int, partition: int) -> list[tuple[str, Message]]:
         """Commit notices for the followers that no append has told the commit index."""

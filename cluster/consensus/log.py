@@ -34,6 +34,13 @@ class EntryReader(Protocol):
     def records(self, partition: int, first: int, last: int, bytes_max: int) -> list[bytes]: ...
 
 
+class PacedReader(EntryReader, Protocol):
+    """An `EntryReader` with a budget for the time that it waits for the disk."""
+
+    def has_time_to_read(self) -> bool:
+        """Whether a read for a lagging follower may wait for the disk now."""
+
+
 class RaftLog:
     """The log of one partition. Changes accumulate here until `take_write`.
 

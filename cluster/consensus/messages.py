@@ -16,6 +16,7 @@ from typing import Annotated, NamedTuple
 
 from msgspec import Meta, field
 
+from allsource.cluster.membership.absence import RepairReport
 from allsource.cluster.membership.registry import Readiness
 from allsource.storage.model.entry import Entry
 from allsource.storage.model.log import PartitionWrite
@@ -224,6 +225,17 @@ class Heartbeat(NativeStruct):
     sync_wait_us: Natural | None = None
     """If not 0, this is only a notice that the sender has waited so long for a sync, and consensus never
     sees it (`node.replica.hung_disks`). None from a release before 0.10. The shell fills this in."""
+    voters: tuple[tuple[Natural, tuple[str, ...]], ...] | None = None
+    """Each partition that the sender leads and that is not `settled`, with its voting replicas. Only the
+    status uses this. None from a release before 0.11."""
+    repair: RepairReport | None = None
+    """See rule 52. None from a release before 0.11."""
+    copies: tuple[tuple[Natural, Natural], ...] | None = None
+    """Each partition that the sender is to receive as tables, with its progress in entries plus events
+    (rule 53). None if its release or its backend can neither send nor receive tables."""
+    events: tuple[Natural, ...] = ()
+    """The number of events in the log of each of `groups`. Only the status uses this. Empty from a release
+    before 0.11."""
 
     @property
     def readiness(self) -> Readiness:

@@ -16,13 +16,13 @@ corrupt (`quarantine`). The map also defines the peers: messages from and to any
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from allsource.cluster.consensus.balance import Balance
 from allsource.cluster.consensus.environment import ConsensusConfig, Environment
 from allsource.cluster.consensus.group import NEVER, Group
 from allsource.cluster.consensus.link_health import LinkHealth, Traffic, time_for
-from allsource.cluster.consensus.log import EntryReader
+from allsource.cluster.consensus.log import EntryReader, PacedReader
 from allsource.cluster.consensus.messages import (
     Append,
     AppendReply,
@@ -49,6 +49,7 @@ from allsource.cluster.consensus.reads import INCARNATION_SHIFT, ReadRounds
 from allsource.cluster.consensus.reassignment import Reassignment, Reassignments
 from allsource.cluster.consensus.syncs import StoredEnd, Syncs
 from allsource.cluster.consensus.validation import ProtocolViolation, check_echo, check_term
+from allsource.cluster.membership.absence import RepairReport
 from allsource.cluster.membership.domains import SEPARATE, FailureDomains
 from allsource.cluster.membership.liveness import DOWN, UP, FailureDetector
 from allsource.cluster.membership.pauses import Pauses
@@ -80,7 +81,7 @@ class MultiRaft(Environment):
         node_id: str,
         members: tuple[str, ...],
         states: Mapping[int, PartitionState],
-        reader: EntryReader,
+        reader: PacedReader,
         *,
         config: ConsensusConfig,
         replication_factor: int,
@@ -129,6 +130,10 @@ class MultiRaft(Environment):
         """See `Heartbeat.cannot_store`. The node sets it."""
         self.outage = False
         """See `Heartbeat.outage`. The node sets it."""
+        self.repair_report: RepairReport | None = None
+        """See `Heartbeat.repair`. The node sets it."""
+        self.copies: tuple[tuple[int, int], ...] | None = None
+        """See `Heartbeat.copies`. The node sets it."""
         self._random = random.Random(seed)
         self._now = now
         self._deadline = now
@@ -175,8 +180,6 @@ class MultiRaft(Environment):
         """Whether a starved group is waiting for a peer to acknowledge the entries in flight to it."""
         self.groups: dict[int, Group] = {}
         self._reader = reader
-        self.has_time_to_read: Callable[[], bool] = lambda: True
-        """Whether `reader` may wait for the disk now. A node replaces it."""
         self._read_last = -1
         """The partition that has last read from disk for a follower."""
         self._released: list[int] = []
@@ -246,8 +249,8 @@ class MultiRaft(Environment):
         succession = self.registry.succession(partition)
         return succession.index(node) if node in succession else None
 
-    def may_send(self, partition: int, now: int, *, from_disk: bool) -> bool:
-        opens_at = self._budget.opens_at(now, from_disk=from_disk)
+    def may_send(self, partition: int, now: int, *, from_disk: bool, is_urgent: bool) -> bool:
+        opens_at = self._budget.opens_at(now, from_disk=from_disk, is_urgent=is_urgent)
         if opens_at <= now:
             return True
         self._starved[partition] = None
@@ -255,7 +258,7 @@ class MultiRaft(Environment):
         return False
 
     def may_read(self, partition: int, now: int) -> bool:
-        if self.has_time_to_read():
+        if self._reader.has_time_to_read():
             self._read_last = partition
             return True
         self._starved[partition] = None
@@ -275,8 +278,8 @@ class MultiRaft(Environment):
         self._is_crowded = True
         return False
 
-    def sent(self, size: int, *, from_disk: bool) -> None:
-        self._budget.sent(size, from_disk=from_disk)
+    def sent(self, size: int, *, from_disk: bool, is_urgent: bool) -> None:
+        self._budget.sent(size, from_disk=from_disk, is_urgent=is_urgent)
 
     # ------------------------------------------------------------------ inputs
 
@@ -592,6 +595,10 @@ class MultiRaft(Environment):
         """Let exactly these nodes, which the cluster map lists, lead only where no other can (rule 48)."""
         self._cordoned = nodes
         self._update_readiness()
+
+    def limit_catch_up(self, bytes_per_s: int) -> None:
+        """Use the cluster map's rate of catching up (rule 23), or this node's own for 0."""
+        self._budget.set_rate(bytes_per_s or self.config.catch_up_bytes_per_s)
 
     def _update_readiness(self) -> None:
         # An outdated peer would compute other preferred leaders, and a transfer needs consent (rule 36).
@@ -932,12 +939,16 @@ class MultiRaft(Environment):
 
     def _make_beats(self) -> dict[str, Heartbeat]:
         self._beat_sequence += 1
-        may_lead = self.may_campaign() and not self._moves.is_arriving(self.groups.values())
-        statuses = [self._status_of(group, may_lead) for group in self.groups.values()]
+        statuses = self._statuses()
         damaged = self.damaged[self.node_id]
         readiness = self._readiness
         leaving, yields = readiness is Readiness.LEAVES, readiness is Readiness.YIELDS
         unreached = self._unreached()
+        unsettled = [
+            line.partition for line in statuses if line.leader == self.node_id and not line.settled
+        ]
+        voters = tuple([(p, self.groups[p].log.configuration.members()) for p in unsettled])
+        events = tuple([group.log.next_position - 1 for group in self.groups.values()])
         beats = {}
         for peer in self._peers:
             hears = (peer,) if self.reaches(peer) else ()
@@ -953,6 +964,10 @@ class MultiRaft(Environment):
                 unreached=unreached,
                 cannot_store=self.cannot_store,
                 outage=self.outage,
+                voters=voters,
+                repair=self.repair_report,
+                copies=self.copies,
+                events=events,
             )
         return beats
 
@@ -976,11 +991,27 @@ class MultiRaft(Environment):
         self._beat_sequence += 1
         return {
             peer: Heartbeat(
-                self._beat_sequence, [], yields=True, unreached=(), stuck=True, outage=self.outage
+                self._beat_sequence,
+                [],
+                yields=True,
+                unreached=(),
+                stuck=True,
+                outage=self.outage,
+                voters=(),
+                repair=self.repair_report,
             )
             for peer, beat in self.newest_beats.items()
             if beat.unreached is not None
         }
+
+    def _statuses(self) -> list[GroupStatus]:
+        """A node that receives replicas takes leaderships only from a node that pauses. In a repair, all
+        nodes may receive some, and the checkpoint of a copy pauses its sender."""
+        groups, readiness = self.groups.values(), self.registry.readiness
+        may_lead = self.may_campaign()
+        if may_lead and (self.copies or self._moves.is_arriving(groups)):
+            return [self._status_of(g, readiness(g.leader or "") is Readiness.PAUSES) for g in groups]
+        return [self._status_of(group, may_lead) for group in groups]
 
     def _status_of(self, group: Group, may_lead: bool) -> GroupStatus:
         return GroupStatus(
@@ -1096,6 +1127,10 @@ class MultiRaft(Environment):
         """Whether every partition, including the map's own, matches the map, as far as the leaders have
         reported."""
         return all(map(self._is_settled, range(self.registry.partition_count + 1)))
+
+    def unsettled(self) -> list[int]:
+        """The partitions for which `is_settled` waits."""
+        return [p for p in range(self.registry.partition_count + 1) if not self._is_settled(p)]
 
     def _is_settled(self, partition: int) -> bool:
         group = self.groups.get(partition)

@@ -57,7 +57,6 @@ class Progress:
     * `fetched`: the last entry that was read from disk for it.
     * `moved_us`: when a response or a heartbeat last showed that its log grew.
     * `waits`: sending to it is paused.
-    * `was_rejected`: it rejected a probe that had entries from disk, and the next probe is not sent yet.
     * `probes_empty`: the probe carries no entries, because those that were sent may still arrive.
     * `inflight_bytes`: the bytes of entries in flight to it.
     """
@@ -81,13 +80,11 @@ class Progress:
         "probes_empty",
         "state",
         "waits",
-        "was_rejected",
     )
 
     def __init__(self, node: str, next_index: int, now: int) -> None:
         self.node = node
         self.waits = False
-        self.was_rejected = False
         self.match = 0
         self.arrived = 0
         self.fetched = 0
@@ -135,7 +132,6 @@ class Progress:
         """Record that entries up to `last_index` (`size` bytes), or a probe, were sent."""
         if self.state == PROBE:
             self.probe_sent_us = now
-            self.was_rejected = False
             self.inflight_bytes = size  # one entry may be megabytes, which take time to send
             return
         if last_index >= self.next:
@@ -157,7 +153,7 @@ class Progress:
             self.next = self.match + 1
         if self.state == PROBE and index == self.next - 1:
             self.state = REPLICATE
-            self.was_rejected = self.probes_empty = False
+            self.probes_empty = False
             self._window_size = FIRST_WINDOW
             self.probe_sent_us = None
             self.inflight_bytes = 0
@@ -173,7 +169,6 @@ class Progress:
         """
         if prev_index != self.next - 1 if self.state == PROBE else not self.match < prev_index < self.next:
             return False
-        self.was_rejected = self.state == PROBE and self.fetched > prev_index
         if prev_index <= self.match:  # it has lost entries that it acknowledged (rule 51)
             self.match = self.arrived = 0
         self.probe()
@@ -217,7 +212,7 @@ class SendBudget:
     A follower may lag by gigabytes in sixteen groups at once, and the work of one loop iteration delays
     everything else: heartbeats, votes, other appends. Each iteration therefore has one budget for all
     groups (rule 37), and the rest is sent in later iterations. Catch-up from disk also has a rate limit,
-    because it shares the disk with new writes (rule 23).
+    because it shares the disk with new writes, unless it is urgent (rule 23).
 
     The core sees only the time, not loop iterations. It refills the budget after `SLICE_US`, which is
     shorter than any iteration that exhausts the budget.
@@ -231,7 +226,13 @@ class SendBudget:
         self._slice_bytes = 0
         self._slice_disk_bytes = 0
 
-    def opens_at(self, now: int, *, from_disk: bool) -> int:
+    def set_rate(self, disk_bytes_per_s: int) -> None:
+        """Change the rate limit of catch-up from disk."""
+        self._disk_bytes_per_s = disk_bytes_per_s
+        self._level_max = max(1, disk_bytes_per_s * BURST_US // 1_000_000)
+        self._level = min(self._level, self._level_max)
+
+    def opens_at(self, now: int, *, from_disk: bool, is_urgent: bool = False) -> int:
         """The earliest time at which entries may be sent; `now` if they may be sent immediately."""
         if now - self._slice_began >= SLICE_US:
             self._slice_began, self._slice_bytes, self._slice_disk_bytes = now, 0, 0
@@ -245,13 +246,13 @@ class SendBudget:
         if dripped:
             self._level = min(self._level_max, self._level + dripped)
             self._filled = now
-        if self._level > 0:
+        if self._level > 0 or is_urgent:
             return now
         return now + 1 + -self._level * 1_000_000 // self._disk_bytes_per_s
 
-    def sent(self, size: int, *, from_disk: bool) -> None:
+    def sent(self, size: int, *, from_disk: bool, is_urgent: bool = False) -> None:
         """Charge `size` bytes of entries."""
         self._slice_bytes += size
         if from_disk:
             self._slice_disk_bytes += size
-            self._level -= size
+            self._level -= 0 if is_urgent else size

@@ -11,8 +11,8 @@ Catching up loads disks and networks, so a leader serves the non-voters of a few
 first ones then finish early, instead of all finishing late (rule 23).
 
 A node that is catching up is slow to store and to respond. Until it has finished, no further group makes it
-a voter and it asks for no leadership. Otherwise writes to the partitions that have moved would wait for
-those that have not.
+a voter and it asks for no leadership, except that of a node that pauses. Otherwise writes to the partitions
+that have moved would wait for those that have not.
 """
 
 from __future__ import annotations

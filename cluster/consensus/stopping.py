@@ -12,7 +12,7 @@ or has lost its quorum already. A voter that was stopped is lost at once, and a 
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import combinations
 
@@ -28,22 +28,28 @@ from allsource.storage.model.printable import pluralize
 
 LOST_AFTER_US = 30_000_000
 
-_CAUGHT_UP = "is up and has caught up"
-_HAS_SPACE = "can store appends again"
-
 
 def stop_waits_for(core: MultiRaft, lags: Sequence[Mapping[str, int]], now: int) -> list[str]:
     """The reasons to keep this node running for now, one sentence each. `lags`: by partition and node, the
     entries that a replica lacks although they were committed about a suspicion timeout earlier, where that
     is known. A busy follower always lacks newer ones, and a count says nothing about their size."""
     peers = _Peers(core, lags, now)
-    needs = Counter(
-        condition for group in core.groups.values() for condition in set(peers.awaited_by(group))
-    )
-    return [
-        f"{pluralize(count, 'partition needs', 'partitions need')} this node for a quorum until {condition}"
-        for condition, count in sorted(needs.items())
-    ]
+    needs = defaultdict[str, set[int]](set)
+    for group in core.groups.values():
+        if group.votes:  # a replica that is being copied only knows earlier voters
+            for condition in peers.awaited_by(group):
+                needs[condition].add(group.partition)
+    control = core.registry.partition_count
+    return [_reason(needs[condition], control, condition) for condition in sorted(needs)]
+
+
+def _reason(partitions: set[int], control: int, condition: str) -> str:
+    count = len(partitions - {control})
+    subjects = [pluralize(count, "partition")] if count else []
+    if control in partitions:
+        subjects.append("the cluster map")
+    verb = "needs" if len(partitions) == 1 else "need"
+    return f"{' and '.join(subjects)} {verb} this node for a quorum until {condition}"
 
 
 def can_elect(core: MultiRaft, partition: int) -> bool:
@@ -94,10 +100,17 @@ class _Peers:
         if self._has_quorum(voters, storing, leaders):
             return
         for name in others - leaders:
-            is_full = name in current or node_of(name) in core.stuck_peers
-            yield f"{node_of(name)} {_HAS_SPACE if is_full else _CAUGHT_UP}"
+            yield self._remedy(partition, node_of(name), is_current=name in current)
         for one, other in self._cuts(storing):
             yield f"{node_of(one)} and {node_of(other)} reach each other"
+
+    def _remedy(self, partition: int, node: str, *, is_current: bool) -> str:
+        """What ends the wait for a voter that does not count."""
+        if is_current or node in self._core.stuck_peers:
+            return f"{node} can store appends again"
+        if node in self._beats or node in self._core.registry.replicas_of(partition):
+            return f"{node} is up and has caught up"
+        return f"the replicas of {node} have moved to other nodes"
 
     def _may_elect(self, partition: int, voters: Configuration) -> bool:
         """Like `can_elect`, but with the voters whose silence may be a pause."""

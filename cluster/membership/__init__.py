@@ -4,14 +4,17 @@ cluster_map    the members, and the replicas that should host each partition
 changes        every change of the map, as a function from one version to the next
 assignment     redistributes replicas when the members change
 domains        machines and zones, and the changes of voters that respect them
-plan           describes the difference between two maps for operators
+plan           describes for operators what it takes to reach a map
 replica_names  the names of replicas, such as `n2@17`
 founding       distinguishes one founding of a cluster from another
 recovery       keeps replica names unique across restores and forced recoveries
 erasure        when a node may erase a replica
+copy_plan      which new replicas arrive as tables, and from which peers
 addresses      finds members that have moved, and rejects unsafe address changes
 placement      initial replica sets and preferred leaders
 liveness       the failure detector
+absence        for how long no member has heard from a node
+repair         moves the replicas of a lost node, and gives them back
 pauses         counts a node's own pauses, and decides when it stops leading
 registry       `NodeRegistry`: one process's view of the cluster, and the leaders that peers report
 router         `RequestRouter`: where a request goes

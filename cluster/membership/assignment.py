@@ -13,6 +13,9 @@ goals, in order of priority:
 5. The numbers of partitions for which each member is the preferred leader differ by at most one. This step
    copies nothing.
 
+A lost member (rule 52) is left out of goals 3 and 5. It keeps what it hosts, and gets more only if goals 1
+and 2 require it.
+
 The function is idempotent. A new cluster starts from `placement.replica_sets`, which is already even and
 changes here only where zones require it.
 
@@ -32,7 +35,7 @@ It takes 1 to 2 ms for 32 partitions, and 0.1 to 0.3 s for a thousand.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from heapq import nsmallest
 
 from allsource.cluster.membership.cluster_map import CONTROL_VOTERS_MAX
@@ -65,21 +68,26 @@ def assign(
     members: Mapping[str, str],
     replication_factor: int,
     machines: Mapping[str, str] | None = None,
+    lost: Collection[str] = (),
 ) -> Rows:
     """The rows after a change. `rows` are the current ones; `members` are the nodes that may host replicas,
     as in `found`."""
     *partitions, control = rows
-    deal = _Assignment(partitions, members, _machine_of(members, machines), replication_factor)
+    deal = _Assignment(partitions, members, _machine_of(members, machines), replication_factor, lost)
     deal.fill()
     deal.level()
-    return (*_with_owners(deal.rows, members), assign_control(control, members, machines))
+    return (*with_owners(deal.rows, lost), assign_control(control, members, machines, lost))
 
 
 def assign_control(
-    row: Sequence[str], members: Mapping[str, str], machines: Mapping[str, str] | None = None
+    row: Sequence[str],
+    members: Mapping[str, str],
+    machines: Mapping[str, str] | None = None,
+    lost: Collection[str] = (),
 ) -> tuple[str, ...]:
     """The voters of the map's own partition after a change. If three of five would be in one zone, three
-    voters in three zones are better: they survive any zone (rule 47)."""
+    voters in three zones are better: they survive any zone (rule 47). Lost members vote only if the others
+    would be fewer than three, or have their quorum in one zone."""
     machine_of = _machine_of(members, machines)
     most, three = (_voters(row, members, machine_of, size) for size in (CONTROL_VOTERS_MAX, 3))
 
@@ -87,7 +95,13 @@ def assign_control(
         zones = [members[node] for node in voters if members[node]]
         return all(2 * zones.count(zone) <= len(voters) for zone in zones)
 
-    return three if is_spread(three) and not is_spread(most) else most
+    best = three if is_spread(three) and not is_spread(most) else most
+    for left_out in filter(None, ({*lost}, {*lost} - {*row})):
+        others = {node: zone for node, zone in members.items() if node not in left_out}
+        voters = assign_control(row, others, machines)
+        if len(voters) >= min(3, len(best)) and (is_spread(voters) or not is_spread(best)):
+            return voters
+    return best
 
 
 def _voters(
@@ -121,7 +135,9 @@ class _Assignment:
         members: Mapping[str, str],
         machine_of: Mapping[str, str],
         size: int,
+        lost: Collection[str] = (),
     ) -> None:
+        self._lost = lost
         self.rows = [[node for node in row if node in members] for row in rows]
         self._before = [frozenset(row) for row in rows]
         # no real zone starts with a space
@@ -168,14 +184,22 @@ class _Assignment:
     def _is_crowded(self, row: Sequence[str]) -> bool:
         """Whether a replica could go to a zone that has at least two fewer of this row."""
         zones = self._zones(row)
-        free = [zones[self._zone[node]] for node in self._free(row)]
+        free = [zones[self._zone[node]] for node in self._free(row) if node not in self._lost]
         return bool(free) and max(zones.values(), default=0) > min(free) + 1
 
     def _surplus(self, row: Sequence[str]) -> str:
         """The node to remove from a row that is too long or crowded: the most loaded one in the fullest
         zone."""
         zones = self._zones(row)
-        return max(row, key=lambda node: (zones[self._zone[node]], self._load[node], row.index(node)))
+        return max(
+            row,
+            key=lambda node: (
+                zones[self._zone[node]],
+                node in self._lost,
+                self._load[node],
+                row.index(node),
+            ),
+        )
 
     def _fill_one_each(self, partitions: Sequence[int]) -> None:
         """Add one replica to each of these rows. The receivers are balanced together, because moving a
@@ -200,11 +224,13 @@ class _Assignment:
         zones = self._zones(row)
         free = self._free(row)
         least = min(zones[self._zone[node]] for node in free)
-        return [node for node in free if zones[self._zone[node]] == least]
+        return _avoiding([node for node in free if zones[self._zone[node]] == least], self._lost)
 
     def _next_moves(self) -> tuple[str, str, list[int]] | None:
         """`(source, destination, partitions)` of the next moves; None when the loads are even."""
-        by_load = sorted(self._load, key=self._load.__getitem__)
+        by_load = sorted(
+            (node for node in self._load if node not in self._lost), key=self._load.__getitem__
+        )
         for giver in reversed(by_load):
             for taker in by_load:
                 if (gain := self._load[giver] - self._load[taker]) < 2:
@@ -258,13 +284,18 @@ class _Assignment:
             self._shared[other, node] += by
 
 
-def _with_owners(rows: Sequence[Sequence[str]], members: Mapping[str, str]) -> Iterator[tuple[str, ...]]:
+def _avoiding(nodes: Sequence[str], lost: Collection[str]) -> list[str]:
+    return [node for node in nodes if node not in lost] or list(nodes)
+
+
+def with_owners(rows: Sequence[Sequence[str]], lost: Collection[str]) -> Iterator[tuple[str, ...]]:
     """The rows, each with its preferred leader first: the previous one, unless that node is gone or leads
     too many."""
-    owners: list[str | None] = [row[0] if row else None for row in rows]
-    owned = {member: owners.count(member) for member in members}
+    choices = [_avoiding(row, lost) for row in rows]
+    owners: list[str | None] = [row[0] if row else None for row in choices]
+    owned = {member: owners.count(member) for member in {node for row in rows for node in row}}
     everything = range(len(rows))
-    while even_out(owners, owned, rows, everything):
+    while even_out(owners, owned, choices, everything):
         pass
     for row, owner in zip(rows, owners, strict=True):
         yield tuple(sorted(row, key=lambda node: node != owner))

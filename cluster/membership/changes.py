@@ -2,12 +2,16 @@
 
   founding_map    version 0, from the founders' config file
   apply           make the members those of a config file: joins and departures in one change
+  cancel          return to the members before the unfinished joins and departures
+  limit_catch_up  set the rate at which every node copies
   join            a node asks to join, with its data directory
   leave           drain a member: the others take over its replicas
   take_out        remove a dead member immediately
   replace         a member's data directory is lost: a new one may take its node id
   lose            the same, without the safety checks
   cordon          a member is to lead nothing, or to lead again
+  mark_lost       a member has been silent for too long: others take its replicas (`repair`)
+  readmit         a lost member gets its share of the replicas again
   renew           one replica of one partition is corrupt: its node starts a new one
   reassign        redistribute the replicas, for example after a zone changed
   spread_control  take the quorum of the map's own partition out of one zone
@@ -28,7 +32,7 @@ import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace as changed
 
-from allsource.cluster.membership.assignment import assign, assign_control, found
+from allsource.cluster.membership.assignment import assign, assign_control, found, with_owners
 from allsource.cluster.membership.cluster_map import ClusterMap, Member, MemberState
 from allsource.cluster.membership.replica_names import node_of, replica_name
 from allsource.config.schema import NODES_MAX, Settings
@@ -86,6 +90,51 @@ def apply(now: ClusterMap, wanted: Sequence[Member], replication_factor: int) ->
     return _next(now, members, replication_factor)
 
 
+def before_change(history: Sequence[ClusterMap]) -> ClusterMap:
+    """The newest of these consecutive versions in which no member is new or leaving, or else the oldest.
+    A member that replaces its data directory is not new. One that was marked as lost before it had joined
+    is new only until other members change, or a cancellation would undo those finished changes too."""
+    found = history[0]
+    for later in history[1:]:
+        differing = {member.id for member in later.members} ^ {member.id for member in found.members}
+        excused = () if differing.issubset(later.lost) else later.lost
+        if all(
+            member.state is MemberState.MEMBER
+            or (member.state is MemberState.JOINING and (found.member(member.id) or member.id in excused))
+            for member in later.members
+        ):
+            found = later
+    return found
+
+
+def cancel(now: ClusterMap, earlier: ClusterMap) -> ClusterMap:
+    """Return to the members, zones, replication factor and placement of `earlier` (`before_change`).
+
+    Data that is gone cannot return, so the removal of a dead member, a replacement and the repair of a lost
+    node all continue. The addresses stay too."""
+    members = [back for member in now.members for back in _as_before(member, earlier.member(member.id))]
+    if [(each.id, each.state) for each in members] == [(each.id, each.state) for each in now.members]:
+        return now
+    staying = {member.id for member in members if member.state is not MemberState.LEAVING}
+    rows = []
+    for partition in range(len(now.replicas)):
+        old, present = earlier.nodes_of(partition), now.nodes_of(partition)
+        nodes = dict.fromkeys(
+            [*(node for node in old if node in present or node not in now.lost), *present]
+        )
+        rows.append(tuple(node for node in nodes if node in staying)[: len(old)])
+    following = _next(changed(now, replicas=tuple(rows)), members, earlier.replication_factor)
+    numbered = now.with_rows([following.nodes_of(partition) for partition in range(len(rows))])
+    return changed(following, replicas=numbered.replicas)
+
+
+def limit_catch_up(now: ClusterMap, bytes_per_s: int) -> ClusterMap:
+    """Let every node copy at this rate, or for 0 at the one in its config file."""
+    if bytes_per_s == now.catch_up_bytes_per_s:
+        return now
+    return changed(now, version=now.version + 1, catch_up_bytes_per_s=bytes_per_s)
+
+
 def join(now: ClusterMap, node: Member, replication_factor: int = 1) -> ClusterMap:
     """Add a node that asks to join; `node.replica_id` is the id of its data directory. If its config file
     has a higher replication factor, the cluster adopts it: a cluster of one node could only have a factor
@@ -112,6 +161,8 @@ def join(now: ClusterMap, node: Member, replication_factor: int = 1) -> ClusterM
     arrived = changed(node, state=known.state)
     if arrived == known:
         return now
+    if is_awaited(known) and node.id in now.lost:
+        return _next(_unmarked(now, node.id), [*others, arrived])
     if (arrived.zone, arrived.machine) != (known.zone, known.machine):
         return _next(now, [*others, arrived])  # its replicas were assigned for another place
     _check_members([*others, arrived])
@@ -160,6 +211,8 @@ def replace(
         voters,
         "to discard its data, stop it first, and then run: allsource cluster replace",
     )
+    if node in now.lost:  # in one version with the replacement
+        now = changed(readmit(now, node), version=now.version)
     return lose(now, node)
 
 
@@ -178,6 +231,18 @@ def cordon(now: ClusterMap, node: str, *, cordoned: bool) -> ClusterMap:
     return changed(
         now, version=now.version + 1, cordoned=tuple(sorted({*now.cordoned} ^ {node}, key=by_id))
     )
+
+
+def mark_lost(now: ClusterMap, node: str, moved: Mapping[int, Sequence[str]]) -> ClusterMap:
+    """Mark a member as lost, and give the `moved` partitions to these nodes. No other replica moves."""
+    lost = tuple(sorted({*now.lost, node}, key=by_id))
+    *rows, control = (moved.get(p) or now.nodes_of(p) for p in range(len(now.replicas)))
+    return changed(now.with_rows([*with_owners(rows, lost), control]), lost=lost)
+
+
+def readmit(now: ClusterMap, node: str) -> ClusterMap:
+    """Give a lost member its share of the replicas and leaders again."""
+    return _next(_unmarked(now, node), now.members) if node in now.lost else now
 
 
 def renew(now: ClusterMap, partition: int, node: str, generation: int) -> ClusterMap:
@@ -207,16 +272,17 @@ def spread_control(now: ClusterMap) -> ClusterMap:
     map can be like that, and so can a map that release 0.4 made."""
     staying = [member for member in now.members if member.state is not MemberState.LEAVING]
     *rows, control = map(now.nodes_of, range(len(now.replicas)))
+    staying = [member for member in staying if member.id in control or member.id not in now.lost]
     fewer = assign_control(control, _zones(staying), _machines(staying))
     return now.with_rows([*rows, fewer]) if len(fewer) < len(control) else now
 
 
 def settle(now: ClusterMap) -> ClusterMap:
     """Apply this once every group matches the map: joining nodes become members, and leaving ones are
-    removed."""
+    removed. A lost one is still joining, because the groups match the map without it."""
     gone = [member for member in now.members if member.state is MemberState.LEAVING]
     members = [
-        member if is_awaited(member) else changed(member, state=MemberState.MEMBER)
+        member if is_awaited(member) or member.id in now.lost else changed(member, state=MemberState.MEMBER)
         for member in now.members
         if member not in gone
     ]
@@ -254,7 +320,7 @@ def _next(
         raise InvalidRequest("the last member cannot leave; to shut the cluster down, stop its node")
     _check_members(following.members)
     rows = [now.nodes_of(partition) for partition in range(len(now.replicas))]
-    dealt = now.with_rows(assign(rows, _zones(staying), factor, _machines(staying)))
+    dealt = now.with_rows(assign(rows, _zones(staying), factor, _machines(staying), following.lost))
     return changed(following, replication_factor=factor, replicas=dealt.replicas)
 
 
@@ -264,9 +330,14 @@ def _with_members(now: ClusterMap, members: Iterable[Member], removed: Sequence[
     gone = {member.replica_id: version for member in removed if member.replica_id}
     ordered = _in_order(members)
     cordoned = tuple(member.id for member in ordered if member.id in now.cordoned)
+    lost = tuple(member.id for member in ordered if member.id in now.lost)
     return changed(
-        now, version=version, members=ordered, removed={**now.removed, **gone}, cordoned=cordoned
+        now, version=version, members=ordered, removed={**now.removed, **gone}, cordoned=cordoned, lost=lost
     )
+
+
+def _unmarked(now: ClusterMap, node: str) -> ClusterMap:
+    return changed(now, lost=tuple(other for other in now.lost if other != node))
 
 
 def _renewed(following: ClusterMap, node: str, partitions: Iterable[int]) -> ClusterMap:
@@ -291,6 +362,14 @@ def _wanted(known: Member | None, wanted: Member) -> Member:
 def _leaving(member: Member) -> list[Member]:
     """The record of a member that should leave; none if its node never joined."""
     return [] if is_awaited(member) else [changed(member, state=MemberState.LEAVING)]
+
+
+def _as_before(member: Member, earlier: Member | None) -> list[Member]:
+    """The record of a member after `cancel`. A new data directory may be in another zone."""
+    if earlier is None:
+        return [member] if member.state is MemberState.MEMBER else _leaving(member)
+    zone = earlier.zone if earlier.replica_id == member.replica_id else member.zone
+    return [_wanted(member, changed(member, zone=zone))]
 
 
 def _in_order(members: Iterable[Member]) -> tuple[Member, ...]:

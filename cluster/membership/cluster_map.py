@@ -78,6 +78,11 @@ class ClusterMap:
     """Added to `version` to number new replicas. A restore and a forced recovery raise it (rule 41)."""
     cordoned: tuple[str, ...] = field(default_factory=tuple)
     """The members that lead only where no other replica can."""
+    catch_up_bytes_per_s: int = 0
+    """If not 0, every node uses this instead of its setting `storage.catch_up_bytes_per_s`."""
+    lost: tuple[str, ...] = field(default_factory=tuple)
+    """The members that were silent for `reassign_after`. They get a new replica only if no other member can
+    take it (rule 52)."""
 
     @property
     def new_generation(self) -> int:
@@ -113,6 +118,19 @@ class ClusterMap:
             if node_of(replica) == node:
                 return generation_of(replica)
         return None
+
+    def replacements_on(self, node: str) -> list[int]:
+        """The partitions in which a joining node takes the place of a lost data directory. The version that
+        removed that directory has numbered their replicas."""
+        member = self.member(node)
+        if member is None or member.state is not MemberState.JOINING:
+            return []
+        return [
+            partition
+            for partition in range(len(self.replicas))
+            if (generation := self.generation_at(partition, node)) is not None
+            and generation % NUMBERS_PER_OFFSET in self.removed.values()
+        ]
 
     def generation_to_begin(self, named: int, kept: int | None) -> int:
         """The number of an empty replica that a node begins where this map asks for the number `named`.

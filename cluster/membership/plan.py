@@ -1,16 +1,16 @@
 """Describes a change of the cluster map for operators: which nodes join and leave, and what is copied
-where."""
+where. A map is only a target, so a plan starts from the replicas that the nodes hold."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
 from allsource.cluster.membership.addresses import AddressChange, Endpoint, address_changes
+from allsource.cluster.membership.changes import is_awaited
 from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
-from allsource.cluster.membership.replica_names import node_of
 
 
 class Move(NamedTuple):
@@ -24,9 +24,24 @@ class Move(NamedTuple):
     """The node that should lead the partition meanwhile, and so sends the data."""
 
 
+class Unfinished(NamedTuple):
+    """An earlier change that is still in progress."""
+
+    kind: str
+    """`join` (also of a replaced node), `removal`, `repair`, or `moves` for all that has another cause."""
+    node: str
+    """Empty for `moves`."""
+    continues: bool
+    """False if the plan ends it."""
+
+
+Holders = Mapping[int, Sequence[str]]
+"""By partition, the nodes that have a voting replica, the leader first."""
+
+
 @dataclass(frozen=True, slots=True)
 class ChangePlan:
-    """The difference between two maps."""
+    """The difference between a cluster and its next map."""
 
     joins: tuple[str, ...]
     leaves: tuple[str, ...]
@@ -37,6 +52,7 @@ class ChangePlan:
     prefers: Mapping[str, tuple[int, int]]
     """By node, for how many partitions it is the preferred leader before and after."""
     addresses: tuple[AddressChange, ...] = ()
+    unfinished: tuple[Unfinished, ...] = ()
 
     @property
     def changes_nothing(self) -> bool:
@@ -45,30 +61,24 @@ class ChangePlan:
         differs = self.joins or self.leaves or self.moves or self.addresses
         return not differs and all(was == now for was, now in numbers)
 
-    def bytes(self, sizes: Mapping[int, int]) -> int:
-        """The total bytes to copy. `sizes` gives the size of one replica of each partition."""
-        return sum(sizes.get(move.partition, 0) for move in self.moves)
 
-    def bytes_of_one_sender(self, sizes: Mapping[int, int]) -> int:
-        """The most bytes that any one node sends. Nodes send in parallel."""
-        sent: Counter[str] = Counter()
-        for move in self.moves:
-            sent[move.sender] += sizes.get(move.partition, 0)
-        return max(sent.values(), default=0)
-
-
-def difference(before: ClusterMap, after: ClusterMap) -> ChangePlan:
-    """What `after` changes."""
+def difference(before: ClusterMap, after: ClusterMap, holders: Holders | None = None) -> ChangePlan:
+    """What is to be done to reach `after`. A partition that `holders` lacks is where `before` says."""
     staying, stayed = _staying(after), _staying(before)
     nodes = [member.id for member in after.members]
     nodes += [member.id for member in before.members if member.id not in nodes]
+    partitions, holders = range(before.partitions), holders or {}
+    moving = {p: row for p, row in holders.items() if {*row} != {*before.nodes_of(p)}}
+    held = [moving.get(p, before.nodes_of(p)) for p in partitions]
+    wanted = [after.nodes_of(p) for p in partitions]
     return ChangePlan(
         joins=tuple(node for node in nodes if node in staying and node not in stayed),
         leaves=tuple(node for node in nodes if node in stayed and node not in staying),
-        moves=tuple(move for p in range(before.partitions) for move in _moves(before, after, p)),
-        keeps=_both(nodes, _kept(before), _kept(after)),
-        prefers=_both(nodes, _preferred(before), _preferred(after)),
+        moves=tuple(move for p in partitions for move in _moves(before, after, p, holders.get(p, held[p]))),
+        keeps=_counts(nodes, held, wanted),
+        prefers=_counts(nodes, [row[:1] for row in held], [row[:1] for row in wanted]),
         addresses=address_changes(before, after),
+        unfinished=tuple(_unfinished(before, after, moving)),
     )
 
 
@@ -106,30 +116,43 @@ def _staying(cluster: ClusterMap) -> set[str]:
     return {member.id for member in cluster.members if member.state is not MemberState.LEAVING}
 
 
-def _moves(before: ClusterMap, after: ClusterMap, partition: int) -> list[Move]:
-    begun = _only_in(after, before, partition)
-    dropped = _only_in(before, after, partition)
-    others = iter([node for node in dropped if node not in begun])
-    leads = next((node for node in before.nodes_of(partition) if node not in begun), "")
-    return [Move(partition, node, node if node in dropped else next(others, ""), leads) for node in begun]
+def _moves(before: ClusterMap, after: ClusterMap, partition: int, held: Sequence[str]) -> list[Move]:
+    def keeps_data(node: str) -> bool:
+        member = after.member(node)
+        generations = {each.generation_at(partition, node) for each in (before, after)} - {None}
+        return member is not None and not is_awaited(member) and len(generations) < 2
 
-
-def _only_in(cluster: ClusterMap, other: ClusterMap, partition: int) -> list[str]:
-    """The nodes whose replica of the partition is in `cluster` and not in `other`."""
+    wanted, kept = after.nodes_of(partition), list(filter(keeps_data, held))
+    dropped = (node for node in held if node not in wanted)
     return [
-        node_of(replica)
-        for replica in cluster.replicas[partition]
-        if replica not in other.replicas[partition]
+        Move(partition, node, node if node in held else next(dropped, ""), kept[0] if kept else "")
+        for node in wanted
+        if node not in kept
     ]
 
 
-def _kept(cluster: ClusterMap) -> Counter[str]:
-    return Counter(node for partition in range(cluster.partitions) for node in cluster.nodes_of(partition))
+def _unfinished(before: ClusterMap, after: ClusterMap, moving: Holders) -> Iterator[Unfinished]:
+    staying, named = _staying(after), set()
+    changing = {p: {*row} ^ {*before.nodes_of(p)} for p, row in moving.items()}
+    for member in before.members:
+        node = member.id
+        if member.state is MemberState.LEAVING:
+            yield Unfinished("removal", node, node not in staying)
+        elif node in before.lost and any(node in nodes for nodes in changing.values()):
+            is_replaced = all(node not in after.nodes_of(p) for p in changing if node in changing[p])
+            yield Unfinished("repair", node, (node in after.lost and is_replaced) or node not in staying)
+        elif member.state is MemberState.JOINING:
+            yield Unfinished("join", node, node in staying)
+        else:
+            continue
+        named.add(node)
+    others = [p for p, nodes in changing.items() if named.isdisjoint(nodes)]
+    for continues in sorted({{*after.nodes_of(p)} == {*before.nodes_of(p)} for p in others}):
+        yield Unfinished("moves", "", continues)
 
 
-def _preferred(cluster: ClusterMap) -> Counter[str]:
-    return Counter(cluster.nodes_of(partition)[0] for partition in range(cluster.partitions))
-
-
-def _both(nodes: list[str], before: Counter[str], after: Counter[str]) -> dict[str, tuple[int, int]]:
-    return {node: (before[node], after[node]) for node in nodes}
+def _counts(
+    nodes: list[str], before: Sequence[Sequence[str]], after: Sequence[Sequence[str]]
+) -> dict[str, tuple[int, int]]:
+    was, now = (Counter(node for row in rows for node in row) for rows in (before, after))
+    return {node: (was[node], now[node]) for node in nodes}

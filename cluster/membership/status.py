@@ -60,6 +60,16 @@ class NodeView(Status, frozen=True, kw_only=True):
         False
     )
     cordoned: Annotated[bool, Meta(description="An operator has told the member to lead nothing.")] = False
+    lost: Annotated[
+        bool, Meta(description="The member was silent for `reassign_after`, and gets no replicas.")
+    ] = False
+    reassign_in_s: Annotated[
+        int | None,
+        Meta(
+            description="Seconds until a silent member's replicas move, or a lost one that is up gets its"
+            " share back. Null if neither is expected."
+        ),
+    ] = None
     damaged: Annotated[
         tuple[int, ...], Meta(description="The partitions whose replica on the member is corrupt.")
     ]
@@ -77,6 +87,9 @@ class NodeView(Status, frozen=True, kw_only=True):
     stop_waits_for: Annotated[
         tuple[str, ...] | None,
         Meta(description="The `missing` of the member's `/health/stoppable`. Null for the other members."),
+    ] = None
+    catch_up_bytes_per_s: Annotated[
+        int | None, Meta(description="The most that the member copies to other replicas. Null if unknown.")
     ] = None
     address: str
     http_address: str
@@ -113,12 +126,49 @@ class MoveView(Status, frozen=True, kw_only=True):
     voters: tuple[str, ...]
     wanted: tuple[str, ...]
     catching_up: tuple[CatchingUp, ...]
-    waiting: Annotated[str, Meta(description="Why the voters cannot change now. Empty if they can.")] = ""
+    waiting: Annotated[str, Meta(description="Why the move is blocked. Empty if it is not.")] = ""
 
     @property
     def missing_entries(self) -> dict[str, int | None]:
         """By node, how many entries its new replica lacks; None if it has not responded."""
         return {replica.node: replica.missing_entries for replica in self.catching_up}
+
+
+COPYING, SWITCHING, BLOCKED = "copying", "switching", "blocked"
+
+_Fraction = Annotated[float, Meta(ge=0, le=1, description="The share of the log that is copied.")]
+_Bytes = Annotated[int, Meta(ge=0, description="An estimate. 0 if the backend does not report its size.")]
+
+
+class MoveProgress(Status, frozen=True, kw_only=True):
+    """The progress of one partition's move. The partition after the last one is the cluster map."""
+
+    partition: _Partition
+    leader: str | None
+    holders: Annotated[tuple[str, ...], Meta(description="The nodes that have a voting replica.")]
+    wanted: tuple[str, ...]
+    state: Annotated[str, Meta(extra_json_schema={"enum": [COPYING, SWITCHING, BLOCKED]})]
+    blocked_by: Annotated[str, Meta(description="Why the move cannot finish. Empty if it can.")]
+    progress: _Fraction
+    bytes_total: _Bytes
+    bytes_left: _Bytes
+
+
+class Rebalance(Status, frozen=True, kw_only=True):
+    """The moves of the whole cluster. The totals include the copies that this node has seen finish."""
+
+    under_replicated: Annotated[
+        tuple[int, ...],
+        Meta(description="The partitions with fewer available replicas than the map names."),
+    ] = ()
+    progress: _Fraction = 1.0
+    bytes_total: _Bytes = 0
+    bytes_left: _Bytes = 0
+    bytes_per_s: _Bytes = 0
+    seconds_left: Annotated[int | None, Meta(description="Null if unknown, or if a move is blocked.")] = (
+        None
+    )
+    moves: tuple[MoveProgress, ...] = ()
 
 
 class RetentionHold(Status, frozen=True, kw_only=True):
@@ -205,3 +255,7 @@ class ClusterView(Status, frozen=True, kw_only=True):
     nodes: tuple[NodeView, ...]
     partitions: tuple[PartitionView, ...]
     moves: tuple[MoveView, ...] = ()
+    rebalance: Annotated[
+        Rebalance | None,
+        Meta(description="Null until this node has joined, and without the role `ops` or `admin`."),
+    ] = None

@@ -198,9 +198,10 @@ class Replica:
             members, newest.replicas, newest.version, self._clock(), renewed=renewed, domains=domains
         )
         self.core.cordon(newest.cordoned)
+        self.core.limit_catch_up(newest.catch_up_bytes_per_s)
 
     def host(self, state: PartitionState, generation: int) -> None:
-        """Start hosting a partition as replica number `generation`, with an empty log."""
+        """Start hosting a partition as replica number `generation`, from its stored state."""
         self._applied[state.partition] = state.hard.commit
         self.core.host(state, generation, self._clock())
 

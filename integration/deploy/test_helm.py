@@ -55,6 +55,14 @@ def test_wrong_values_are_rejected(values: tuple[str, ...], named: str) -> None:
     assert named in done.stderr
 
 
+def test_reassign_after_is_set_only_on_request_because_0_10_rejects_it() -> None:
+    def config(*values: str) -> str:
+        return render(*INSECURE, *values)["ConfigMap", "allsource"]["data"]["allsource.yaml"]
+
+    assert "reassign_after" not in config()
+    assert "reassign_after: never" in config("config.reassign_after=never")
+
+
 def test_settings_restart_the_pods_and_replicas_do_not() -> None:
     def pod(*values: str) -> object:
         return render(*INSECURE, *values)["StatefulSet", "allsource"]["spec"]["template"]
@@ -109,6 +117,13 @@ def test_the_service_monitor_selects_each_node_once() -> None:
     targets = {port["name"]: numbers[port["targetPort"]] for port in service["spec"]["ports"]}
     assert [targets[endpoint["port"]] for endpoint in monitor["endpoints"]] == [8101, 8102, 8103]
     assert len({endpoint["relabelings"][0]["replacement"] for endpoint in monitor["endpoints"]}) == 3
+
+
+def test_peers_can_resolve_a_pod_that_is_not_ready() -> None:
+    objects = render(*INSECURE)
+    name = objects["StatefulSet", "allsource"]["spec"]["serviceName"]
+    assert objects["Service", name]["spec"]["publishNotReadyAddresses"]
+    assert f"host: allsource-1.{name}." in objects["ConfigMap", "allsource"]["data"]["allsource.yaml"]
 
 
 def test_the_cron_job_and_the_service_monitor_reach_a_secured_node(network: Network) -> None:

@@ -5,8 +5,9 @@ version and appended with optimistic concurrency, so of two concurrent changes o
 can make a change, because the append is routed to the control partition's leader.
 
 That leader also takes the automatic steps: it stores the first version, spreads its own voters over the
-zones, promotes joining nodes that have caught up, and removes nodes that have finished leaving. Each step
-depends only on the map and the Raft groups, so a new leader continues where the last one stopped.
+zones, promotes joining nodes that have caught up, removes nodes that have finished leaving, and moves the
+replicas of lost nodes. Each step depends only on the map, the Raft groups and the heartbeats, so a new
+leader continues where the last one stopped.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from allsource.cluster.membership.cluster_map import (
     MemberState,
 )
 from allsource.cluster.membership.erasure import ErasureStep, Evidence, decide
+from allsource.cluster.membership.repair import Decision
 from allsource.cluster.protocol.requests import (
     AppendPart,
     AppendRequest,
@@ -41,6 +43,7 @@ from allsource.cluster.protocol.requests import (
     StreamPage,
     read_from,
 )
+from allsource.node.reconcile.lost_nodes import LostNodes
 from allsource.node.reconcile.reconciler import NEWEST, Reconciler, map_in
 from allsource.node.requests.internal import SubmitSystem, call
 from allsource.node.requests.upgrade_gate import UpgradeGate
@@ -98,11 +101,13 @@ class Controller:
         *,
         read_bytes_per_s: int,
         upgrades: UpgradeGate,
+        lost_nodes: LostNodes,
         locate: Callable[[Member], Endpoint] = Endpoint.of,
     ) -> None:
         """`living` returns the members that are up. `highest_generation` is the highest replica number in
         this node's data partitions at startup. `read_bytes_per_s` limits the reads of the `Eraser`.
         `locate` returns where a member listens."""
+        self.lost_nodes = lost_nodes
         self._locate = locate
         self._upgrades = upgrades
         self._highest_generation = highest_generation
@@ -152,6 +157,7 @@ class Controller:
                 return newest
             self._check_addresses(base, changed)
             self._check_cordons(base, changed)
+            self._check_rate(base, changed)
             if _resizes(base, changed) and (refusal := self._upgrades.resize_refusal(changed.members)):
                 raise refusal
             with suppress(WrongExpectedVersion):
@@ -190,6 +196,31 @@ class Controller:
                 nodes=outdated,
             )
 
+    def _check_rate(self, before: ClusterMap, after: ClusterMap) -> None:
+        """An earlier release ignores the map's rate, and drops it when it changes the map."""
+        if after.catch_up_bytes_per_s in (0, before.catch_up_bytes_per_s):
+            return
+        if outdated := sorted(
+            peer for peer, beat in self._groups.newest_beats.items() if beat.voters is None
+        ):
+            raise UpgradeRequired(
+                "setting the rate needs version 0.11 on every member, and these were last seen running"
+                f" an older one: {', '.join(outdated)}. Upgrade and start them. Nothing was changed",
+                nodes=outdated,
+            )
+
+    async def before_change(self) -> ClusterMap:
+        """The map before the unfinished joins and departures; the newest if there are none."""
+        history = [await self._newest()]
+        while any(member.state is not MemberState.MEMBER for member in history[-1].members):
+            if (version := history[-1].version - 1) > 0:
+                history.append(map_in(await call(self._submit, read_from(NEWEST, version), StreamPage)))
+            elif version == self._began_with.version:  # the founding map is not an event
+                history.append(self._began_with)
+            else:
+                break
+        return changes.before_change(history[::-1])
+
     async def do_without(self, node: str) -> None:
         """Raise `InvalidRequest` if a partition has no quorum without this member, which is down and whose
         data is about to be discarded. The map cannot tell, because it also lists replicas that are still
@@ -226,7 +257,8 @@ class Controller:
     # -- automatic steps
 
     def poll(self) -> None:
-        """Start the next automatic step, if one is due. Must be called regularly."""
+        """Start the next automatic step, if one is due. Call this once per heartbeat interval."""
+        self.lost_nodes.poll()
         now = self._loop.time()
         if now - self._polled_at < STEP_EVERY_S or (self._step is not None and not self._step.done()):
             return
@@ -250,6 +282,8 @@ class Controller:
             return _first if all(member.replica_id for member in founders) else None
         if changes.spread_control(present) is not present:
             return changes.spread_control
+        if (decision := self.lost_nodes.due()) is not None:
+            return decision
         has_transitions = any(member.state is not MemberState.MEMBER for member in present.members)
         return self._settle if has_transitions and groups.is_settled() else None
 
@@ -268,6 +302,8 @@ class Controller:
         else:
             if changed.version > expected:
                 self._log.info("changed the cluster map", version=changed.version)
+                if isinstance(due, Decision):
+                    self.lost_nodes.record(due, changed.version)
                 self._polled_at = 0.0  # the next step may already be due
 
     def stop(self) -> None:
@@ -401,7 +437,8 @@ class Eraser:
                 await asyncio.sleep(OVERLOADED_PAUSE_S)
                 continue
             number, last = page.next_from, newest if last is None else last
-            await asyncio.sleep(sum(len(piece.chunk.data) for piece in page.slices) / self._bytes_per_s)
+            bytes_per_s = self._reconciler.map.catch_up_bytes_per_s or self._bytes_per_s
+            await asyncio.sleep(sum(len(piece.chunk.data) for piece in page.slices) / bytes_per_s)
 
 
 def _resizes(before: ClusterMap, after: ClusterMap) -> bool:

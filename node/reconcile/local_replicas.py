@@ -8,17 +8,18 @@ written atomically (`Storage.drop`).
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 
+from allsource.cluster.membership.replica_names import replica_name
 from allsource.node.corruptions import Corruptions
 from allsource.storage.interface import Storage, Suspect, is_block_fault
 from allsource.storage.model.errors import Corrupt, StorageFault
-from allsource.storage.model.log import PartitionState
+from allsource.storage.model.log import INCOMPLETE, PartitionState, damage_key
 
 _CHECKED_AT_ONCE_BYTES = 4 << 20
 VERIFIED_AT_START_MAX = 50_000
 """The most entries and events that a start verifies in partitions that a repair also reads."""
 _COPY = "copy/"
-_DAMAGED = "damaged/"
 _NONE = b"-"
 
 
@@ -59,7 +60,7 @@ class LocalReplicas:
         the node blocks while it waits for the disk."""
         if numbers:
             meta = {f"{_COPY}{partition}": generation for partition, generation in numbers.items()}
-            meta.update({_damage_key(partition): b"" for partition in numbers})
+            meta.update({damage_key(partition): b"" for partition in numbers})
             self._store.drop(*(partition for partition in numbers if partition in self.kept), meta=meta)
 
 
@@ -77,16 +78,16 @@ class DamagedPartitions:
     A large partition with a corrupt block would delay the start for too long. The store's repair decides
     instead, which reads the whole log in the background, and cannot end while a block of it is corrupt. The
     replica rejoins at the first start after that repair. A sole replica cannot wait for that, so its
-    checksums are read first, and it is verified only if they hold.
+    checksums are read first, and it is verified only if they hold. It also rejoins when a repair ends.
     """
 
     def __init__(self, store: Storage, partitions: Sequence[int]) -> None:
-        """`partitions`: those that this node hosts."""
+        """`partitions`: those on this node's disk. The unfinished copies among them are ignored."""
         self._store = store
-        self._partitions = partitions
+        self._partitions = [p for p in partitions if recorded_damage(store, p) != INCOMPLETE]
         self.found: dict[int, str] = {}
         self.corruptions = Corruptions(store)
-        for partition in partitions:
+        for partition in self._partitions:
             if reason := recorded_damage(store, partition):
                 self.found[partition] = reason
 
@@ -105,7 +106,7 @@ class DamagedPartitions:
         """Record a corrupt partition durably."""
         self.found[partition] = reason
         self.corruptions.add()
-        self._store.put_meta({_damage_key(partition): reason.encode()})
+        self._store.put_meta({damage_key(partition): reason.encode()})
 
     def replica_replaced(self, partition: int) -> None:
         """Forget a corrupt replica that was replaced. `LocalReplicas` has cleared the durable record."""
@@ -116,8 +117,23 @@ class DamagedPartitions:
         intact = [p for p in self.found if self._is_intact(p)]
         for partition in intact:
             del self.found[partition]
-            self._store.put_meta({_damage_key(partition): b""})
+            self._store.put_meta({damage_key(partition): b""})
         return intact
+
+    def release_repaired(self, node_id: str, kept: Mapping[int, int]) -> list[PartitionState]:
+        """Call this when the store's repair has ended. Releases the sole replicas that a corrupt block had
+        stopped, and returns their states. Any other replica is already being replaced from its peers."""
+        states = []
+        for partition in [p for p, reason in self.found.items() if p in kept and is_block_fault(reason)]:
+            with suppress(Corrupt):
+                state = self._store.load(partition)
+                if _voters(state) == {replica_name(node_id, kept[partition])}:
+                    states.append(state)
+        if states:  # if a crash loses this write, the next start releases them
+            self._store.stage_meta({damage_key(state.partition): b"" for state in states})
+        for state in states:
+            del self.found[state.partition]
+        return states
 
     def _is_intact(self, partition: int) -> bool:
         store = self._store
@@ -143,10 +159,11 @@ class DamagedPartitions:
         return True
 
 
+def _voters(state: PartitionState) -> set[str]:
+    newest = [at.configuration for at in state.configurations[-1:]]
+    return {replica for each in newest for replica in (*each.voters, *each.outgoing)}
+
+
 def recorded_damage(store: Storage, partition: int) -> str:
     """The recorded corruption of a partition, or an empty string."""
-    return (store.get_meta(_damage_key(partition)) or b"").decode()
-
-
-def _damage_key(partition: int) -> str:
-    return f"{_DAMAGED}{partition}"
+    return (store.get_meta(damage_key(partition)) or b"").decode()

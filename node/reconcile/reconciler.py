@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from structlog.typing import FilteringBoundLogger
 
@@ -46,6 +46,15 @@ class ReplicaHost(Protocol):
     def quarantine(self, partition: int, error: Corrupt) -> None: ...
 
 
+class MapPeers(NamedTuple):
+    """How to fetch a newer map."""
+
+    ahead: Callable[[int], Sequence[str]]
+    """Returns the peers with a map newer than the given version."""
+    ask: Callable[[str, ReadStream | PassOn, Callable[[object], None]], None]
+    """Sends one of them a read."""
+
+
 class Reconciler:
     """Keeps this node's peers and replicas in line with the newest committed cluster map."""
 
@@ -60,16 +69,16 @@ class Reconciler:
         damage: DamagedPartitions,
         log: FilteringBoundLogger,
         *,
-        ahead: Callable[[int], Sequence[str]],
-        ask: Callable[[str, ReadStream | PassOn, Callable[[object], None]], None],
+        peers: MapPeers,
         remember: Callable[[ClusterMap], None],
         left: Callable[[str], None],
+        copy: Callable[[Collection[int]], Collection[int]],
     ) -> None:
         """`present` is the map in use, and `damage` lists the corrupt local replicas.
 
-        `ahead` returns the peers with a map newer than the given version, and `ask` sends one
-        of them a read. `remember` stores a newer map and applies it to the links. `left` is called with
-        the reason when this node is no longer a member.
+        `remember` stores a newer map and applies it to the links. `left` is called with
+        the reason when this node is no longer a member. `copy` is offered the new replicas, and returns
+        those that it will fill and host.
         """
         self.map = present
         self.machines = present.machines()
@@ -80,10 +89,10 @@ class Reconciler:
         self._pages = pages
         self._damage = damage
         self._log = log
-        self._ahead = ahead
-        self._ask = ask
+        self._ahead, self._ask = peers
         self._remember = remember
         self._left = left
+        self._copy = copy
         self._late_commit = 0
         """The control partition's commit index when storing a newer map failed, or 0."""
         self._is_behind = True
@@ -167,6 +176,12 @@ class Reconciler:
         missing = [p for p in range(self.map.control + 1) if p not in self._local.kept]
         self._is_behind = not self._replace(missing)
 
+    def host_repaired(self) -> None:
+        """Serve the sole replicas again whose corrupt index the store has rebuilt."""
+        for state in self._damage.release_repaired(self._node_id, self._local.kept):
+            self._host.host(state, self._local.kept[state.partition])
+            self._log.info("a damaged partition was repaired; serving it again", partition=state.partition)
+
     def released(self, partitions: Iterable[int]) -> None:
         """Note that these replicas have left their Raft groups, whose voters are now those in the map."""
         self._released.update({partition: self.map.nodes_of(partition) for partition in partitions})
@@ -209,8 +224,10 @@ class Reconciler:
         except Unavailable:
             return False
         self._forget(new)
+        copied = self._copy(new)
         for partition, generation in new.items():
-            self._host.host(self._store.load(partition), generation)
+            if partition not in copied:
+                self._host.host(self._store.load(partition), generation)
         if new:
             self._log.info("created new replicas", partitions=sorted(new))
         return True

@@ -27,7 +27,7 @@ from allsource.cluster.protocol.requests import (
     Result,
 )
 from allsource.cluster.protocol.session import Results
-from allsource.cluster.transport.server import Server
+from allsource.cluster.transport.server import Server, ServerCallbacks
 from allsource.storage.model.errors import AllsourceError
 from tests.cluster.protocol.wire_samples import acceptor
 
@@ -103,7 +103,8 @@ def default_answer(request: Request) -> Result | AllsourceError | None:
 async def serve(handler: Recorder, host: str = "127.0.0.1", port: int = 0, **changes: Any) -> Server:
     """Start a server for n2, or with the configuration `accept`."""
     accept = changes.pop("accept", None) or acceptor()
-    server = Server(handler, accept, host, port, **changes)
+    callbacks = {name: changes.pop(name) for name in ServerCallbacks._fields if name in changes}
+    server = Server(handler, accept, host, port, callbacks=ServerCallbacks(**callbacks), **changes)
     await server.start()
     return server
 

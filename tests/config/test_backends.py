@@ -11,6 +11,7 @@ from allsource.storage.open import BACKENDS as OPENERS
 from scripts.import_graph import modules, where_of
 
 
+@pytest.mark.completeness
 def test_every_backend_declares_its_traits() -> None:
     assert sorted(BACKENDS) == sorted(OPENERS)
 
@@ -21,7 +22,6 @@ def test_events_are_in_one_place_at_most() -> None:
         assert traits.survives_restart == (traits.in_data_dir or traits.in_server)
 
 
-@pytest.mark.long
 def test_no_code_compares_a_backend_by_name() -> None:
     breaches = [
         where_of(module.path, node)

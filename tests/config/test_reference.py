@@ -5,9 +5,11 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import pytest
+
 from allsource.config.fields import SettingField, all_settings, fields_of
 from allsource.config.schema import NodeSettings
-from allsource.config.values import Count, Duration, File, Name, Secret, Size, Uuid
+from allsource.config.values import Count, Duration, File, Name, PeriodOrNever, Secret, Size, Uuid
 from tests.examples import page
 
 README = Path(__file__).resolve().parents[2] / "config" / "README.md"
@@ -53,6 +55,8 @@ def allowed(knob: SettingField) -> str:
     match knob.kind:
         case Size(least, most):
             return f"size, {knob.kind.show(least)} to {knob.kind.show(most)}"
+        case PeriodOrNever(least, most):
+            return f"time, {knob.kind.show(least)} to {knob.kind.show(most)}, or never"
         case Duration(least, most):
             return f"time, {knob.kind.show(least)} to {knob.kind.show(most)}"
         case Count(least, most):
@@ -66,6 +70,7 @@ def allowed(knob: SettingField) -> str:
     return knob.kind.allowed
 
 
+@pytest.mark.completeness
 def test_the_table_equals_the_schema() -> None:
     rows = re.findall(
         r"^\| `([a-z_.\[\]]+)` \| (.+?) \| (.+?) \| (.+) \|$", page("reference/configuration"), re.MULTILINE
@@ -74,6 +79,7 @@ def test_the_table_equals_the_schema() -> None:
     assert all(meaning.strip().endswith(".") for *_, meaning in rows)
 
 
+@pytest.mark.completeness
 def test_every_example_is_listed() -> None:
     text = README.read_text()
     assert [path.name for path in README.parent.glob("*.yaml") if f"({path.name})" not in text] == []

@@ -8,7 +8,7 @@ import structlog
 
 from allsource.cluster.membership.cluster_map import MAP_TYPE, ClusterMap
 from allsource.cluster.protocol.requests import ChunkSlice, PassOn, ReadStream, StreamPage
-from allsource.node.reconcile.reconciler import Reconciler
+from allsource.node.reconcile.reconciler import MapPeers, Reconciler
 from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.errors import Corrupt, DiskFull, NotFound, NotOwner, Unavailable
 from allsource.storage.model.events import NewEvent
@@ -39,12 +39,15 @@ class Case:
             self,
             self,
             structlog.wrap_logger(None, processors=[lambda *_: ""]),
-            ahead=lambda version: (
-                self.peers if self.newest is not None and self.newest.version > version else []
+            peers=MapPeers(
+                ahead=lambda version: (
+                    self.peers if self.newest is not None and self.newest.version > version else []
+                ),
+                ask=self.ask,
             ),
-            ask=self.ask,
             remember=self.remember,
             left=lambda reason: self.told.append("left"),
+            copy=lambda partitions: (),
         )
 
     def ask(self, peer: str, question: ReadStream | PassOn, reply: Any) -> None:

@@ -49,6 +49,8 @@ insecure: false
 # at a time. `partitions` and `cluster_name` cannot change after the first start.
 config:
   partitions: 32
+  # How long a pod may be down before its replicas move to other pods, or `never`.
+  # reassign_after: 30m
   log:
     format: json
 

@@ -72,7 +72,7 @@ class FakeNode(Environment):
     def rank(self, partition: int, node: str) -> int | None:
         return self.place if node == self.node_id else self.peer_places.get(node)
 
-    def may_send(self, partition: int, now: int, *, from_disk: bool) -> bool:
+    def may_send(self, partition: int, now: int, *, from_disk: bool, **_) -> bool:
         return self.disk_budget or not from_disk
 
     def may_read(self, partition: int, now: int) -> bool:
@@ -81,7 +81,7 @@ class FakeNode(Environment):
     def has_room(self, peer: str, partition: int, *, from_disk: bool) -> bool:
         return True
 
-    def sent(self, size: int, *, from_disk: bool) -> None:
+    def sent(self, size: int, **_) -> None:
         pass
 
 

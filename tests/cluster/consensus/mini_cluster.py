@@ -66,6 +66,9 @@ class Node:
     def entries(self, partition: int, first: int, last: int, bytes_max: int) -> list[object]:
         return self.disks[partition].entries(partition, first, last, bytes_max)  # type: ignore[return-value]
 
+    def has_time_to_read(self) -> bool:
+        return True
+
     def records(self, partition: int, first: int, last: int, bytes_max: int) -> list[bytes]:
         return self.disks[partition].records(partition, first, last, bytes_max)
 

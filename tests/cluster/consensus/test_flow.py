@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from allsource.cluster.consensus.messages import AppendReply
 from allsource.cluster.consensus.progress import SLICE_BYTES_MAX, SLICE_DISK_BYTES_MAX, SLICE_US, SendBudget
 from tests.support.flow import ENTRIES, PARTITIONS, SECOND, Node
@@ -60,9 +62,27 @@ def test_a_follower_that_lags_in_all_groups_is_served_over_many_iterations() -> 
     assert set.union(*served[:6]) == set(range(PARTITIONS)), "each group has its turn"
 
 
+@pytest.mark.parametrize("is_needed", [False, True])
+def test_the_rate_limits_a_lagging_voter_only_while_the_others_are_a_majority(is_needed) -> None:
+    node, reached = Node(partitions=1), 1
+    node.core.limit_catch_up(1000)
+    node.hear(AppendReply(0, node.core.term_of(0), True, node.core.groups[0].log.last_index, 0))
+    node.hear_that_c_has_nothing()
+    if is_needed:
+        node.core.peer_lost("b", node.now)
+        node.core.peer_refused("b", node.now)
+    for _ in range(50):
+        for message in node.turn():
+            reached = message.prev_index + len(message.records) + len(message.entries)
+            node.core.receive("c", [AppendReply(0, message.term, True, reached, 0)], node.now)
+        node.now += SLICE_US
+        node.core.tick(node.now)
+    assert (reached > ENTRIES) == is_needed
+
+
 def test_the_groups_take_turns_if_there_is_time_for_only_one_read() -> None:
     node, reads, served = Node(), list[bool](), []
-    node.core.has_time_to_read = lambda: bool(reads and reads.pop())
+    node.disk.has_time_to_read = lambda: bool(reads and reads.pop())
     node.hear_that_c_has_nothing()
     for _ in range(2 * PARTITIONS):
         reads.append(True)

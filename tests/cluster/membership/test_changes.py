@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from allsource.cli.members.report import Planned
+from allsource.cli.members.planned import Planned
 from allsource.cluster.membership.changes import (
     apply,
     awaits_zone,
@@ -234,13 +234,12 @@ def test_a_replacement_that_starts_elsewhere_moves_replicas(place: dict[str, str
     assert join(moved, arrived) is moved
 
 
-def test_a_plan_says_how_many_bytes_go_where() -> None:
+def test_a_plan_says_which_replicas_go_where() -> None:
     before = founded(1, 2, 3)
     plan = difference(before, apply(before, [node(2), node(3), node(4)], 3))
     assert (plan.joins, plan.leaves) == (("n4",), ("n1",))
     assert plan.keeps == {"n1": (32, 0), "n2": (32, 32), "n3": (32, 32), "n4": (0, 32)}
-    assert plan.bytes(dict.fromkeys(range(32), 100)) == 3200
-    assert plan.bytes_of_one_sender(dict.fromkeys(range(32), 100)) == 1100, "each sends what it leads"
+    assert [move.sender for move in plan.moves] == [before.nodes_of(p)[0] for p in range(32)]
     assert all(move.instead_of == "n1" for move in plan.moves)
     assert difference(before, before).changes_nothing
     assert not plan.changes_nothing

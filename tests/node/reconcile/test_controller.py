@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import structlog
@@ -70,6 +71,7 @@ class Case:
             highest_generation,
             read_bytes_per_s=1 << 30,
             upgrades=self,
+            lost_nodes=Mock(due=lambda: None),
         )
 
     def resize_refusal(self, members: Any) -> UpgradeRequired | None:

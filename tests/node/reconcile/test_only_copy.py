@@ -39,8 +39,7 @@ async def running(directory, size):
         async with nodes.client() as client:
             for partition in range(CONTROL):
                 await client.append(streams_in(partition, 1)[0], [NewEvent.json("T", partition)])
-        for node in nodes.running:
-            await nodes.shows(node, lambda view: view["map_version"] == 1)
+        await nodes.settled()
         yield nodes
     finally:
         await nodes.stop()
@@ -56,27 +55,29 @@ def entries_on_disk(nodes, node, partition):
 
 async def find_damage(nodes, node, partition):
     member(nodes, node).driver.quarantine(partition, Corrupt("a bad record"))
-    await until(lambda: partition in member(nodes, node).damage.found)
+    await until(lambda: partition in member(nodes, node).placement.damage.found)
 
 
 async def test_the_only_replica_stays_although_the_map_has_a_new_number_for_it(tmp_path):
     async with running(tmp_path, 1) as nodes:
         n1, alone = member(nodes, "n1"), changes.members_of(nodes.settings)
         for wanted in ([*alone, Member("n2", "127.0.0.1", *free_ports(2))], alone):
-            await n1.controller.change(partial(changes.apply, wanted=wanted, replication_factor=1))
-        partition = next(p for p in range(CONTROL) if n1.reconciler.map.generation_at(p, "n1"))
+            await n1.placement.controller.change(
+                partial(changes.apply, wanted=wanted, replication_factor=1)
+            )
+        partition = next(p for p in range(CONTROL) if n1.placement.reconciler.map.generation_at(p, "n1"))
         before = entries_on_disk(nodes, "n1", partition)
         await find_damage(nodes, "n1", partition)
-        await n1.controller.change(lambda now: replace(now, version=now.version + 1))
-        n1.controller.eraser.poll()
+        await n1.placement.controller.change(lambda now: replace(now, version=now.version + 1))
+        n1.placement.controller.eraser.poll()
         assert entries_on_disk(nodes, "n1", partition) == before > 0
-        assert partition in n1.damage.found
+        assert partition in n1.placement.damage.found
 
 
 async def test_a_corrupt_replica_stays_if_the_others_have_undetected_corruption(tmp_path):
     async with running(tmp_path, 3) as nodes:
         partition = next(
-            p for p in range(CONTROL) if member(nodes, "n1").reconciler.map.nodes_of(p)[0] == "n2"
+            p for p in range(CONTROL) if member(nodes, "n1").placement.reconciler.map.nodes_of(p)[0] == "n2"
         )
         for node in ("n2", "n3"):
             storage = nodes.running[node].parts.storage
@@ -88,47 +89,49 @@ async def test_a_corrupt_replica_stays_if_the_others_have_undetected_corruption(
 
             storage.entries = entries
         await find_damage(nodes, "n1", partition)
-        await until(lambda: any(member(nodes, node).damage.found for node in ("n2", "n3")))
-        await until(member(nodes, "n1").controller.eraser.reading.done)
+        await until(lambda: any(member(nodes, node).placement.damage.found for node in ("n2", "n3")))
+        await until(member(nodes, "n1").placement.controller.eraser.reading.done)
         for node in nodes.running:
-            assert member(nodes, node).reconciler.generation_of(partition) == 0
+            assert member(nodes, node).placement.reconciler.generation_of(partition) == 0
             assert entries_on_disk(nodes, node, partition) > 0
 
 
 async def test_corrupt_replicas_of_the_map_are_replaced_at_a_voter_and_a_non_voter(tmp_path):
     async with running(tmp_path, 4) as nodes:
-        voters = member(nodes, "n1").reconciler.map.nodes_of(CONTROL)
+        voters = member(nodes, "n1").placement.reconciler.map.nodes_of(CONTROL)
         for node in (*(nodes.running.keys() - voters), voters[0]):
             await find_damage(nodes, node, CONTROL)
             one = member(nodes, node)
             await until(
-                lambda one=one: one.reconciler.generation_of(CONTROL) and one.replica.commit_index(CONTROL)
+                lambda one=one: (
+                    one.placement.reconciler.generation_of(CONTROL) and one.replica.commit_index(CONTROL)
+                )
             )
-            assert one.damage.found == {}
+            assert one.placement.damage.found == {}
 
 
 async def test_two_corrupt_replicas_of_five_are_both_replaced(tmp_path):
     async with running(tmp_path, 5) as nodes:
         n1 = member(nodes, "n1")
         wanted = changes.members_of(nodes.settings)
-        await n1.controller.change(partial(changes.apply, wanted=wanted, replication_factor=5))
+        await n1.placement.controller.change(partial(changes.apply, wanted=wanted, replication_factor=5))
 
         def has_left_the_joint_configuration(node):
             core = member(nodes, node).core
             return core.votes(0) and core.groups[0].log.configuration[:3] == (voters, (), ())
 
-        voters = tuple(sorted(n1.reconciler.map.replicas[0]))
+        voters = tuple(sorted(n1.placement.reconciler.map.replicas[0]))
         await until(lambda: all(map(has_left_the_joint_configuration, nodes.running)))
         damaged = [n1, member(nodes, "n2")]
         for one in damaged:
             one.driver.quarantine(0, Corrupt("a bad record"))
-        await until(lambda: all(one.core.votes(0) and not one.damage.found for one in damaged))
+        await until(lambda: all(one.core.votes(0) and not one.placement.damage.found for one in damaged))
 
 
 async def test_surplus_replicas_are_erased_when_one_replica_is_left(tmp_path):
     async with running(tmp_path, 2) as nodes:
         wanted = changes.members_of(nodes.settings)
-        await member(nodes, "n1").controller.change(
+        await member(nodes, "n1").placement.controller.change(
             partial(changes.apply, wanted=wanted, replication_factor=1)
         )
 

@@ -1,0 +1,195 @@
+"""Gathers the observations for `cluster.membership.repair`, and reports its outlooks and decisions.
+
+Every node runs this. Only the `Controller` of the map's leader applies a decision.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator
+
+from structlog.typing import FilteringBoundLogger
+
+from allsource.cluster.consensus.multiraft import MultiRaft
+from allsource.cluster.membership.absence import Absences, LedPartition, RepairReport, silences
+from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
+from allsource.cluster.membership.registry import Readiness
+from allsource.cluster.membership.repair import Action, Decision, Observations, Obstacle, Outlook, outlooks
+from allsource.cluster.membership.replica_names import node_of
+from allsource.cluster.membership.status import ClusterWarning
+from allsource.node.observe.audit import Audit
+from allsource.storage.model.printable import pluralize
+
+AUDITED_AS = "(cluster)"
+"""The actor of a decision in the audit log."""
+
+_LOGGED = {
+    Action.REASSIGN: "a node is lost: moving its replicas to other members",
+    Action.KEEP: "a lost node has returned: it keeps the replicas that have not moved yet",
+    Action.READMIT: "a lost node has stayed up: giving it replicas again",
+}
+_ADVICE = {
+    Obstacle.DISABLED: "Start it, or run `allsource cluster remove {node} --dead`.",
+    Obstacle.OUTDATED: "Finish the upgrade, and check that all members reach each other.",
+    Obstacle.CORDONED: "Start it, or run `allsource cluster uncordon {node}`.",
+    Obstacle.NO_RECEIVER: "Start it, replace it, or add a machine in its zone.",
+    Obstacle.NO_LEADER: "Start it, or another node that has these partitions.",
+    Obstacle.NO_SPACE: "Start it, add a node, or free disk space on the other members.",
+    Obstacle.OWN_SPACE: "Free disk space on {node}.",
+    Obstacle.UNREACHABLE: "Check the address of {node}, and the firewall of its port.",
+}
+
+
+class LostNodes:
+    """This node's view of the members that are silent, or marked as lost."""
+
+    def __init__(
+        self,
+        core: MultiRaft,
+        newest_map: Callable[[], ClusterMap],
+        reassign_after_us: int,
+        *,
+        waiting_peers: Collection[str],
+        space: Callable[[], tuple[int, int | None]],
+        steady_us: Callable[[], int],
+        audit: Audit,
+        log: FilteringBoundLogger,
+    ) -> None:
+        """`waiting_peers` always holds the peers that wait for their disks. `space` returns the bytes that
+        this node stores, and those that are free if it knows them."""
+        self._core = core
+        self._map = newest_map
+        self._waiting_peers = waiting_peers
+        self._space = space
+        self._steady_us = steady_us
+        self._audit = audit
+        self._log = log
+        self._polled_at = steady_us()
+        self._absences = Absences()
+        self._up_us: dict[str, int] = {}
+        self._report = RepairReport(reassign_after_us)
+        self._outlooks: tuple[int, dict[str, Outlook]] | None = None
+        """With the version of the map that they are for. Each poll discards them."""
+        self.decisions: Counter[Action] = Counter()
+        """The decisions that this node has committed."""
+        self.poll()
+
+    def poll(self) -> None:
+        """Advance the counts, and renew the heartbeats' report. Call this once per heartbeat interval."""
+        core, present, now = self._core, self._map(), self._steady_us()
+        # A node that is paused or cut off learns nothing about the others.
+        elapsed_us = min(now - self._polled_at, core.config.suspicion_us) if self._is_in_touch() else 0
+        self._polled_at, self._outlooks = now, None
+        unheard = [member for member in present.members if not self._hears(member.id, now)]
+        counts = self._absences.advance(unheard, self._peer_reports(now).values(), elapsed_us)
+        self._up_us = {
+            node: self._up_us.get(node, -elapsed_us) + elapsed_us
+            for node in present.lost
+            if core.reaches(node) and (node in self._up_us or self._hears(node, now))
+        }
+        self._report = RepairReport(self._report.reassign_after_us, counts)
+        if (unheard or present.lost) and self._is_needed(self._observe(now)):
+            stored, free = self._space()
+            self._report = self._report._replace(free_bytes=free, led=self._led(stored))
+        core.repair_report = self._report
+
+    def _is_in_touch(self) -> bool:
+        return self._core.registry.quorum_is_up(self._map().control)
+
+    def _hears(self, node: str, now: int) -> bool:
+        """A peer whose disk is full or hangs is down for consensus, but it is not lost."""
+        core = self._core
+        is_stalled = node in core.stuck_peers or node in self._waiting_peers
+        return node == core.node_id or is_stalled or core.hears(node, now)
+
+    def _is_needed(self, seen: Observations) -> bool:
+        """Whether a decision may soon need this node's space and partitions."""
+        near = {node for node, us in seen.silent_us.items() if 0 < seen.reassign_after_us <= 2 * us}
+        lost = self._map().lost
+        has_returned = any(node not in seen.silent_us for node in lost)
+        return has_returned or any(node not in lost or self._core.registry.hosted_by(node) for node in near)
+
+    def _peer_reports(self, now: int) -> dict[str, RepairReport]:
+        beats = self._core.newest_beats.items()
+        return {peer: beat.repair for peer, beat in beats if beat.repair and self._core.hears(peer, now)}
+
+    def _observe(self, now: int) -> Observations:
+        core = self._core
+        reports = {core.node_id: self._report, **self._peer_reports(now)}
+        silent_us = silences(reports)
+        for node, own_us in self._report.unheard:
+            member = self._map().member(node)
+            if node in silent_us and member is not None and member.state is MemberState.JOINING:
+                silent_us[node] = min(silent_us[node], own_us)  # peers may count for its old directory
+        latest = {peer: beat.repair for peer, beat in core.newest_beats.items()} | reports
+        running = [member.id for member in self._map().members if member.id not in silent_us]
+        return Observations(
+            reports,
+            silent_us,
+            settings_us=[each.reassign_after_us if each else None for each in map(latest.get, running)],
+            full=[node for node in running if core.registry.readiness(node) is Readiness.YIELDS],
+            up_us=self._up_us,
+        )
+
+    def _led(self, stored_bytes: int) -> tuple[LedPartition, ...]:
+        """No backend knows a partition's size, so the store's is divided by the numbers of events."""
+        logs = {partition: group.log for partition, group in self._core.groups.items()}
+        events = sum(log.next_position for log in logs.values())
+        return tuple(
+            LedPartition(
+                partition,
+                stored_bytes * log.next_position // events,
+                tuple(map(node_of, log.configuration.voters)),
+            )
+            for partition, log in logs.items()
+            if self._core.is_leader(partition)
+        )
+
+    # -- decisions
+
+    def outlooks(self) -> dict[str, Outlook]:
+        """See `repair.outlooks`. Empty while this node reaches no quorum of the map's voters."""
+        present = self._map()
+        if self._outlooks is None or self._outlooks[0] != present.version:
+            found = outlooks(present, self._observe(self._steady_us())) if self._is_in_touch() else {}
+            self._outlooks = present.version, found
+        return self._outlooks[1]
+
+    def due(self) -> Decision | None:
+        """The decision to apply to the map in use, if any."""
+        return next((outlook.decision for outlook in self.outlooks().values() if outlook.decision), None)
+
+    def record(self, decision: Decision, version: int) -> None:
+        """Report a decision that this node has committed as this version of the map."""
+        action, node, rows = decision.action, decision.node, decision.rows
+        self.decisions[action] += 1
+        write = self._log.warning if action is Action.REASSIGN else self._log.info
+        write(_LOGGED[action], member=node, version=version, **{"partitions": sorted(rows)} if rows else {})
+        self._audit.acted(AUDITED_AS, "", f"{action} {node}", "done", map_version=version)
+
+    # -- the status
+
+    def _shown(self) -> dict[str, Outlook]:
+        """A late heartbeat is not worth a report."""
+        lost, reaches = self._map().lost, self._core.reaches
+        return {node: each for node, each in self.outlooks().items() if node in lost or not reaches(node)}
+
+    def wait_s(self, node: str) -> int | None:
+        """See `NodeView.reassign_in_s`."""
+        wait_us = self._shown().get(node, Outlook()).wait_us
+        return None if wait_us is None else -(-wait_us // 10**6)
+
+    def warnings(self) -> Iterator[ClusterWarning]:
+        """Why replicas stay. All nodes use the same words, so that each warning is shown once."""
+        control = self._map().control
+        for node, outlook in self._shown().items():
+            for obstacle, partitions in outlook.stays.items():
+                count = len({*partitions} - {control})
+                held = [pluralize(count, "replica")] if count else []
+                held += ["its vote on the cluster map"] if control in partitions else []
+                state = f"is down and keeps {' and '.join(held)}" if held else "gets no replicas back"
+                yield ClusterWarning(
+                    kind="lost_node",
+                    message=f"{node} {state}: {obstacle}",
+                    advice=_ADVICE[obstacle].format(node=node),
+                )
