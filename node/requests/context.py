@@ -4,8 +4,8 @@ Thousands of requests are in flight at once, and nearly all finish long before t
 or future for each would cost more than the work itself. So a request is one small object, and a single
 timer checks the deadlines, which are grouped in buckets.
 
-The context also records whether any attempt may have put the append into a log. That fact decides whether a
-failure is a definite error or an unknown outcome.
+An `AppendContext` also records whether any attempt may have put the append into a log. That fact decides
+whether a failure is a definite error or an unknown outcome.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from allsource.cluster.protocol.requests import (
     Result,
 )
 from allsource.storage.model.appends.append_fields import NAME_BYTES, NO_OPTIONS, held_bytes, options_of
+from allsource.storage.model.appends.append_results import advice_in_doubt
 from allsource.storage.model.appends.append_results import settles as _settles
 from allsource.storage.model.appends.append_results import unknown_because as unknown_because
 from allsource.storage.model.chunks import CheckedEvents
@@ -132,7 +133,7 @@ def _size_of(names: Sequence[str]) -> int:
 
 
 class Stage(Enum):
-    """What a request is waiting for. This selects the error that the caller gets at the deadline."""
+    """What a read is waiting for. This selects the error that the caller gets at the deadline."""
 
     OWNER = "owner"
     """Waiting for the partition to have a leader, or for the leader's response."""
@@ -142,127 +143,59 @@ class Stage(Enum):
     """Waiting for this node to build the page, or to continue it."""
 
 
-class RequestContext:
-    """One request for one partition. `finish` responds to `reply` exactly once (`respond`).
-
-    - `passes_on`: a peer asked this node to relay the request to the leader.
-    - `waits`: the request is a long poll (`long_polls`). `has_waited`: it has blocked at least once.
-      `passed_over_us`: when it was first woken by events that its filter excludes, or 0.
-    - `local`: any replica may serve the request.
-    - `min_index`, `history`: the log index and history in a read's token, or 0 without a token. The
-      constructor takes both as one number (`parse_token`). `is_subscription`: the read is a subscription's,
-      and `history` is the one that it names.
-    - `source`: the connection, or None for a caller with one request at a time (HTTP).
-    - `user`: the user on whose behalf the request is forwarded, or empty.
-    - `checked`: the result of validating an append's events ahead of time, if that was done.
-    - `checked_to`: the tag number up to which no committed event matches an append's condition, or 0.
-    - `timer_scan`: what committed steps have found in the timer records of an append's streams, if any.
-    - `continuation`: a read's unfinished page, while the read waits for its next step.
-    - `progress`: what the interrupted attempts at that step, or at an append's decision, have fetched.
-    - `in_doubt`: an earlier attempt may have put the append into a log. `out`: the current attempt may
-      have. Both matter only for appends.
-    """
+class BaseContext:
+    """What routing and deadlines need of a request for one partition. `finish` responds exactly once."""
 
     __slots__ = (
         "bucket",
-        "checked",
-        "checked_to",
-        "continuation",
         "deadline_us",
         "deadlines",
         "forwarded",
-        "has_waited",
-        "history",
         "in_doubt",
-        "is_subscription",
+        "is_sent",
         "local",
-        "min_index",
-        "out",
         "partition",
-        "passed_over_us",
         "passes_on",
-        "progress",
         "reply",
-        "request",
         "request_id",
         "size",
-        "source",
-        "stage",
         "started_us",
-        "timer_scan",
         "user",
         "waits",
     )
 
-    def __init__(  # noqa: PLR0917
+    def __init__(
         self,
-        request: AppendRequest | ReadRequest,
         partition: int,
         started_us: int,
         deadline_us: int,
         forwarded: bool,
         reply: Reply | RequestInbox,
-        min_index: int = 0,
-        source: RequestSource | None = None,
-        passes_on: bool = False,
-        user: str = "",
-        request_id: int = 0,
+        request_id: int,
+        user: str,
     ) -> None:
-        self.request = request
         self.partition = partition
         self.started_us = started_us
         self.deadline_us = deadline_us
         self.forwarded = forwarded
         self.reply: Reply | RequestInbox | None = reply
+        """None once the request is finished."""
         self.request_id = request_id
-        self.in_doubt = False
-        self.out = False
-        self.min_index, self.history = unstamped(min_index) if min_index else (0, 0)
-        self.source = source
-        self.passes_on = passes_on
         self.user = user
-        self.stage = Stage.OWNER
-        self.checked: list[CheckedEvents] | None = None
-        self.checked_to = 0
-        self.continuation: Continuation | None = None
-        self.progress: Progress | None = None
-        self.timer_scan: TimerScan | None = None
-        self.bucket: dict[RequestContext, None] | None = None
+        """The user on whose behalf the request is forwarded, or empty."""
+        self.passes_on = False
+        """Whether a peer has asked this node to relay the request to the leader."""
+        self.local = False
+        """Whether any replica may serve the request. Never true of an append."""
+        self.waits = False
+        """Whether the request is a long poll (`long_polls`)."""
+        self.is_sent = False
+        """Whether the current attempt waits for a peer or for a quorum."""
+        self.in_doubt = False
+        """Whether an earlier attempt may have put the request into a log. Never true of a read."""
+        self.bucket: dict[BaseContext, None] | None = None
         self.deadlines: Deadlines | None = None
         self.size = REQUEST_OVERHEAD_BYTES
-        self.waits = False
-        self.is_subscription = False
-        self.has_waited = False
-        self.passed_over_us = 0
-        if isinstance(request, AppendRequest):
-            self.local = False
-            if len(request.parts) == 1 and options_of(request) == NO_OPTIONS:
-                self.size += request.data_bytes()
-            else:
-                self.size += held_bytes(request)
-        else:
-            self.local = request.local
-            if type(request) is ReadStream or isinstance(request, PageRead):  # the former is faster
-                self.waits = request.waits
-                if request.history is not None:
-                    self.history, self.is_subscription = request.history, True
-                if request.types or request.not_types:
-                    self.size += _size_of(request.types + request.not_types)
-            if isinstance(request, ReadTag):
-                for item in request.query or ():
-                    self.size += _size_of(item.labels + item.types)
-            elif isinstance(request, FindEvents):
-                self.size += _size_of(request.labels + request.types + request.not_types)
-                for names in request.scope or ():
-                    self.size += _size_of(names)
-            elif isinstance(request, LookupIds):
-                self.size += NAME_BYTES * len(request.ids)
-
-    def restart_read(self) -> None:
-        """Free the memory of an unfinished read. It starts again, with the time that it has left."""
-        self.progress = None
-        if self.continuation is not None:
-            self.continuation = Continuation(self.continuation.end_us)
 
     def finish(self, result: Result | AllsourceError) -> None:
         """Send the response. Later calls, such as for a result that arrives after the deadline, do nothing.
@@ -290,18 +223,14 @@ class RequestContext:
             structlog.get_logger("allsource").error("failed to send a response", exc_info=True)
 
     def refuse(self, error: AllsourceError) -> AllsourceError:
-        """Fail the request with the current attempt's error, or with `OutcomeUnknown` if an earlier attempt
-        may have succeeded. Returns the error that was sent."""
-        self.out = False
-        answer = unknown_because(error) if self.in_doubt and not _settles(error, self.request) else error
-        self.finish(answer)
-        return answer
+        """Fail the request with the current attempt's error. Returns the error that was sent."""
+        self.is_sent = False
+        self.finish(error)
+        return error
 
-    def lost(self) -> None:
-        """Record that the current attempt ended without a response. If it was sent, it is now in doubt."""
-        if self.out and isinstance(self.request, AppendRequest):
-            self.in_doubt = True
-        self.out = False
+    def attempt_lost(self) -> None:
+        """Record that the current attempt ended without a response."""
+        self.is_sent = False
 
     def expire(self) -> AllsourceError:
         """Fail the request because its deadline has passed. Returns the error that was sent."""
@@ -310,14 +239,138 @@ class RequestContext:
         return error
 
     def _too_late(self) -> AllsourceError:
-        partition = self.partition
-        if self.in_doubt or (self.out and isinstance(self.request, AppendRequest)):
+        return NoOwner(
+            f"no leader of partition {self.partition} responded before the deadline; nothing was "
+            "done, try again",
+            partition=self.partition,
+        )
+
+
+class AppendContext(BaseContext):
+    """An append, and the work that earlier steps have done on it."""
+
+    __slots__ = ("checked", "checked_to", "progress", "request", "timer_scan")
+
+    def __init__(
+        self,
+        request: AppendRequest,
+        partition: int,
+        started_us: int,
+        deadline_us: int,
+        forwarded: bool,
+        reply: Reply | RequestInbox,
+        request_id: int = 0,
+        user: str = "",
+    ) -> None:
+        BaseContext.__init__(self, partition, started_us, deadline_us, forwarded, reply, request_id, user)
+        self.request = request
+        self.checked: list[CheckedEvents] | None = None
+        """The result of validating the events ahead of time, if that was done."""
+        self.checked_to = 0
+        """The tag number up to which no committed event matches the condition, or 0."""
+        self.timer_scan: TimerScan | None = None
+        """What committed steps have found in the timer records of the append's streams."""
+        self.progress: Progress | None = None
+        """What the interrupted attempts at the decision have fetched."""
+        if len(request.parts) == 1 and options_of(request) == NO_OPTIONS:
+            self.size += request.data_bytes()
+        else:
+            self.size += held_bytes(request)
+
+    def refuse(self, error: AllsourceError) -> AllsourceError:
+        """Fail the append with the current attempt's error, or with `OutcomeUnknown` if an earlier attempt
+        may have succeeded. Returns the error that was sent."""
+        is_unknown = self.in_doubt and not _settles(error, self.request)
+        return super().refuse(unknown_because(error, self.request) if is_unknown else error)
+
+    def attempt_lost(self) -> None:
+        """Record that the current attempt ended without a response. If it was sent, it is now in doubt."""
+        if self.is_sent:
+            self.in_doubt = True
+        self.is_sent = False
+
+    def _too_late(self) -> AllsourceError:
+        if self.in_doubt or self.is_sent:
             return OutcomeUnknown(
-                "the deadline passed before the append was confirmed, so it may or may not have "
-                "been stored; "
-                "retry with the same event ids",
-                partition=partition,
+                "the deadline passed before the write was confirmed, so it may or may not have been "
+                f"stored; {advice_in_doubt(self.request)}",
+                partition=self.partition,
             )
+        return super()._too_late()
+
+
+class ReadContext(BaseContext):
+    """A read, what it waits for, and its unfinished page."""
+
+    __slots__ = (
+        "continuation",
+        "has_waited",
+        "history",
+        "is_subscription",
+        "min_index",
+        "passed_over_us",
+        "progress",
+        "request",
+        "source",
+        "stage",
+    )
+
+    def __init__(  # noqa: PLR0917
+        self,
+        request: ReadRequest,
+        partition: int,
+        started_us: int,
+        deadline_us: int,
+        forwarded: bool,
+        reply: Reply | RequestInbox,
+        min_index: int = 0,
+        source: RequestSource | None = None,
+        request_id: int = 0,
+        user: str = "",
+    ) -> None:
+        """`min_index` is the result of `parse_token`, which includes the history."""
+        BaseContext.__init__(self, partition, started_us, deadline_us, forwarded, reply, request_id, user)
+        self.request = request
+        self.local = request.local
+        self.source = source
+        """The connection, or None for a caller with one request at a time (HTTP)."""
+        self.min_index, self.history = unstamped(min_index) if min_index else (0, 0)
+        """The log index and the history in the token, or 0 without a token."""
+        self.is_subscription = False
+        """Whether the read is a subscription's. `history` is then the one that it names."""
+        self.stage = Stage.OWNER
+        self.continuation: Continuation | None = None
+        """The unfinished page, while the read waits for its next step."""
+        self.progress: Progress | None = None
+        """What the interrupted attempts at that step have fetched."""
+        self.has_waited = False
+        """Whether the long poll has blocked at least once."""
+        self.passed_over_us = 0
+        """When the long poll was first woken by events that its filter excludes, or 0."""
+        if type(request) is ReadStream or isinstance(request, PageRead):  # the former is faster
+            self.waits = request.waits
+            if request.history is not None:
+                self.history, self.is_subscription = request.history, True
+            if request.types or request.not_types:
+                self.size += _size_of(request.types + request.not_types)
+        if isinstance(request, ReadTag):
+            for item in request.query or ():
+                self.size += _size_of(item.labels + item.types)
+        elif isinstance(request, FindEvents):
+            self.size += _size_of(request.labels + request.types + request.not_types)
+            for names in request.scope or ():
+                self.size += _size_of(names)
+        elif isinstance(request, LookupIds):
+            self.size += NAME_BYTES * len(request.ids)
+
+    def restart_read(self) -> None:
+        """Free the memory of an unfinished read. It starts again, with the time that it has left."""
+        self.progress = None
+        if self.continuation is not None:
+            self.continuation = Continuation(self.continuation.end_us)
+
+    def _too_late(self) -> AllsourceError:
+        partition = self.partition
         if self.stage is Stage.TOKEN:
             return Unavailable(
                 f"this replica of partition {partition} had not received the token's entry before the "
@@ -332,11 +385,10 @@ class RequestContext:
                 partition=partition,
                 reason="timeout",
             )
-        return NoOwner(
-            f"no leader of partition {partition} responded before the deadline; nothing was "
-            "done, try again",
-            partition=partition,
-        )
+        return super()._too_late()
+
+
+RequestContext = AppendContext | ReadContext
 
 
 class Deadlines:
@@ -347,11 +399,11 @@ class Deadlines:
         """Number of requests in flight."""
         self.size = 0
         """Their approximate size in bytes."""
-        self._buckets: dict[int, dict[RequestContext, None]] = {}
+        self._buckets: dict[int, dict[BaseContext, None]] = {}
         self._order: list[int] = []
         """A min-heap of the bucket keys."""
 
-    def add(self, context: RequestContext) -> None:
+    def add(self, context: BaseContext) -> None:
         """Track the request until it finishes."""
         key = context.deadline_us >> _BUCKET_SHIFT
         bucket = self._buckets.get(key)
@@ -380,7 +432,7 @@ class Deadlines:
             del self._buckets[heapq.heappop(order)]
         return errors
 
-    def contexts(self) -> list[RequestContext]:
+    def contexts(self) -> list[BaseContext]:
         """All requests in flight."""
         return [context for bucket in self._buckets.values() for context in bucket]
 

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from allsource.cluster.budgets.request_inbox import RequestInbox
 from allsource.cluster.budgets.time_slices import Scheduler
@@ -33,6 +33,7 @@ from allsource.cluster.protocol.requests import (
     GroupHeartbeat,
     ListStreams,
     LookupIds,
+    OfferRows,
     OnBehalf,
     PageRead,
     PassOn,
@@ -43,6 +44,7 @@ from allsource.cluster.protocol.requests import (
     ReadMark,
     ReadPartition,
     ReadRequest,
+    ReadRows,
     ReadStats,
     ReadStream,
     ReadTag,
@@ -51,7 +53,15 @@ from allsource.cluster.protocol.requests import (
     parse_token,
 )
 from allsource.node.observe.instruments import Instruments
-from allsource.node.requests.context import Deadlines, Reply, RequestContext, RequestSource, respond
+from allsource.node.requests.context import (
+    AppendContext,
+    Deadlines,
+    ReadContext,
+    Reply,
+    RequestContext,
+    RequestSource,
+    respond,
+)
 from allsource.node.requests.read.long_polls import TICK_US, LongPolls
 from allsource.node.requests.read.reads import Reads
 from allsource.node.requests.routing.forwarding import Forwarding
@@ -85,7 +95,16 @@ SWEEP_S = 0.010
 TIMEOUT_MS_MAX = 600_000
 """Longer timeouts are reduced to this one."""
 
-_WITHOUT_PARTITION = frozenset((Ping, DescribeCluster, OnBehalf, PassOn))
+_WITHOUT_PARTITION = frozenset((Ping, DescribeCluster, OnBehalf, PassOn, OfferRows, ReadRows))
+
+
+class NodeInfo(NamedTuple):
+    """The sources of the responses that concern no partition."""
+
+    describe: Callable[[], dict[str, Any]]
+    """Builds the response to `GET /v1/cluster`."""
+    earliest_us: Callable[[], int]
+    """Returns the time by which timers fire, or 0 while it is unknown."""
 
 
 class Service:
@@ -102,16 +121,15 @@ class Service:
         loop: asyncio.AbstractEventLoop,
         now_us: Callable[[], int],
         partition_count: int,
-        describe: Callable[[], dict[str, Any]],
+        info: NodeInfo,
         instruments: Instruments,
         scheduler: Scheduler,
         in_flight_max: int,
         held_bytes_max: int,
         upgrades: UpgradeGate,
     ) -> None:
-        """`describe` builds the response to `GET /v1/cluster`. `scheduler` limits how many retries start in
-        one loop iteration. At most `in_flight_max` requests, of `held_bytes_max` bytes in total, may be in
-        flight."""
+        """`scheduler` limits how many retries start in one loop iteration. At most `in_flight_max`
+        requests, of `held_bytes_max` bytes in total, may be in flight."""
         self._upgrades = upgrades
         self._router = router
         self._batcher = batcher
@@ -125,9 +143,7 @@ class Service:
         self._loop = loop
         self.now_us = now_us
         self._partition_count = partition_count
-        self._describe = describe
-        self.earliest_us: Callable[[], int] = lambda: 0
-        """Returns the time by which timers fire, or 0 while it is unknown."""
+        self._info = info
         self._deadlines = Deadlines()
         self._timer: asyncio.TimerHandle | None = None
         self._sweeps_soon = False
@@ -135,8 +151,8 @@ class Service:
 
     def _about_node(self, request: Ping | DescribeCluster) -> Pong | ClusterView:
         if isinstance(request, Ping):
-            return Pong(self.earliest_us() if request.wants_time else 0)
-        return ClusterView(self._describe())
+            return Pong(self._info.earliest_us() if request.wants_time else 0)
+        return ClusterView(self._info.describe())
 
     # -- incoming requests
 
@@ -179,8 +195,7 @@ class Service:
                 if isinstance(request, Ping | DescribeCluster):
                     respond(reply, request_id, self._about_node(request))
                     return
-                if not forwarded:
-                    raise InvalidRequest("only a node can ask another node to forward a request")
+                _check_wrapper(request, forwarded)
                 if isinstance(request, OnBehalf):
                     user, request = request.user, request.request
                 if isinstance(request, PassOn):
@@ -192,8 +207,7 @@ class Service:
                 partition = self._partition_of_append(request, is_system or forwarded)
             else:
                 partition = partition_of_read(request, self._partition_count)
-                if token := request.token:
-                    min_index = parse_token(token, partition)
+                min_index = parse_token(request.token, partition) if request.token else 0
                 if (
                     type(request) is ReadPartition
                     and request.ordered
@@ -206,19 +220,16 @@ class Service:
             respond(reply, request_id, error)
             return
         deadline = now_us + min(timeout_ms, TIMEOUT_MS_MAX) * 1000
-        context = RequestContext(
-            request,
-            partition,
-            now_us,
-            deadline,
-            forwarded,
-            reply,
-            min_index,
-            source,
-            passes_on,
-            user,
-            request_id,
-        )
+        context: RequestContext
+        if is_append:
+            context = AppendContext(
+                request, partition, now_us, deadline, forwarded, reply, request_id, user
+            )
+        else:
+            context = ReadContext(
+                request, partition, now_us, deadline, forwarded, reply, min_index, source, request_id, user
+            )
+        context.passes_on = passes_on
         self._deadlines.add(context)
         if not self._sweeps_soon:
             self._schedule_sweep(SWEEP_S)
@@ -264,10 +275,10 @@ class Service:
         """Start an attempt, as the router decides."""
         decision = self._router.decide(context)
         if decision is HERE:
-            if context.local:
-                self._reads.local(context)
-            elif isinstance(context.request, AppendRequest):
+            if isinstance(context, AppendContext):
                 self._batcher.submit(context)
+            elif context.local:
+                self._reads.local(context)
             else:
                 self._reads.linearizable(context)
         elif isinstance(decision, Forward):
@@ -330,9 +341,9 @@ class Service:
 
     # -- outcomes from the Raft driver (`ServingNode.act`)
 
-    def changed(self, change: RoleChange) -> None:
+    def role_changed(self, change: RoleChange) -> None:
         """Handle a change of a Raft group's role, term or leader."""
-        self._batcher.changed(change)
+        self._batcher.role_changed(change)
         if change.leader is not None:
             self._retries.add(self._wait_queue.take(change.partition))
 
@@ -385,7 +396,7 @@ class Service:
         if self._timer is not None:
             self._timer.cancel()
         for context in self._deadlines.contexts():
-            context.lost()
+            context.attempt_lost()
             context.refuse(leaving())
 
 
@@ -463,3 +474,11 @@ def _partition_of_beat(beat: GroupHeartbeat, partition_count: int) -> int:
     ):
         raise InvalidRequest(f"a member can hold only partitions 0 to {partition_count - 1}, each once")
     return partition_of(stream_of_group(beat.group), partition_count)
+
+
+def _check_wrapper(request: object, forwarded: bool) -> None:
+    """Raise `InvalidRequest` unless this is a request that a peer has wrapped."""
+    if isinstance(request, OfferRows | ReadRows):
+        raise InvalidRequest("only a node can ask for a partition's rows, and only a node with RocksDB")
+    if not forwarded:
+        raise InvalidRequest("only a node can ask another node to forward a request")

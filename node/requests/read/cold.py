@@ -12,7 +12,7 @@ from collections.abc import Callable
 from functools import partial
 
 from allsource.cluster.budgets.time_slices import FairQueue, Scheduler
-from allsource.node.requests.context import RequestContext, RequestSource
+from allsource.node.requests.context import ReadContext, RequestSource
 
 ACTIVE_MAX = 16
 """Each holds the entries of one step (`runs.WORK_BYTES_MAX`), and what was read ahead."""
@@ -27,7 +27,7 @@ class ColdReads:
     another turn. `call_soon` must be thread-safe."""
 
     def __init__(
-        self, attempt: Callable[[RequestContext, int], bool], scheduler: Scheduler, call_soon: CallSoon
+        self, attempt: Callable[[ReadContext, int], bool], scheduler: Scheduler, call_soon: CallSoon
     ) -> None:
         self.count = 0
         self._attempt = attempt
@@ -38,7 +38,7 @@ class ColdReads:
         self._by_source: dict[RequestSource, deque[_ColdRead]] = {}
         """Only the first `CONNECTION_MAX` of each are active or waiting."""
 
-    def add(self, context: RequestContext, bound: int) -> None:
+    def add(self, context: ReadContext, bound: int) -> None:
         """Take over a read that was interrupted."""
         self.count += 1
         read, competes = _ColdRead(context, bound, self._serve), True
@@ -94,7 +94,7 @@ class ColdReads:
 class _ColdRead:
     """A read as a `time_slices.Worker`, which is added again for each attempt."""
 
-    def __init__(self, context: RequestContext, bound: int, serve: Callable[[_ColdRead], None]) -> None:
+    def __init__(self, context: ReadContext, bound: int, serve: Callable[[_ColdRead], None]) -> None:
         self.context = context
         self.bound = bound
         self._serve = serve

@@ -20,7 +20,7 @@ from collections.abc import Callable, Container, Iterable
 from typing import TypeVar
 
 from allsource.cluster.protocol.requests import ReadPartition, ReadStream, ReadTag
-from allsource.node.requests.context import Consensus, RequestContext, RequestSource
+from allsource.node.requests.context import Consensus, ReadContext, RequestSource
 from allsource.storage.model.entry import Entry
 from allsource.storage.model.errors import AllsourceError, Corrupt, Overloaded, ShuttingDown, Unavailable
 from allsource.storage.model.partition import DELETIONS, tag_of
@@ -65,10 +65,10 @@ class WaiterLimit:
         self.size = 0
         self._count_max = count_max
         self._bytes_max = bytes_max
-        self._of_user: dict[str, dict[RequestContext, None]] = {}
+        self._of_user: dict[str, dict[ReadContext, None]] = {}
         self._size_of_user: dict[str, int] = {}
 
-    def eviction_candidate(self, context: RequestContext) -> RequestContext | None:
+    def eviction_candidate(self, context: ReadContext) -> ReadContext | None:
         """The read to evict before this one can be added, which may be this one. None if it fits."""
         if self.count < self._count_max and self.size + context.size <= self._bytes_max:
             return None
@@ -84,14 +84,14 @@ class WaiterLimit:
         size = self._size_of_user.get(user, 0) + more_bytes
         return max(count / self._count_max, size / self._bytes_max)
 
-    def add(self, context: RequestContext) -> None:
+    def add(self, context: ReadContext) -> None:
         """Count a waiting read."""
         self._of_user.setdefault(context.user, {})[context] = None
         self._size_of_user[context.user] = self._size_of_user.get(context.user, 0) + context.size
         self.count += 1
         self.size += context.size
 
-    def remove(self, context: RequestContext) -> bool:
+    def remove(self, context: ReadContext) -> bool:
         """Stop counting a read. Returns False if it was not counted."""
         user = context.user
         if context not in self._of_user.get(user, ()):
@@ -114,7 +114,7 @@ class LongPolls:
         driver: Consensus,
         pages: LogReader,
         *,
-        ready: Callable[[RequestContext, int], None],
+        ready: Callable[[ReadContext, int], None],
         now_us: Callable[[], int],
         bytes_max: int = BYTES_MAX,
     ) -> None:
@@ -125,9 +125,9 @@ class LongPolls:
         self._ready = ready
         self._now_us = now_us
         self._partitions: dict[int, _PolledPartition] = {}
-        self._due: dict[int, dict[RequestContext, None]] = {}
+        self._due: dict[int, dict[ReadContext, None]] = {}
         """The waiters by the time at which they return even without events, in units of `TICK_US`."""
-        self._of_source: dict[RequestSource, dict[RequestContext, None]] = {}
+        self._of_source: dict[RequestSource, dict[ReadContext, None]] = {}
         self._stale: set[int] = set()
         """Partitions whose waiters were failed. A partition stays here until this replica has caught up."""
         self._tick = 0
@@ -138,11 +138,11 @@ class LongPolls:
         """The number of waiting reads."""
         return self._limit.count
 
-    def may_wait(self, context: RequestContext) -> bool:
+    def may_wait(self, context: ReadContext) -> bool:
         """Whether the read has enough time left to wait."""
         return self._now_us() // TICK_US < _due_at(context)
 
-    def wait(self, context: RequestContext, bound: int, *, passed_over: bool = False) -> None:
+    def wait(self, context: ReadContext, bound: int, *, passed_over: bool = False) -> None:
         """Hold a read that found nothing up to log index `bound`, until there are new events.
 
         `passed_over` means that there were events, but its filter excluded them. It then returns within
@@ -244,7 +244,7 @@ class LongPolls:
             if self._remove_waiter(context):
                 context.refuse(error)
 
-    def _remove_waiter(self, context: RequestContext) -> bool:
+    def _remove_waiter(self, context: ReadContext) -> bool:
         """Remove a waiter. Returns False if it was already evicted, which happens when the caller of an
         earlier response polls again at once."""
         if not self._limit.remove(context):
@@ -267,7 +267,7 @@ class _PolledPartition:
     __slots__ = ("by_interest", "current_at", "leader_commit", "seen")
 
     def __init__(self, seen: int, now: int) -> None:
-        self.by_interest: dict[Interest, dict[RequestContext, None]] = {}
+        self.by_interest: dict[Interest, dict[ReadContext, None]] = {}
         self.seen = seen
         """The log index up to which the waiters are known to have no new events."""
         self.leader_commit = 0
@@ -284,13 +284,13 @@ def _named(partition: int) -> str:
     return f"partition {partition}; try another node"
 
 
-def _remove(table: dict[_K, dict[RequestContext, None]], key: _K, context: RequestContext) -> None:
+def _remove(table: dict[_K, dict[ReadContext, None]], key: _K, context: ReadContext) -> None:
     del table[key][context]
     if not table[key]:
         del table[key]
 
 
-def _due_at(context: RequestContext) -> int:
+def _due_at(context: ReadContext) -> int:
     """The check at which the read returns even without events, early enough to meet its deadline."""
     allowed = context.deadline_us - context.started_us
     answer_at = context.deadline_us - min(allowed // _ANSWER_SHARE, ANSWER_US_MAX)
@@ -299,7 +299,7 @@ def _due_at(context: RequestContext) -> int:
     return answer_at // TICK_US
 
 
-def _interest_of(context: RequestContext) -> Interest:
+def _interest_of(context: ReadContext) -> Interest:
     request = context.request
     if isinstance(request, ReadStream):
         return _STREAM, request.stream

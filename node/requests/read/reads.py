@@ -34,7 +34,6 @@ from allsource.cluster.budgets.time_slices import Scheduler
 from allsource.cluster.consensus.messages import ReadResult
 from allsource.cluster.consumer_groups.host import GroupHost
 from allsource.cluster.protocol.requests import (
-    AppendRequest,
     FindEvents,
     FoundPage,
     GroupHeartbeat,
@@ -57,7 +56,7 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.cluster.protocol.subscriptions import Page, newest_of
 from allsource.node.observe.instruments import Instruments
-from allsource.node.requests.context import Consensus, RequestContext, RequestSource, Stage
+from allsource.node.requests.context import Consensus, ReadContext, RequestSource, Stage
 from allsource.node.requests.faults import OnFault, not_expected
 from allsource.node.requests.read.cold import CallSoon, ColdReads
 from allsource.node.requests.read.long_polls import BYTES_MAX, LongPolls
@@ -82,6 +81,7 @@ from allsource.storage.model.history import (
     stamped,
 )
 from allsource.storage.model.partition import GROUPS, SYSTEM_PREFIX
+from allsource.storage.model.reads.pages import start_of
 from allsource.storage.pacing import Interrupted, Progress
 from allsource.storage.reading.continuation import Continuation
 
@@ -111,7 +111,7 @@ class _WaitingRead(NamedTuple):
     log_index: int
     order: int
     """The arrival order. It breaks ties, because contexts cannot be compared."""
-    context: RequestContext
+    context: ReadContext
 
 
 class Reads:
@@ -126,7 +126,7 @@ class Reads:
         groups: GroupHost,
         instruments: Instruments,
         *,
-        retry: Callable[[RequestContext], None],
+        retry: Callable[[ReadContext], None],
         now_us: Callable[[], int],
         scheduler: Scheduler,
         on_fault: OnFault = not_expected,
@@ -157,11 +157,11 @@ class Reads:
 
     # -- incoming reads
 
-    def linearizable(self, context: RequestContext) -> None:
+    def linearizable(self, context: ReadContext) -> None:
         """Serve a read at the leader, once its leadership is confirmed."""
         self._driver.read(context.partition, context, context.min_index)
 
-    def local(self, context: RequestContext) -> None:
+    def local(self, context: ReadContext) -> None:
         """Serve a read from this replica, after waiting for the token's entry if necessary.
 
         A replica cannot tell an entry that will never arrive from one in flight, so such a read waits, at
@@ -233,7 +233,7 @@ class Reads:
         try:
             for result in results:
                 waiting: Any = result.context  # the core hands back what it was given
-                if type(waiting) is RequestContext:
+                if type(waiting) is ReadContext:
                     self._barrier_ended(waiting, result.index, ok=result.ok)
                 else:
                     waiting.confirmed(result.index, ok=result.ok)
@@ -242,7 +242,7 @@ class Reads:
         for queue in confirmed:
             self._scheduler.add(queue, queue.user)
 
-    def _barrier_ended(self, context: RequestContext, index: int, *, ok: bool) -> None:
+    def _barrier_ended(self, context: ReadContext, index: int, *, ok: bool) -> None:
         """Handle the result of a linearizable read's barrier."""
         if not ok:
             self._retry(context)
@@ -253,7 +253,7 @@ class Reads:
         else:
             self._ready(context, index)
 
-    def _is_lost(self, context: RequestContext) -> bool:
+    def _is_lost(self, context: ReadContext) -> bool:
         """Whether the token's history ended before the token's entry, so that waiting is pointless."""
         end = end_of(self._replica.lineage(context.partition), context.history)
         return end is not None and context.min_index > end
@@ -263,7 +263,7 @@ class Reads:
         """Whether so many reads are queued that a new one must be rejected."""
         return self._ready_count + self._cold.count >= READY_MAX
 
-    def _ready(self, context: RequestContext, bound: int) -> None:
+    def _ready(self, context: ReadContext, bound: int) -> None:
         """Queue a read to be served with what is committed up to `bound`."""
         caller = context.user if context.source is None else context.source
         queue = self._queues.get(caller)
@@ -306,7 +306,7 @@ class Reads:
             del self._queues[caller]
         return False
 
-    def _serve_cold(self, context: RequestContext, bound: int) -> bool:
+    def _serve_cold(self, context: ReadContext, bound: int) -> bool:
         """Like `_take_turn`. If the caller accepts no responses, the read waits for `on_drain` instead."""
         source = context.source
         if source is None or context.reply is None or source.accepts_responses():
@@ -316,7 +316,7 @@ class Reads:
         self._ready_count += 1
         return False
 
-    def _take_turn(self, context: RequestContext, bound: int) -> bool:
+    def _take_turn(self, context: ReadContext, bound: int) -> bool:
         """Serve a queued read. Returns whether it needs another turn."""
         context.stage = Stage.OWNER
         if self._replica.commit_index(context.partition) < bound:
@@ -328,7 +328,7 @@ class Reads:
             return True
         return False
 
-    def serve(self, context: RequestContext, bound: int) -> bool:
+    def serve(self, context: ReadContext, bound: int) -> bool:
         """Respond to a read with what is committed up to log index `bound`. Returns True if it leaves
         unfinished work in the context instead."""
         request, before, progress = context.request, context.continuation, context.progress
@@ -337,7 +337,6 @@ class Reads:
             context.finish(ShuttingDown("the connection has ended"))  # the response is discarded
         if context.reply is None:
             return False
-        assert not isinstance(request, AppendRequest)
         is_scavenged = self._pages.is_scavenged
         so_far = None if before is None else before.copy()  # an interrupted step must leave no trace
         if so_far is None and not context.waits and _may_pause(request, is_scavenged):
@@ -372,12 +371,12 @@ class Reads:
         self._conclude(context, request, bound, answer)
         return False
 
-    def _may_lack_token(self, context: RequestContext, bound: int) -> bool:
+    def _may_lack_token(self, context: ReadContext, bound: int) -> bool:
         """Whether a gap may stand for the entry of a local read's token."""
         has_token = context.local and context.min_index > 0 and not context.waits
         return has_token and not self._replica.is_complete(context.partition, bound)
 
-    def _has_time(self, context: RequestContext, so_far: Continuation) -> bool:
+    def _has_time(self, context: ReadContext, so_far: Continuation) -> bool:
         """Whether to extend a paused page. A page that would never meet its deadline is returned after
         four fifths of the time, so that a caller who follows the next page still advances."""
         now = self._now_us()
@@ -389,7 +388,7 @@ class Reads:
         )
 
     def _conclude(
-        self, context: RequestContext, request: ReadRequest, bound: int, answer: Answer | AllsourceError
+        self, context: ReadContext, request: ReadRequest, bound: int, answer: Answer | AllsourceError
     ) -> None:
         """Respond, unless the read has to search on, wait for events or go to the leader."""
         if type(answer) is FoundPage and self._searches_on(context, answer):
@@ -408,25 +407,25 @@ class Reads:
             return
         self._respond(context, answer)
 
-    def _respond(self, context: RequestContext, answer: Answer | AllsourceError) -> None:
+    def _respond(self, context: ReadContext, answer: Answer | AllsourceError) -> None:
         if context.is_subscription and isinstance(answer, Page) and answer.deleted and answer.forward:
             self._instruments.passed_over(answer.deleted)
         if context.source is None and isinstance(answer, Page | FoundPage):
             self._scheduler.charge(RENDERING_US_PER_EVENT * sum(piece.take for piece in answer.slices))
         context.finish(answer)
 
-    def _may_lack_erasure(self, context: RequestContext, answer: Answer | AllsourceError) -> bool:
+    def _may_lack_erasure(self, context: ReadContext, answer: Answer | AllsourceError) -> bool:
         """Whether a long poll would get events from a replica that knows of commits that it lacks."""
         if not (context.local and isinstance(answer, Page) and answer.slices):
             return False
         partition = context.partition
         return self._replica.leader_commit(partition) > self._replica.commit_index(partition)
 
-    def _leave_to_leader(self, context: RequestContext) -> None:
+    def _leave_to_leader(self, context: ReadContext) -> None:
         context.local = False
         self._retry(context)
 
-    def _searches_on(self, context: RequestContext, page: FoundPage) -> bool:
+    def _searches_on(self, context: ReadContext, page: FoundPage) -> bool:
         """Advance a restricted search past an empty page, which would tell the user where the events of
         hidden streams are. Returns False if the page is the response."""
         if page.slices or not page.next_from or not page.is_restricted:
@@ -436,7 +435,7 @@ class Reads:
         context.request = request._replace(from_number=page.next_from)
         return self._now_us() - context.started_us < RESTRICTED_SEARCH_US
 
-    def _check_history(self, context: RequestContext, request: ReadRequest) -> HistoryChanged | None:
+    def _check_history(self, context: ReadContext, request: ReadRequest) -> HistoryChanged | None:
         """The error for a read that names another history, or else None. Raises `Corrupt`."""
         partition = context.partition
         lineage = self._replica.lineage(partition)
@@ -512,10 +511,10 @@ class _ReadQueue:
         self._reads = reads
         self.source = source
         self.user = user
-        self.paused: deque[tuple[RequestContext, int]] = deque()
+        self.paused: deque[tuple[ReadContext, int]] = deque()
         """The reads that need several steps. Only the first keeps its unfinished page."""
         self._is_turn_of_paused = False
-        self.contexts: deque[tuple[RequestContext, int]] = deque()
+        self.contexts: deque[tuple[ReadContext, int]] = deque()
 
     def step(self) -> bool:
         """Serve one read (`time_slices.Worker`)."""
@@ -532,12 +531,12 @@ class _ReadQueue:
     def is_empty(self) -> bool:
         return not self.contexts and not self.paused
 
-    def next_in_turn(self) -> deque[tuple[RequestContext, int]]:
+    def next_in_turn(self) -> deque[tuple[ReadContext, int]]:
         """The paused reads and the others, alternately. There must be a paused one."""
         self._is_turn_of_paused = not self._is_turn_of_paused or not self.contexts
         return self.paused if self._is_turn_of_paused else self.contexts
 
-    def pause(self, context: RequestContext, bound: int, *, was_paused: bool) -> None:
+    def pause(self, context: ReadContext, bound: int, *, was_paused: bool) -> None:
         """Queue a read for its next step. Behind another paused read, it starts again, and its wait
         counts towards its time. So each of many concurrent pages advances before its deadline."""
         if was_paused or not self.paused:
@@ -562,7 +561,7 @@ def _read_after(request: ReadRequest, page: Page) -> ReadRequest:
     """The read that continues after an empty page, so that filtered-out events are scanned only once."""
     assert isinstance(request, PageRead)
     following = newest_of(page) + 1
-    return request if following <= max(request[1], 1) else read_from(request, following)
+    return request if following <= max(start_of(request), 1) else read_from(request, following)
 
 
 def _is_system_read(request: ReadRequest) -> bool:
@@ -589,12 +588,10 @@ def _is_empty_at_end(answer: Answer | AllsourceError) -> TypeGuard[Page]:
     )
 
 
-def _from_the_future(context: RequestContext) -> InvalidRequest:
-    request = context.request
-    assert not isinstance(request, AppendRequest)
+def _from_the_future(context: ReadContext) -> InvalidRequest:
     return InvalidRequest(
-        f"token {request.token!r} names an entry that partition {context.partition} does not have: no "
-        "append to this cluster returned it",
+        f"token {context.request.token!r} names an entry that partition {context.partition} does not "
+        "have: no append to this cluster returned it",
         partition=context.partition,
         reason="token_from_the_future",
     )

@@ -95,7 +95,7 @@ class Forwarding:
             return
         if not context.waits:  # a long poll is neither load nor a measure of speed
             load.in_flight += 1
-        context.out = True
+        context.is_sent = True
         self._instruments.forwarded()
         if context.local:
             self._local.setdefault(peer, {})[context] = None
@@ -120,7 +120,7 @@ class Forwarding:
         for peer in [peer for peer in self._local if not self._router.may_answer(peer)]:
             contexts += self._local.pop(peer)
         for context in contexts:
-            context.lost()
+            context.attempt_lost()
         return contexts
 
     def _answered(
@@ -136,10 +136,10 @@ class Forwarding:
         elif not is_current:
             return  # another attempt is in flight and will respond
         elif isinstance(result, OutcomeUnknown):
-            context.lost()
+            context.attempt_lost()
             self._retry(context)
         elif type(result) in _TRY_ANOTHER and not (context.waits and type(result) is Unavailable):
-            context.out = False
+            context.is_sent = False
             if decision.passes_on:
                 self._router.could_not_pass_on(context.partition, decision.node_id)
             self._retry(context)

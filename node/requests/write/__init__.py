@@ -2,7 +2,7 @@
 
 batcher        drains the queue, and takes each append through the next four modules
 validator      checks an append's form and size
-decider        returns the verdict on an append, and has no effect
+decider        returns the verdict on an append, and keeps its lookups' progress in the append's context
 proposer       collects accepted appends, and proposes one entry per partition
 pending        the open batch, the entries that wait for a quorum, and the responses to their appends
 large_appends  validates and prepares a large or costly append over several loop iterations

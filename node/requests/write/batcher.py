@@ -17,9 +17,8 @@ from collections.abc import Callable
 
 from allsource.cluster.budgets.time_slices import Scheduler
 from allsource.cluster.consensus.messages import RoleChange
-from allsource.cluster.protocol.requests import AppendRequest
 from allsource.node.observe.instruments import Instruments
-from allsource.node.requests.context import Consensus, RequestContext
+from allsource.node.requests.context import AppendContext, Consensus
 from allsource.node.requests.faults import OnFault, not_expected
 from allsource.node.requests.queue import LockFreeEventQueue, ServiceRate
 from allsource.node.requests.write.decider import Decider, Searching, Skipping
@@ -67,12 +66,12 @@ class Batcher:
         driver: Consensus,
         store: Storage,
         entries: RecentEntries,
-        queue: LockFreeEventQueue[RequestContext],
+        queue: LockFreeEventQueue[AppendContext],
         policy: AppendPolicy,
         clock: RunClock,
         instruments: Instruments,
         *,
-        retry: Callable[[RequestContext], None],
+        retry: Callable[[AppendContext], None],
         scheduler: Scheduler,
         on_fault: OnFault = not_expected,
     ) -> None:
@@ -92,14 +91,14 @@ class Batcher:
         self._large = LargeAppends(queue, replica, self._validator, clock, policy.limits)
         self._decider = Decider(replica, store, policy, clock, self._large)
         self._proposer = Proposer(replica, policy.upgrades, clock, self._responder)
-        self._backlogs: dict[int, PendingAppends] = {}
+        self._pending: dict[int, PendingAppends] = {}
         self._on_held: Callable[[int], None] | None = None
         """Set while appends are held."""
         self._held_bytes = 0
 
     # -- the queue and its runs
 
-    def submit(self, context: RequestContext) -> None:
+    def submit(self, context: AppendContext) -> None:
         """Queue an append for the next run. Rejects it if the queue is full, or if the queue delay would
         use more than half of its remaining time."""
         if self._on_held is not None:
@@ -131,7 +130,7 @@ class Batcher:
         shared = self._scheduler.has_many_users()
         budget_us, may_be_large = SHARED_RUN_US if shared else RUN_US, large.are_possible(shared)
         if may_be_large and has_slots and (first := large.first_unready(shared)) is not None:
-            large.advance(first, self._backlog_of(first.partition), budget_us)
+            large.advance(first, self._pending_of(first.partition), budget_us)
             return True
         large.drop_validation()
         return has_slots and self._run(budget_us, shared, may_be_large)
@@ -145,7 +144,7 @@ class Batcher:
         clock.last_us = clock.now_us()
         end = clock.last_us + budget_us
         drained, pending_before, has_slots = 0, responder.pending_count, True
-        costly: RequestContext | None = None
+        costly: AppendContext | None = None
         while (context := queue.try_pop()) is not None:
             try:
                 if context.reply is not None:
@@ -173,22 +172,21 @@ class Batcher:
         limit = PENDING_MAX if per_us is None else max(PENDING_MAX, int(PENDING_US * per_us))
         return limit - self._responder.pending_count
 
-    def _backlog_of(self, partition: int) -> PendingAppends:
-        backlog = self._backlogs.get(partition)
-        if backlog is None:
-            backlog = self._backlogs[partition] = PendingAppends(
+    def _pending_of(self, partition: int) -> PendingAppends:
+        pending = self._pending.get(partition)
+        if pending is None:
+            pending = self._pending[partition] = PendingAppends(
                 LogView(self._store, partition, self._clock.window_start_us, self._replica.lineage),
                 self._responder.answer,
             )
-        return backlog
+        return pending
 
     # -- one append
 
-    def _serve(self, context: RequestContext) -> None:
+    def _serve(self, context: AppendContext) -> None:
         """Have an append validated and decided, and act on the verdict. Raises `LimitReached`, without any
         effect, if the decision needs steps."""
-        request, responder = context.request, self._responder
-        assert isinstance(request, AppendRequest)
+        responder = self._responder
         if not self._replica.is_leader(context.partition):
             responder.retry(context)
             return
@@ -196,13 +194,13 @@ class Batcher:
         if pending_us and self._clock.last_us + pending_us > context.deadline_us:
             responder.refuse(context, _too_late(context, pending_us))  # its outcome would be unknown
             return
-        backlog, checked = self._backlog_of(context.partition), context.checked
+        pending, checked = self._pending_of(context.partition), context.checked
         if checked is None:
-            checked = self._validator.check(backlog.view, context, request)
+            checked = self._validator.check(pending.view, context)
         if checked is None:
             return
         try:
-            verdict = self._decider.decide(backlog, context, request, checked)
+            verdict = self._decider.decide(pending, context, checked)
         except Corrupt as damage:
             responder.retry_elsewhere(context, damage)
         except AccessDenied as denied:
@@ -212,18 +210,18 @@ class Batcher:
             responder.refuse(context, outage)
         else:
             if isinstance(verdict, NewAppend):
-                self._proposer.add(backlog, verdict, None, context, request)
+                self._proposer.add(pending, verdict, None, context)
             elif isinstance(verdict, Skipping):
-                self._proposer.add(backlog, verdict.new, verdict.skipped, context, request)
+                self._proposer.add(pending, verdict.new, verdict.skipped, context)
             elif isinstance(verdict, Searching):
-                self._pause_search(backlog, context, verdict)
+                self._pause_search(pending, context, verdict)
             else:
-                self._respond(backlog, context, verdict)
+                self._respond(pending, context, verdict)
 
     def _respond(
         self,
-        backlog: PendingAppends,
-        context: RequestContext,
+        pending: PendingAppends,
+        context: AppendContext,
         verdict: DuplicateIds | ExpectationFailed | InvalidRequest,
     ) -> None:
         """Respond to an append that stores nothing, once the entry behind its verdict is committed."""
@@ -231,23 +229,23 @@ class Batcher:
             self._responder.refuse(context, verdict)
             return
         index = verdict.place.index if isinstance(verdict, DuplicateIds) else verdict.index
-        if not self._proposer.ensure_proposed(backlog, index):
+        if not self._proposer.ensure_proposed(pending, index):
             self._responder.retry(context)
         elif isinstance(verdict, DuplicateIds):
-            self._responder.again(backlog, verdict, context)
+            self._responder.answer_duplicate(pending, verdict, context)
         else:
             self._responder.refuse_after_barrier(context, verdict.error, index)
 
-    def _pause_search(self, backlog: PendingAppends, context: RequestContext, search: Searching) -> None:
+    def _pause_search(self, pending: PendingAppends, context: AppendContext, search: Searching) -> None:
         """Wait until the examined events are committed. Until then, a new leader could replace them."""
         context.checked = search.checked
-        if self._proposer.ensure_proposed(backlog, backlog.index):
+        if self._proposer.ensure_proposed(pending, pending.index):
             last_index = self._replica.next_index(context.partition) - 1
             self._driver.read(context.partition, _SearchStep(self, context, search), last_index)
         else:
             self._responder.retry(context)
 
-    def resume_search(self, context: RequestContext, search: Searching, *, ok: bool) -> None:
+    def resume_search(self, context: AppendContext, search: Searching, *, ok: bool) -> None:
         """Handle the result of the read barrier for a step of a search, and queue the next."""
         if not ok:
             self._responder.retry(context)
@@ -273,7 +271,7 @@ class Batcher:
         self._rate.served(0, 0, self._clock.now_us())  # the hold must not count as slow service
         self._driver.schedule()
 
-    def _slack_us(self, context: RequestContext) -> int:
+    def _slack_us(self, context: AppendContext) -> int:
         """How long this append can be held, with a wide margin before it or a later one is rejected."""
         self._held_bytes += context.size
         if 2 * len(self._queue) >= self._queue.capacity - 1:
@@ -287,24 +285,24 @@ class Batcher:
 
     def committed(self, partition: int, commit: int) -> None:
         """Handle a partition's commit index advancing to `commit`."""
-        backlog = self._backlogs.get(partition)
-        if backlog is not None:
-            self._responder.committed(backlog, commit)
+        pending = self._pending.get(partition)
+        if pending is not None:
+            self._responder.committed(pending, commit)
 
-    def changed(self, change: RoleChange) -> None:
+    def role_changed(self, change: RoleChange) -> None:
         """Handle a change of a Raft group's role, term or leader."""
-        backlog = self._backlogs.get(change.partition)
-        if backlog is not None:
-            self._responder.changed(backlog, change)
-            if not backlog.pending:  # the view holds nothing that storage still lacks
+        pending = self._pending.get(change.partition)
+        if pending is not None:
+            self._responder.role_changed(pending, change)
+            if not pending.proposed:  # the view holds nothing that storage still lacks
                 self._proposer.unwritten.pop(change.partition, None)
 
     def in_flight(self) -> int:
         """How many appends are queued here or waiting for a quorum."""
-        return len(self._queue) + sum(backlog.in_flight() for backlog in self._backlogs.values())
+        return len(self._queue) + sum(pending.in_flight() for pending in self._pending.values())
 
 
-def _too_late(context: RequestContext, wait_us: int) -> QueueFull:
+def _too_late(context: AppendContext, wait_us: int) -> QueueFull:
     return QueueFull(
         f"the queue delay of about {wait_us // 1000} ms would use too much of this append's timeout; "
         "nothing was written, retry later or raise the timeout",
@@ -332,7 +330,7 @@ class _SearchStep:
 
     __slots__ = ("_batcher", "_context", "_search")
 
-    def __init__(self, batcher: Batcher, context: RequestContext, search: Searching) -> None:
+    def __init__(self, batcher: Batcher, context: AppendContext, search: Searching) -> None:
         self._batcher = batcher
         self._context = context
         self._search = search

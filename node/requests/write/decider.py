@@ -7,7 +7,7 @@ lookups, and adds the node's `AppendPolicy`.
 from __future__ import annotations
 
 from allsource.cluster.protocol.requests import AppendRequest
-from allsource.node.requests.context import ReplicaState, RequestContext
+from allsource.node.requests.context import AppendContext, ReplicaState
 from allsource.node.requests.write.large_appends import LargeAppends
 from allsource.node.requests.write.pending import PendingAppends
 from allsource.node.requests.write.policy import AppendPolicy
@@ -84,9 +84,8 @@ class Decider:
 
     def decide(
         self,
-        backlog: PendingAppends,
-        context: RequestContext,
-        request: AppendRequest,
+        pending: PendingAppends,
+        context: AppendContext,
         checked: list[CheckedEvents],
     ) -> Verdict:
         """Decide an append. Only the progress of its lookups changes in `context`.
@@ -94,19 +93,19 @@ class Decider:
         Raises `LimitReached` if the lookups are too much work for one step or wait too long for the disk,
         `Corrupt` or `Unavailable` if one fails, and `AccessDenied` if the user's quota is used up.
         """
-        view, is_costly = backlog.view, context is self._large.costly
+        request, view, is_costly = context.request, pending.view, context is self._large.costly
         scan: TimerScan | None = None
         # A plain append makes three lookups at most, so the time limit of the run is enough.
         is_paced = len(request.parts) != 1 or options_of(request) != NO_OPTIONS or self._store.has_deletions
         view.lookups.limit = 0 if is_costly else view.lookups.work + STEP_WORK
         if is_paced:
-            view.pacer.begin(context.progress, False)
+            view.pacer.begin(context.progress, uses_threads=False)
             context.progress = None
         try:
             if is_costly or may_change_timers(request):
-                decision, scan = self._decide_with_scan(backlog, context, checked)
+                decision, scan = self._decide_with_scan(pending, context, checked)
             else:
-                decision = decide(request, checked, view, True, context.checked_to)
+                decision = decide(request, checked, view, may_skip=True, checked_to=context.checked_to)
             if isinstance(decision, NewAppend):
                 return self._accepted(decision, request, context, view)
             if isinstance(decision, Unfinished):
@@ -123,25 +122,26 @@ class Decider:
                 view.pacer.end()
 
     def _decide_with_scan(
-        self, backlog: PendingAppends, context: RequestContext, checked: list[CheckedEvents]
+        self, pending: PendingAppends, context: AppendContext, checked: list[CheckedEvents]
     ) -> tuple[Decision, TimerScan]:
         """The decision, and the scan with which to continue if it is `Unfinished`."""
         request = context.request
-        assert isinstance(request, AppendRequest)
-        now_us = self._clock.start_of_delays(self._replica, backlog, request)
+        now_us = self._clock.start_of_delays(self._replica, pending, request)
         room = self._policy.limits.append_bytes_max
         preparation = self._large.preparation_of(context)
         if preparation is not None:
             return preparation.decision(now_us), preparation.scan
         scan = context.timer_scan or TimerScan()
-        decision: Decision = decide(request, checked, backlog.view, True, context.checked_to)
+        decision: Decision = decide(
+            request, checked, pending.view, may_skip=True, checked_to=context.checked_to
+        )
         if may_change_timers(request):
-            decision = with_timers(request, decision, backlog.view, now_us, room, scan)
+            decision = with_timers(request, decision, pending.view, now_us, room, scan)
         context.timer_scan = None  # not earlier: after `LimitReached`, the preparation continues the scan
         return decision, scan
 
     def _accepted(
-        self, new: NewAppend, request: AppendRequest, context: RequestContext, view: LogView
+        self, new: NewAppend, request: AppendRequest, context: AppendContext, view: LogView
     ) -> Verdict:
         """Apply the policy to an append that the log accepts, and find the versions that it skips."""
         if context.user and (bytes_max := self._policy.tag_bytes_of(context.user)) is not None:

@@ -2,7 +2,7 @@
 
 Such an append stays first in the queue, and later ones wait, while it passes these stages:
 
-1. Validation, which ends with `RequestContext.checked`. An append that exceeds a limit goes to stage 3.
+1. Validation, which ends with `AppendContext.checked`. An append that exceeds a limit goes to stage 3.
 2. A `Preparation` of its decision, if it has many streams, changes timers, or has proved costly.
 3. It is ready, and the next run takes it like any other.
 
@@ -13,9 +13,8 @@ from __future__ import annotations
 
 from collections.abc import Generator
 
-from allsource.cluster.protocol.requests import AppendRequest
 from allsource.config.schema import Limits
-from allsource.node.requests.context import ReplicaState, RequestContext
+from allsource.node.requests.context import AppendContext, ReplicaState
 from allsource.node.requests.queue import LockFreeEventQueue
 from allsource.node.requests.write.pending import PendingAppends
 from allsource.node.requests.write.preparation import Preparation
@@ -45,7 +44,7 @@ class LargeAppends:
 
     def __init__(
         self,
-        queue: LockFreeEventQueue[RequestContext],
+        queue: LockFreeEventQueue[AppendContext],
         replica: ReplicaState,
         validator: Validator,
         clock: RunClock,
@@ -58,11 +57,11 @@ class LargeAppends:
         self._limits = limits
         self._until_huge = 0
         """After this many more appends are drained, the queue has none of `HUGE_BYTES`."""
-        self._checking: tuple[RequestContext, Generator[None, None, list[CheckedEvents]]] | None = None
+        self._checking: tuple[AppendContext, Generator[None, None, list[CheckedEvents]]] | None = None
         """The append that is being validated, and the remaining steps."""
-        self._oversized: RequestContext | None = None
+        self._oversized: AppendContext | None = None
         """The first append, if its validation in steps found that it exceeds a limit."""
-        self.costly: RequestContext | None = None
+        self.costly: AppendContext | None = None
         """The first append, if it is known to need a `Preparation`."""
         self._preparation: Preparation | None = None
         """The decision on the `costly` append."""
@@ -77,7 +76,7 @@ class LargeAppends:
         """No step is due. Free the memory of a validation that has ended or was interrupted."""
         self._checking = None
 
-    def run_ended(self, drained: int, costly: RequestContext | None) -> None:
+    def run_ended(self, drained: int, costly: AppendContext | None) -> None:
         """A run took `drained` appends from the queue, and put the `costly` one back."""
         self._preparation = None if costly is None else self.preparation_of(costly)
         self.costly, self._oversized = costly, None
@@ -90,7 +89,7 @@ class LargeAppends:
         """Whether any queued append can need steps. If not, a run need not ask for `first_unready`."""
         return shared or self._until_huge > 0 or self.costly is not None
 
-    def first_unready(self, shared: bool) -> RequestContext | None:
+    def first_unready(self, shared: bool) -> AppendContext | None:
         """The first append in the queue, if it is large or costly, for a partition led here, and not yet
         validated and prepared."""
         context = self._queue.peek()
@@ -104,28 +103,27 @@ class LargeAppends:
         if context.checked is None:
             return context
         request = context.request
-        assert isinstance(request, AppendRequest)
         is_wide = len(request.parts) > _PARTS_AT_ONCE
         if not (is_wide or request.timers or request.cancelled_timers or context is self.costly):
             return None
         preparation = self.preparation_of(context)
         return context if preparation is None or not preparation.is_done else None
 
-    def preparation_of(self, context: RequestContext) -> Preparation | None:
+    def preparation_of(self, context: AppendContext) -> Preparation | None:
         """The work done so far on this append, unless the log has changed since it began."""
         preparation = self._preparation
         return preparation if preparation is not None and preparation.holds_for(context) else None
 
     # -- steps
 
-    def advance(self, context: RequestContext, backlog: PendingAppends, budget_us: int) -> None:
+    def advance(self, context: AppendContext, pending: PendingAppends, budget_us: int) -> None:
         """Work on the `first_unready` append for one time slice."""
         if context.checked is None:
             self._check_some(context, budget_us)
         else:
-            self._prepare_some(context, backlog)
+            self._prepare_some(context, pending)
 
-    def _check_some(self, context: RequestContext, budget_us: int) -> None:
+    def _check_some(self, context: AppendContext, budget_us: int) -> None:
         """Validate a large append for one time slice."""
         if self._checking is None or self._checking[0] is not context:
             self._checking = context, self._validator.check_in_steps(context)
@@ -140,27 +138,25 @@ class LargeAppends:
         except Exception as error:
             self._validator.reject(context, error)
 
-    def _prepare_some(self, context: RequestContext, backlog: PendingAppends) -> None:
+    def _prepare_some(self, context: AppendContext, pending: PendingAppends) -> None:
         """Work on the decision of a validated append for one time slice. Later appends wait for it, so a
         shorter slice would not help other users."""
         preparation = self.preparation_of(context)
         if preparation is None:
             request = context.request
-            assert isinstance(request, AppendRequest)
             self._clock.timestamp_us = self._clock.wall_us()
-            now_us = self._clock.start_of_delays(self._replica, backlog, request)
+            now_us = self._clock.start_of_delays(self._replica, pending, request)
             room = self._limits.append_bytes_max
-            preparation = self._preparation = Preparation(context, self._replica, backlog, now_us, room)
+            preparation = self._preparation = Preparation(context, self._replica, pending, now_us, room)
             self.costly = context
         end = self._clock.now_us() + RUN_US
         while preparation.advance() and self._clock.now_us() < end:
             pass
 
 
-def cost_in_bytes(context: RequestContext) -> int:
+def cost_in_bytes(context: AppendContext) -> int:
     """The size of an append's unpacked events and the cost of its timers, or its memory if that is more."""
     request = context.request
-    assert isinstance(request, AppendRequest)
     size = _TIMER_BYTES * (len(request.timers) + len(request.cancelled_timers))
     for part in request.parts:
         size += size_of(part.chunks)

@@ -13,9 +13,8 @@ from typing import NamedTuple
 
 from allsource.cluster.budgets.time_slices import Scheduler
 from allsource.cluster.consensus.messages import Role, RoleChange
-from allsource.cluster.protocol.requests import AppendRequest
 from allsource.node.observe.instruments import Instruments
-from allsource.node.requests.context import Consensus, RequestContext
+from allsource.node.requests.context import AppendContext, Consensus
 from allsource.node.requests.queue import LockFreeEventQueue, ServiceRate
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.appends.append_results import result_of, result_of_retry
@@ -42,7 +41,7 @@ class WaitingRetry(NamedTuple):
     term: int | None
     """The entry's term when the retry arrived."""
     duplicate: DuplicateIds
-    context: RequestContext
+    context: AppendContext
 
 
 class Proposed:
@@ -50,7 +49,7 @@ class Proposed:
 
     __slots__ = ("_answered", "_contexts", "_position", "entry")
 
-    def __init__(self, entry: Entry, contexts: list[RequestContext]) -> None:
+    def __init__(self, entry: Entry, contexts: list[AppendContext]) -> None:
         self.entry = entry
         self._contexts = contexts
         self._answered = 0
@@ -60,11 +59,11 @@ class Proposed:
         """The number of requests still waiting."""
         return len(self._contexts) - self._answered
 
-    def unanswered(self) -> list[RequestContext]:
+    def unanswered(self) -> list[AppendContext]:
         """The requests still waiting."""
         return self._contexts[self._answered :]
 
-    def answers(self, count_max: int, history: int = ORIGIN) -> list[tuple[RequestContext, AppendResult]]:
+    def answers(self, count_max: int, history: int = ORIGIN) -> list[tuple[AppendContext, AppendResult]]:
         """Remove up to `count_max` waiting requests, and return each with its result. `history`: the
         entry's."""
         entry, position = self.entry, self._position
@@ -98,7 +97,7 @@ class PendingAppends:
         "has_timers",
         "index",
         "is_open",
-        "pending",
+        "proposed",
         "view",
         "waiting",
     )
@@ -108,7 +107,7 @@ class PendingAppends:
         self._answer = answer
         self.commit = 0
         """The commit index. Appends up to it are due a response."""
-        self.pending: deque[Proposed] = deque()
+        self.proposed: deque[Proposed] = deque()
         """Proposed entries. Indexes only grow within a term, so commits pop from the left."""
         self.waiting: list[WaitingRetry] = []
         self.is_open = False
@@ -120,7 +119,7 @@ class PendingAppends:
         self.has_timers = False
         """Whether the open batch has a timer record."""
         self._appends: list[NewAppend] = []
-        self._contexts: list[RequestContext] = []
+        self._contexts: list[AppendContext] = []
         self._size = 0
 
     def step(self) -> bool:
@@ -133,7 +132,7 @@ class PendingAppends:
         """Whether an append of this size still fits into the open batch."""
         return self._size + size <= GROUP_BYTES_MAX and len(self._appends) < GROUP_APPENDS_MAX
 
-    def join(self, new: NewAppend, context: RequestContext, size: int) -> None:
+    def join(self, new: NewAppend, context: AppendContext, size: int) -> None:
         """Add an accepted append to the batch that will be proposed at `index`."""
         self.view.decided(new, new_tuple(Place, (self.index, len(self._appends))))
         self._appends.append(new)
@@ -141,26 +140,26 @@ class PendingAppends:
         self._size += size
         self.is_open = True
 
-    def close(self) -> tuple[list[NewAppend], list[RequestContext]]:
+    def close(self) -> tuple[list[NewAppend], list[AppendContext]]:
         """Close the open batch, and return its appends and their requests."""
         batch = self._appends, self._contexts
         self._appends, self._contexts, self._size = [], [], 0
         self.is_open, self.after_us, self.has_timers = False, 0, False
         return batch
 
-    def drop(self, term_at: Callable[[int, int], int | None]) -> list[RequestContext]:
+    def drop(self, term_at: Callable[[int, int], int | None]) -> list[AppendContext]:
         """Discard the open batch, remove it from the view, and return its requests. `term_at` returns the
         term of a partition's entry in this node's log."""
         _, contexts = self.close()
         self.view.forget()
-        for proposed in self.pending:  # storage may not have these yet
+        for proposed in self.proposed:  # storage may not have these yet
             if term_at(self.view.partition, proposed.entry.index) == proposed.entry.term:
                 self.view.proposed(proposed.entry)
         return contexts
 
     def in_flight(self) -> int:
         """The number of requests waiting here."""
-        return sum(map(len, self.pending)) + len(self.waiting) + len(self._contexts)
+        return sum(map(len, self.proposed)) + len(self.waiting) + len(self._contexts)
 
 
 class Responder:
@@ -182,11 +181,11 @@ class Responder:
         self,
         driver: Consensus,
         entries: RecentEntries,
-        queue: LockFreeEventQueue[RequestContext],
+        queue: LockFreeEventQueue[AppendContext],
         rate: ServiceRate,
         instruments: Instruments,
         *,
-        retry: Callable[[RequestContext], None],
+        retry: Callable[[AppendContext], None],
         now_us: Callable[[], int],
         scheduler: Scheduler,
     ) -> None:
@@ -206,42 +205,42 @@ class Responder:
         """How many appends are queued or waiting for a quorum."""
         return len(self._queue) + self.pending_count
 
-    def committed(self, backlog: PendingAppends, commit: int) -> None:
+    def committed(self, pending: PendingAppends, commit: int) -> None:
         """Record the new commit index, and schedule the responses that waited for it."""
-        backlog.commit = commit
-        if backlog.pending or backlog.waiting:
-            self._scheduler.add(backlog)
+        pending.commit = commit
+        if pending.proposed or pending.waiting:
+            self._scheduler.add(pending)
 
-    def answer(self, backlog: PendingAppends) -> bool:
+    def answer(self, pending: PendingAppends) -> bool:
         """Respond to some committed appends, oldest first. Returns True if more are due."""
-        if backlog.pending and backlog.pending[0].entry.index <= backlog.commit:
-            self._answer_pending(backlog)
-            if backlog.pending and backlog.pending[0].entry.index <= backlog.commit:
+        if pending.proposed and pending.proposed[0].entry.index <= pending.commit:
+            self._answer_pending(pending)
+            if pending.proposed and pending.proposed[0].entry.index <= pending.commit:
                 return True
-        if backlog.waiting:
-            self._answer_waiting(backlog)
+        if pending.waiting:
+            self._answer_waiting(pending)
         return False
 
-    def _answer_pending(self, backlog: PendingAppends) -> None:
-        pending, partition, commit = backlog.pending, backlog.view.partition, backlog.commit
+    def _answer_pending(self, pending: PendingAppends) -> None:
+        in_log, partition, commit = pending.proposed, pending.view.partition, pending.commit
         now = self._now_us()
         term_at = self._replica.entry_term
         term = term_at(partition, commit)
         history = current_history(self._replica.lineage(partition))
         taken = appends = events = size = 0
-        while pending and pending[0].entry.index <= commit and taken < ANSWERED_AT_ONCE:
-            proposed = pending[0]
+        while in_log and in_log[0].entry.index <= commit and taken < ANSWERED_AT_ONCE:
+            proposed = in_log[0]
             entry = proposed.entry
             # If the newest committed entry has the same term, this node proposed both, so they are in the
             # same log. An entry from an older term has to be looked up.
             if entry.term != term and term_at(partition, entry.index) != entry.term:
-                pending.popleft()
+                in_log.popleft()
                 taken += len(proposed)
                 self._lose(proposed.unanswered())
                 continue
             answers = proposed.answers(ANSWERED_AT_ONCE - taken, history)
             if not proposed:
-                pending.popleft()
+                in_log.popleft()
                 size += len(entry.record)
                 self._entries.offer(entry)
             taken += len(answers)
@@ -260,58 +259,59 @@ class Responder:
         self._instruments.appended(appends, events, size)
         self._rate.served(taken, self.unanswered(), now)
 
-    def _answer_waiting(self, backlog: PendingAppends) -> None:
-        waiting, backlog.waiting = backlog.waiting, []
+    def _answer_waiting(self, pending: PendingAppends) -> None:
+        waiting, pending.waiting = pending.waiting, []
         for retry in waiting:
-            if (index := retry.duplicate.place.index) > backlog.commit:
-                backlog.waiting.append(retry)
-            elif self._replica.entry_term(backlog.view.partition, index) == retry.term:
-                self._answer_again(retry.duplicate, retry.context)
+            if (index := retry.duplicate.place.index) > pending.commit:
+                pending.waiting.append(retry)
+            elif self._replica.entry_term(pending.view.partition, index) == retry.term:
+                self._answer_from_log(retry.duplicate, retry.context)
             else:
                 self._lose([retry.context])
 
-    def changed(self, backlog: PendingAppends, change: RoleChange) -> None:
+    def role_changed(self, pending: PendingAppends, change: RoleChange) -> None:
         """Handle a change of the Raft group's role, term or leader. Appends from an earlier leadership are
         now in doubt, and the cached view of the log may be stale."""
-        while self.answer(backlog):  # committed entries stay committed under any leader
+        while self.answer(pending):  # committed entries stay committed under any leader
             pass
         leads_in = change.term if change.role == Role.LEADER else None
-        pending, backlog.pending = backlog.pending, deque()
-        lost: list[RequestContext] = []
-        for proposed in pending:  # the batcher can propose in a new term before this call
+        in_log, pending.proposed = pending.proposed, deque()
+        lost: list[AppendContext] = []
+        for proposed in in_log:  # the batcher can propose in a new term before this call
             if proposed.entry.term == leads_in:
-                backlog.pending.append(proposed)
+                pending.proposed.append(proposed)
             else:
                 lost += proposed.unanswered()
-        if not backlog.pending:
-            backlog.view.forget()
+        if not pending.proposed:
+            pending.view.forget()
         self.pending_count -= len(lost)
         self._driver.schedule()
-        waiting, backlog.waiting = backlog.waiting, []
+        waiting, pending.waiting = pending.waiting, []
         self._lose(lost + [retry.context for retry in waiting])
 
-    def _lose(self, contexts: list[RequestContext]) -> None:
+    def _lose(self, contexts: list[AppendContext]) -> None:
         """Mark these requests as in doubt, and route them again."""
         for context in contexts:
-            context.lost()
+            context.attempt_lost()
             self.retry(context)
 
-    def again(self, backlog: PendingAppends, duplicate: DuplicateIds, context: RequestContext) -> None:
+    def answer_duplicate(
+        self, pending: PendingAppends, duplicate: DuplicateIds, context: AppendContext
+    ) -> None:
         """Respond to a retry from the entry that holds its append, once that entry is committed."""
         partition, place = context.partition, duplicate.place
         if place.index > self._replica.commit_index(partition):
-            context.out = True
-            backlog.waiting.append(
+            context.is_sent = True
+            pending.waiting.append(
                 WaitingRetry(self._replica.entry_term(partition, place.index), duplicate, context)
             )
         else:
-            self._answer_again(duplicate, context)
+            self._answer_from_log(duplicate, context)
 
-    def _answer_again(self, duplicate: DuplicateIds, context: RequestContext) -> None:
+    def _answer_from_log(self, duplicate: DuplicateIds, context: AppendContext) -> None:
         """Respond with the result of the one append that it repeats, not of its whole entry."""
         if context.reply is not None:
             request, place, unmade = context.request, duplicate.place, duplicate.unmade
-            assert isinstance(request, AppendRequest)
             try:
                 (entry,) = self._entries.at(context.partition, [place.index])
                 history = history_at(self._replica.lineage(context.partition), place.index)
@@ -331,17 +331,17 @@ class Responder:
                 self._instruments.duplicate()
                 context.finish(answer)
 
-    def refuse(self, context: RequestContext, error: AllsourceError) -> None:
+    def refuse(self, context: AppendContext, error: AllsourceError) -> None:
         """Fail a request with the current attempt's error."""
         if context.reply is not None:  # otherwise it has already timed out
             self._instruments.refused(context.refuse(error))
 
-    def refuse_after_barrier(self, context: RequestContext, error: AllsourceError, index: int) -> None:
+    def refuse_after_barrier(self, context: AppendContext, error: AllsourceError, index: int) -> None:
         """Fail a request because of the log up to `index`. That entry may never commit, or this node may
         have been deposed without knowing, so the rejection needs the same proof as a linearizable read."""
         self._driver.read(context.partition, _Rejection(self, context, error), index)
 
-    def retry_elsewhere(self, context: RequestContext, damage: Corrupt) -> None:
+    def retry_elsewhere(self, context: AppendContext, damage: Corrupt) -> None:
         """Quarantine the replica in which a lookup found corruption, and route the request again."""
         self._driver.quarantine(context.partition, damage)
         self.retry(context)
@@ -352,7 +352,7 @@ class _Rejection:
 
     __slots__ = ("_context", "_error", "_responder")
 
-    def __init__(self, responder: Responder, context: RequestContext, error: AllsourceError) -> None:
+    def __init__(self, responder: Responder, context: AppendContext, error: AllsourceError) -> None:
         self._responder = responder
         self._context = context
         self._error = error

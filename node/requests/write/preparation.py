@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any
 
 from allsource.cluster.protocol.requests import AppendRequest
-from allsource.node.requests.context import ReplicaState, RequestContext
+from allsource.node.requests.context import AppendContext, ReplicaState
 from allsource.node.requests.write.pending import PendingAppends
 from allsource.storage.model.appends.append import may_change_timers
 from allsource.storage.model.appends.decision import decide, skipped_versions
@@ -34,18 +34,18 @@ class Preparation:
 
     def __init__(
         self,
-        context: RequestContext,
+        context: AppendContext,
         replica: ReplicaState,
-        backlog: PendingAppends,
+        pending: PendingAppends,
         now_us: int,
         bytes_max: int,
     ) -> None:
         """`now_us` and `bytes_max` are those of `timed_append.with_timers`."""
-        self._context, self._replica, self._backlog = context, replica, backlog
+        self._context, self._replica, self._pending = context, replica, pending
         self.scan, context.timer_scan = context.timer_scan or TimerScan(), None
         self._last_entry = self._log_end()
-        self._log = _Prefetched(backlog.view)
-        self._work = _drafting(context, backlog, self._log, now_us, bytes_max, self.scan)
+        self._log = _Prefetched(pending.view)
+        self._work = _drafting(context, pending, self._log, now_us, bytes_max, self.scan)
         self._outcome: Decision | Draft | Corrupt | Unavailable | None = None
 
     def _log_end(self) -> tuple[int, int | None]:
@@ -53,11 +53,11 @@ class Preparation:
         index = self._replica.next_index(self._context.partition) - 1
         return index, self._replica.entry_term(self._context.partition, index)
 
-    def holds_for(self, context: RequestContext) -> bool:
+    def holds_for(self, context: AppendContext) -> bool:
         """Whether it concerns this append, and all that it has read is still current. This node must lead
         the append's partition."""
         return (
-            context is self._context and not self._backlog.is_open and self._log_end() == self._last_entry
+            context is self._context and not self._pending.is_open and self._log_end() == self._last_entry
         )
 
     @property
@@ -149,21 +149,20 @@ def _in_attempts(pacer: Pacer, attempt: Callable[[], Decision]) -> Pausing[Decis
 
 
 def _drafting(
-    context: RequestContext,
-    backlog: PendingAppends,
+    context: AppendContext,
+    pending: PendingAppends,
     log: _Prefetched,
     now_us: int,
     bytes_max: int,
     scan: TimerScan,
 ) -> Pausing[Decision | Draft]:
     request = context.request
-    assert isinstance(request, AppendRequest)
     assert context.checked is not None
-    if backlog.view.has_deletions:
+    if pending.view.has_deletions:
         yield from log.fetch(request, context.checked)
-    attempt = partial(decide, request, context.checked, log, True, context.checked_to)
-    decision = yield from _in_attempts(backlog.view.pacer, attempt)
+    attempt = partial(decide, request, context.checked, log, may_skip=True, checked_to=context.checked_to)
+    decision = yield from _in_attempts(pending.view.pacer, attempt)
     if not may_change_timers(request):
         return decision
     yield
-    return (yield from drafting(request, decision, backlog.view, now_us, bytes_max, scan))
+    return (yield from drafting(request, decision, pending.view, now_us, bytes_max, scan))

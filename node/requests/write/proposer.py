@@ -7,8 +7,7 @@ exist. Until then the batch is in no log, so the appends of a dropped batch were
 
 from __future__ import annotations
 
-from allsource.cluster.protocol.requests import AppendRequest
-from allsource.node.requests.context import ReplicaState, RequestContext
+from allsource.node.requests.context import AppendContext, ReplicaState
 from allsource.node.requests.upgrade_gate import UpgradeGate
 from allsource.node.requests.write.pending import PendingAppends, Proposed, Responder
 from allsource.node.requests.write.run_clock import RunClock
@@ -52,27 +51,27 @@ class Proposer:
 
     def add(
         self,
-        backlog: PendingAppends,
+        pending: PendingAppends,
         new: NewAppend,
         skipped: list[NewAppend] | None,
-        context: RequestContext,
-        request: AppendRequest,
+        context: AppendContext,
     ) -> None:
         """Add an accepted append to a batch whose timestamp suits it, after the versions that it has
         `skipped`. If that is impossible now, reject or retry it."""
+        request = context.request
         if request.timestamp_us is not None:
-            self._propose_with_time(backlog, new, skipped, context, request.timestamp_us)
+            self._propose_with_time(pending, new, skipped, context, request.timestamp_us)
         elif request.after_us < self._clock.timestamp_us:  # the common case: the wall clock is later
-            self._join(backlog, new, skipped, context)
+            self._join(pending, new, skipped, context)
         else:
-            self._join_after(backlog, new, skipped, context, request.after_us)
+            self._join_after(pending, new, skipped, context, request.after_us)
 
     def _join(
         self,
-        backlog: PendingAppends,
+        pending: PendingAppends,
         new: NewAppend,
         skipped: list[NewAppend] | None,
-        context: RequestContext,
+        context: AppendContext,
     ) -> None:
         """Add an accepted append to its partition's batch, if the partition can take appends now."""
         replica, partition = self._replica, context.partition
@@ -85,27 +84,27 @@ class Proposer:
             return
         size = size_in_record(new)
         refusal = None if self.pressure is None else _refusal_of(context, self.pressure)
-        if backlog.is_open and not backlog.has_room(size) and not self._propose(backlog):
+        if pending.is_open and not pending.has_room(size) and not self._propose(pending):
             self._responder.retry(context)
         elif refusal is None and replica.can_propose(partition) and replica.quorum_is_up(partition):
-            if not backlog.is_open:
-                backlog.index = replica.next_index(partition)
-                self._open.append(backlog)
+            if not pending.is_open:
+                pending.index = replica.next_index(partition)
+                self._open.append(pending)
             if new.append.marks:
                 if skipped:
-                    self._join_skipped(backlog, skipped, context)
-                backlog.has_timers = backlog.has_timers or bool(new.append.timers)
-            backlog.join(new, context, size)
+                    self._join_skipped(pending, skipped, context)
+                pending.has_timers = pending.has_timers or bool(new.append.timers)
+            pending.join(new, context, size)
             self._responder.pending_count += 1
         else:
             self._reject_or_retry(context, refusal)
 
     def _join_after(
         self,
-        backlog: PendingAppends,
+        pending: PendingAppends,
         new: NewAppend,
         skipped: list[NewAppend] | None,
-        context: RequestContext,
+        context: AppendContext,
         after_us: int,
     ) -> None:
         """Add an append whose writer has seen a timestamp that the wall clock has not passed.
@@ -118,25 +117,24 @@ class Proposer:
             self._responder.refuse(context, too_far_ahead(partition, after_us, wall_us, wait_max_us))
             return
         # The delays of the batch's timers count from its timestamp, which must then stay as it is.
-        if backlog.has_timers and after_us > backlog.after_us and not self._propose(backlog):
+        if pending.has_timers and after_us > pending.after_us and not self._propose(pending):
             self._responder.retry(context)
             return
-        self._join(backlog, new, skipped, context)
-        if backlog.is_open:
-            backlog.after_us = max(backlog.after_us, after_us)
+        self._join(pending, new, skipped, context)
+        if pending.is_open:
+            pending.after_us = max(pending.after_us, after_us)
 
     def _propose_with_time(
         self,
-        backlog: PendingAppends,
+        pending: PendingAppends,
         new: NewAppend,
         skipped: list[NewAppend] | None,
-        context: RequestContext,
+        context: AppendContext,
         timestamp_us: int,
     ) -> None:
         """Propose an append that brings its own timestamp. It needs an entry for itself."""
         request, partition = context.request, context.partition
-        assert isinstance(request, AppendRequest)
-        if backlog.is_open and not self._propose(backlog):
+        if pending.is_open and not self._propose(pending):
             self._responder.retry(context)
             return
         newest_us = self._replica.last_timestamp_us(partition)
@@ -148,24 +146,29 @@ class Proposer:
             except InvalidRequest as error:
                 self._responder.refuse(context, error)
                 return
-        self._join(backlog, new, skipped, context)
-        if backlog.is_open:
-            self._propose(backlog, timestamp_us)
+        self._join(pending, new, skipped, context)
+        if pending.is_open:
+            self._propose(pending, timestamp_us)
 
     def _join_skipped(
-        self, backlog: PendingAppends, skipped: list[NewAppend], context: RequestContext
+        self, pending: PendingAppends, skipped: list[NewAppend], context: AppendContext
     ) -> None:
         """Add the appends that precede a deletion which skips versions. Nobody waits for their results."""
         # They share a context, because creating one measures the whole request.
-        unawaited = RequestContext(
-            context.request, context.partition, context.started_us, 0, False, _discard
+        unawaited = AppendContext(
+            context.request,
+            context.partition,
+            context.started_us,
+            deadline_us=0,
+            forwarded=False,
+            reply=_discard,
         )
         unawaited.reply = None
         for hollow in skipped:
-            backlog.join(hollow, unawaited, size_in_record(hollow))
+            pending.join(hollow, unawaited, size_in_record(hollow))
             self._responder.pending_count += 1
 
-    def _reject_or_retry(self, context: RequestContext, refusal: Refusal | None) -> None:
+    def _reject_or_retry(self, context: AppendContext, refusal: Refusal | None) -> None:
         """Reject or retry an append that cannot be proposed, before it gets a version (rules 21 and 24)."""
         replica, partition = self._replica, context.partition
         error: AllsourceError
@@ -190,33 +193,33 @@ class Proposer:
 
     def propose_all(self) -> None:
         """Propose every open batch, at the end of a run."""
-        for backlog in self._open:
-            if backlog.is_open:
-                self._propose(backlog)
+        for pending in self._open:
+            if pending.is_open:
+                self._propose(pending)
         self._open.clear()
 
-    def ensure_proposed(self, backlog: PendingAppends, index: int) -> bool:
+    def ensure_proposed(self, pending: PendingAppends, index: int) -> bool:
         """Make sure that the entry at `index` is proposed, because a response depends on it. Returns False
         if it is the open batch and can no longer be proposed."""
-        return not backlog.is_open or index < backlog.index or self._propose(backlog)
+        return not pending.is_open or index < pending.index or self._propose(pending)
 
-    def _propose(self, backlog: PendingAppends, timestamp_us: int = 0) -> bool:
+    def _propose(self, pending: PendingAppends, timestamp_us: int = 0) -> bool:
         """Propose the open batch. Returns False if the partition was given up or handed over in the
         meantime. Then nothing was written, and all its appends are retried."""
-        replica, partition = self._replica, backlog.view.partition
+        replica, partition = self._replica, pending.view.partition
         if not replica.can_propose(partition):
-            contexts = backlog.drop(replica.entry_term)
+            contexts = pending.drop(replica.entry_term)
             self._responder.pending_count -= len(contexts)
             for context in contexts:
                 self._responder.retry(context)
             return False
-        timestamp_us = max(timestamp_us or self._clock.timestamp_us, backlog.after_us + 1)
-        appends, contexts = backlog.close()
+        timestamp_us = max(timestamp_us or self._clock.timestamp_us, pending.after_us + 1)
+        appends, contexts = pending.close()
         entry = replica.propose(partition, appends, timestamp_us)
         for context in contexts:
-            context.out = True
-        backlog.pending.append(Proposed(entry, contexts))
-        self.unwritten[partition] = backlog.view
+            context.is_sent = True
+        pending.proposed.append(Proposed(entry, contexts))
+        self.unwritten[partition] = pending.view
         return True
 
     def written(self) -> None:
@@ -230,8 +233,6 @@ def _discard(outcome: object) -> None:
     """The reply of a request that nobody waits for."""
 
 
-def _refusal_of(context: RequestContext, pressure: Refusal) -> Refusal | None:
+def _refusal_of(context: AppendContext, pressure: Refusal) -> Refusal | None:
     """The storage's refusal, unless the append may use the reserved disk space (rule 24)."""
-    request = context.request
-    assert isinstance(request, AppendRequest)
-    return pressure if pressure.applies_to(request) else None
+    return pressure if pressure.applies_to(context.request) else None

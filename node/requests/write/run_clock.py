@@ -46,13 +46,13 @@ class RunClock:
         return self.timestamp_us - self._deduplication_window_us
 
     def start_of_delays(
-        self, replica: ReplicaState, backlog: PendingAppends, request: AppendRequest
+        self, replica: ReplicaState, pending: PendingAppends, request: AppendRequest
     ) -> int:
         """The timestamp that an append will get, or the cluster's time if this node's clock is behind."""
         if request.timestamp_us is not None:
             return request.timestamp_us
         return max(
             self.timestamp_us + self._lag_us(),
-            replica.last_timestamp_us(backlog.view.partition),
-            max(backlog.after_us, request.after_us) + 1,
+            replica.last_timestamp_us(pending.view.partition),
+            max(pending.after_us, request.after_us) + 1,
         )

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Generator
 
-from allsource.cluster.protocol.requests import AppendRequest
-from allsource.node.requests.context import ReplicaState, RequestContext
+from allsource.node.requests.context import AppendContext, ReplicaState
 from allsource.node.requests.faults import OnFault
 from allsource.node.requests.write.oversized import (
     HIGHEST_LIMITS,
@@ -50,39 +49,34 @@ class Validator:
         self._responder = responder
         self._on_fault = on_fault
 
-    def check(
-        self, view: LogView, context: RequestContext, request: AppendRequest
-    ) -> list[CheckedEvents] | None:
+    def check(self, view: LogView, context: AppendContext) -> list[CheckedEvents] | None:
         """Validate an append at once. Returns None if it has been rejected, or will be tried again."""
         try:
             is_system = self._allows_reserved or context.partition == self._control
-            return check_append(request, self._limits, is_system=is_system)
+            return check_append(context.request, self._limits, is_system=is_system)
         except TooLarge as excess:
             return self._check_oversized(view, context, excess)
         except Exception as error:
             self.reject(context, error)
             return None
 
-    def check_in_steps(self, context: RequestContext) -> Generator[None, None, list[CheckedEvents]]:
+    def check_in_steps(self, context: AppendContext) -> Generator[None, None, list[CheckedEvents]]:
         """The validation of a large append. If it raises `TooLarge`, only `check` can tell whether the
         limits apply. Pass any other exception to `reject`."""
-        request = context.request
-        assert isinstance(request, AppendRequest)
         is_system = self._allows_reserved or context.partition == self._control
-        return check_append_in_steps(request, self._limits, is_system=is_system)
+        return check_append_in_steps(context.request, self._limits, is_system=is_system)
 
-    def reject(self, context: RequestContext, error: Exception) -> None:
+    def reject(self, context: AppendContext, error: Exception) -> None:
         """Reject an append that is invalid, or whose validation hit a bug. Nothing was decided yet."""
         self._responder.refuse(
             context, error if isinstance(error, InvalidRequest) else self._on_fault(error)
         )
 
     def _check_oversized(
-        self, view: LogView, context: RequestContext, excess: TooLarge
+        self, view: LogView, context: AppendContext, excess: TooLarge
     ) -> list[CheckedEvents] | None:
         """Like `check`, for an append that exceeds the limits, which may not apply (`oversized`)."""
         request, partition = context.request, context.partition
-        assert isinstance(request, AppendRequest)
         try:
             if is_own(request):
                 limits = own_limits(self._limits)
@@ -100,11 +94,10 @@ class Validator:
             self.reject(context, error)
         return None
 
-    def _admits_retry(self, view: LogView, context: RequestContext, excess: TooLarge) -> bool:
+    def _admits_retry(self, view: LogView, context: AppendContext, excess: TooLarge) -> bool:
         """Whether an oversized append's first id is committed, so that it cannot be stored again. If not,
         the append has been rejected, or will be tried again."""
         request, partition = context.request, context.partition
-        assert isinstance(request, AppendRequest)
         first_id = first_id_of(request)
         place = view.place_of_append(first_id) if first_id else None
         if place is not None and not view.has_expired(place, request.keeps_ids):

@@ -21,7 +21,7 @@ from allsource.cluster.protocol.requests import (
 from allsource.config.schema import Limits
 from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.metrics import LockFreeMetrics
-from allsource.node.requests.context import RequestContext
+from allsource.node.requests.context import ReadContext
 from allsource.node.requests.read.pages import Pages
 from allsource.node.requests.read.reads import Reads
 from allsource.storage.memory import MemoryStorage
@@ -48,7 +48,7 @@ class Core:
         self.complete_at = 0
         self.quarantined: list[int] = []
         self.forks: Lineage = ()
-        self.barriers: list[tuple[RequestContext, int]] = []
+        self.barriers: list[tuple[ReadContext, int]] = []
 
     def read(self, partition: int, context: Any, min_index: int) -> None:
         self.barriers.append((context, min_index))
@@ -75,7 +75,7 @@ class Log:
     def __init__(self, limits: Limits | None = None, scheduler: Scheduler | None = None) -> None:
         self.storage = MemoryStorage(partition_count=1)
         self.core = Core()
-        self.retried: list[RequestContext] = []
+        self.retried: list[ReadContext] = []
         self.metrics = LockFreeMetrics()
         self.entries = RecentEntries(self.storage)
         self.pages = Pages(self.storage, self.entries, limits or Limits())
@@ -157,6 +157,6 @@ class Log:
 
     def ask(self, request: ReadStream | ReadPartition | ReadTag | ReadMark, *, local: bool) -> list[Any]:
         answers: list[Any] = []
-        context = RequestContext(request, 0, 0, 0, False, answers.append, parse_token(request.token, 0))
+        context = ReadContext(request, 0, 0, 0, False, answers.append, parse_token(request.token, 0))
         (self.reads.local if local else self.reads.linearizable)(context)
         return answers

@@ -13,7 +13,7 @@ from allsource.client import Condition, Mark, Match, NewEvent, Timer, UpgradeReq
 from allsource.cluster.protocol.protocol_2 import DiallerAdapter
 from allsource.node.admission.authorization import refusal
 from allsource.node.admission.users import User
-from allsource.node.requests.context import RequestContext
+from allsource.node.requests.context import AppendContext
 from allsource.storage.model.appends.append import (
     AppendRequest,
     StreamCheck,
@@ -88,6 +88,7 @@ def with_field(name: str) -> AppendRequest:
     return PLAIN._replace(**{name: FIELDS[name].value})
 
 
+@pytest.mark.completeness
 def test_every_field_has_a_row() -> None:
     assert tuple(FIELDS) == AppendRequest._fields
     assert [name for name in FIELDS if with_field(name) == PLAIN] == []
@@ -96,7 +97,7 @@ def test_every_field_has_a_row() -> None:
 @pytest.mark.parametrize("name", FIELDS)
 def test_a_request_is_charged_at_least_its_size_on_the_wire(name: str) -> None:
     request = with_field(name)
-    assert RequestContext(request, 0, 0, 0, False, print).size >= len(pack(request))
+    assert AppendContext(request, 0, 0, 0, False, print).size >= len(pack(request))
 
 
 @pytest.mark.parametrize("name", FIELDS)
@@ -133,7 +134,7 @@ def test_only_marks_stay_undated_without_the_role_admin() -> None:
 
 def test_the_names_of_many_parts_are_charged() -> None:
     request = AppendRequest(tuple(append_part(name, NewEvent.json("T"), "any") for name in NAMES))
-    assert RequestContext(request, 0, 0, 0, False, print).size >= held_bytes(request) >= len(pack(request))
+    assert AppendContext(request, 0, 0, 0, False, print).size >= held_bytes(request) >= len(pack(request))
 
 
 def test_fast_paths_serve_only_the_fields_that_they_know() -> None:

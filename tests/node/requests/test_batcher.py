@@ -10,7 +10,7 @@ from allsource.cluster.budgets.time_slices import Scheduler, TimeSlices
 from allsource.cluster.consensus.messages import Role, RoleChange
 from allsource.cluster.protocol.requests import AppendPart, AppendRequest, AppendResult
 from allsource.node.observe import metrics as names
-from allsource.node.requests.context import RequestContext
+from allsource.node.requests.context import AppendContext
 from allsource.node.requests.write import batcher as batcher_module
 from allsource.node.requests.write import pending as lanes_module
 from allsource.node.requests.write.large_appends import CHECKED_APART_BYTES
@@ -140,7 +140,7 @@ def test_a_proposal_before_a_new_term_is_reported_does_not_confirm_older_ones() 
     write_path.truncate(1)
     new, new_answers = write_path.ask(append(("b", events())))
     write_path.turn()
-    write_path.batcher.changed(RoleChange(P, 3, Role.LEADER, "n1"))
+    write_path.batcher.role_changed(RoleChange(P, 3, Role.LEADER, "n1"))
     assert write_path.retried == [old]
     write_path.commit(1)
     assert old_answers == []
@@ -154,7 +154,7 @@ def test_a_failure_to_respond_to_one_caller_does_not_affect_the_others() -> None
     def broken_reply(_: Any) -> None:
         raise ValueError("no such connection")
 
-    context = RequestContext(append(("a", events())), P, 0, 0, False, broken_reply)
+    context = AppendContext(append(("a", events())), P, 0, 0, False, broken_reply)
     write_path.batcher.submit(context)
     _, answers = write_path.ask(append(("b", events())))
     write_path.turn()
@@ -167,7 +167,7 @@ def test_the_report_of_a_won_election_keeps_the_proposals_of_that_term() -> None
     write_path = WritePath()
     _, answers = write_path.ask(append(("a", events())))
     write_path.turn()
-    write_path.batcher.changed(RoleChange(P, 1, Role.LEADER, "n1"))
+    write_path.batcher.role_changed(RoleChange(P, 1, Role.LEADER, "n1"))
     write_path.commit(1)
     assert len(answers) == 1
 
@@ -372,14 +372,14 @@ def test_an_append_that_would_end_as_unknown_is_rejected_before_it_is_proposed()
     _, answers = write_path.ask(append(("b", events())), within_us=1_000_000)
     write_path.batcher._queue.drain()  # it waits while the others fill the replication pipeline
     busy(write_path, waiting=900, a_second=200)
-    context = RequestContext(
+    context = AppendContext(
         append(("b", events())), P, 0, write_path.now + 1_000_000, False, answers.append
     )
     write_path.batcher._queue.try_push(context)
     write_path.turn()
     (error,) = answers
     assert type(error) is QueueFull
-    assert not context.out
+    assert not context.is_sent
 
 
 @pytest.mark.usefixtures("one_each")
@@ -428,7 +428,7 @@ def test_the_responses_of_a_large_commit_are_sent_in_steps(
     while write_path.turn():
         pass
 
-    def told(context: RequestContext) -> Any:
+    def told(context: AppendContext) -> Any:
         reply = context.reply
         assert reply is not None
 
@@ -438,7 +438,7 @@ def test_the_responses_of_a_large_commit_are_sent_in_steps(
 
         return late
 
-    for proposed in write_path.batcher._backlogs[P].pending:
+    for proposed in write_path.batcher._pending[P].proposed:
         for context in proposed.unanswered():
             context.reply = told(context)
     write_path.commit(len(write_path.core.log))

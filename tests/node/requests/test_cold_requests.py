@@ -31,7 +31,7 @@ from allsource.cluster.protocol.requests import (
     ReadTimers,
 )
 from allsource.node.observe.instruments import Instruments
-from allsource.node.requests.context import RequestContext
+from allsource.node.requests.context import ReadContext
 from allsource.node.requests.read.cold import ACTIVE_MAX, CONNECTION_MAX, ColdReads
 from allsource.node.requests.read.pages import Pages
 from allsource.node.requests.read.reads import Reads
@@ -115,9 +115,7 @@ class Node(WritePath):
 
     def read(self, request, source=None):
         answer = asyncio.get_running_loop().create_future()
-        self.reads.local(
-            RequestContext(request, P, self.now, NEVER_US, False, answer.set_result, 0, source)
-        )
+        self.reads.local(ReadContext(request, P, self.now, NEVER_US, False, answer.set_result, 0, source))
         return answer
 
 
@@ -303,7 +301,7 @@ async def test_a_cold_read_waits_until_its_caller_accepts_responses(cold, stuck)
 def test_few_reads_hold_records_and_an_expired_one_frees_its_place():
     served, callbacks = [], []
     cold = ColdReads(lambda context, bound: served.append(context), Scheduler(), callbacks.append)
-    contexts = [RequestContext(ReadStream(OLD), P, 0, 0, False, [].append) for _ in range(ACTIVE_MAX + 2)]
+    contexts = [ReadContext(ReadStream(OLD), P, 0, 0, False, [].append) for _ in range(ACTIVE_MAX + 2)]
     for context in contexts:
         context.progress = SimpleNamespace(when_ready=lambda callback: None)  # its fetch never ends
         cold.add(context, 1)
@@ -380,7 +378,7 @@ def test_a_read_passes_the_backlog_of_another_connection():
     served, callbacks = [], []
     cold = ColdReads(lambda context, bound: served.append(context.source), Scheduler(), callbacks.append)
     for source in ["busy"] * 3 * ACTIVE_MAX + ["other"]:
-        cold.add(RequestContext(ReadStream(OLD), P, 0, 0, False, [].append, 0, source), 1)
+        cold.add(ReadContext(ReadStream(OLD), P, 0, 0, False, [].append, 0, source), 1)
     while callbacks:
         callbacks.pop(0)()
     assert served.index("other") == CONNECTION_MAX

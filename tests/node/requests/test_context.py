@@ -7,7 +7,13 @@ from typing import Any
 import pytest
 
 from allsource.cluster.protocol.requests import AppendedStream, AppendRequest, AppendResult, ReadStream
-from allsource.node.requests.context import REQUEST_OVERHEAD_BYTES, Deadlines, RequestContext
+from allsource.node.requests.context import (
+    REQUEST_OVERHEAD_BYTES,
+    AppendContext,
+    Deadlines,
+    ReadContext,
+    RequestContext,
+)
 from allsource.storage.model.appends.append_fields import ITEM_BYTES
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
@@ -27,9 +33,8 @@ def context(
     request: AppendRequest | ReadStream | None = None, deadline_us: int = 0
 ) -> tuple[RequestContext, list[Any]]:
     answers: list[Any] = []
-    return RequestContext(
-        request or append(("a", events())), 3, 0, deadline_us, False, answers.append
-    ), answers
+    kind = ReadContext if isinstance(request, ReadStream) else AppendContext
+    return kind(request or append(("a", events())), 3, 0, deadline_us, False, answers.append), answers
 
 
 def test_a_request_is_answered_once() -> None:
@@ -42,7 +47,7 @@ def test_a_request_is_answered_once() -> None:
 
 def test_an_append_in_flight_at_its_deadline_is_unknown() -> None:
     one, answers = context()
-    one.out = True
+    one.is_sent = True
     one.expire()
     assert type(answers[0]) is OutcomeUnknown
     assert not answers[0].definite
@@ -57,8 +62,8 @@ def test_an_append_that_was_never_sent_is_definite_at_its_deadline() -> None:
 
 def test_a_lost_attempt_stays_in_doubt() -> None:
     one, answers = context()
-    one.out = True
-    one.lost()
+    one.is_sent = True
+    one.attempt_lost()
     one.expire()
     assert type(answers[0]) is OutcomeUnknown
 
@@ -66,18 +71,18 @@ def test_a_lost_attempt_stays_in_doubt() -> None:
 @pytest.mark.parametrize("sent_twice", [False, True])
 def test_an_append_that_finds_its_own_first_attempt_is_not_a_duplicate(sent_twice: bool) -> None:
     one, answers = context()
-    one.out = True
+    one.is_sent = True
     if sent_twice:
-        one.lost()
+        one.attempt_lost()
     one.finish(AppendResult(3, 7, 1, 1, (AppendedStream("a", 1, 1),), True))
     assert answers[0].duplicate is not sent_twice
 
 
 def test_a_read_is_never_in_doubt() -> None:
     one, answers = context(ReadStream("a"))
-    one.out = True
-    one.lost()
-    one.out = True
+    one.is_sent = True
+    one.attempt_lost()
+    one.is_sent = True
     one.expire()
     assert type(answers[0]) is NoOwner
 
@@ -98,8 +103,8 @@ def test_a_read_is_never_in_doubt() -> None:
 )
 def test_which_rejections_settle_an_earlier_attempt(error: AllsourceError, settles: bool) -> None:
     one, answers = context()
-    one.out = True
-    one.lost()
+    one.is_sent = True
+    one.attempt_lost()
     one.refuse(error)
     assert (answers[0] is error) == settles
     assert answers[0].definite == settles
@@ -108,8 +113,8 @@ def test_which_rejections_settle_an_earlier_attempt(error: AllsourceError, settl
 def test_a_rejected_mark_does_not_settle_an_earlier_marks_only_attempt() -> None:
     """The earlier attempt may have succeeded, and a later change may be why the mark is rejected now."""
     one, answers = context(marks_alone(Mark("m", 3, 0)))
-    one.out = True
-    one.lost()
+    one.is_sent = True
+    one.attempt_lost()
     one.refuse(MarkRefused("m", 7, 0))
     assert type(answers[0]) is OutcomeUnknown
     assert not answers[0].definite
@@ -132,7 +137,7 @@ def test_the_event_types_of_a_read_count_too() -> None:
 
 def test_without_an_earlier_attempt_a_rejection_is_unchanged() -> None:
     one, answers = context()
-    one.out = True
+    one.is_sent = True
     error = NoMajority("two of three are down")
     one.refuse(error)
     assert answers == [error]

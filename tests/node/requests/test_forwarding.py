@@ -11,7 +11,7 @@ from allsource.cluster.protocol.requests import PartitionPage, ReadPartition, Re
 from allsource.node.observe import metrics as names
 from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.metrics import LockFreeMetrics
-from allsource.node.requests.context import RequestContext
+from allsource.node.requests.context import ReadContext
 from allsource.node.requests.routing.forwarding import Forwarding
 from allsource.storage.model.errors import NoOwner, Unavailable
 
@@ -44,16 +44,16 @@ class Node:
 
     def __init__(self) -> None:
         self.cluster = Cluster()
-        self.retried: list[RequestContext] = []
+        self.retried: list[ReadContext] = []
         self.metrics = LockFreeMetrics()
         self.forwarding = Forwarding(
             self.cluster, self.cluster, Instruments(self.metrics), lambda: 0, self.retried.append
         )
 
-    def ask(self, *, waits: bool, within_us: int = 30_000_000) -> tuple[RequestContext, list[Any]]:
+    def ask(self, *, waits: bool, within_us: int = 30_000_000) -> tuple[ReadContext, list[Any]]:
         answers: list[Any] = []
         request = ReadPartition(0, local=True, waits=waits)
-        context = RequestContext(request, 0, 0, within_us, False, answers.append)
+        context = ReadContext(request, 0, 0, within_us, False, answers.append)
         self.forwarding.send(context, Forward("n2"))
         return context, answers
 

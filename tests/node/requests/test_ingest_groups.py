@@ -264,7 +264,7 @@ def test_only_the_unanswered_appends_of_a_partly_answered_entry_are_lost() -> No
     write_path.truncate(1)  # committed entries are never truncated; done here to force the loss of the rest
     write_path.core.term += 1
     write_path.overwritten("other")
-    write_path.batcher.changed(RoleChange(P, write_path.core.term, Role.FOLLOWER, "n2"))
+    write_path.batcher.role_changed(RoleChange(P, write_path.core.term, Role.FOLLOWER, "n2"))
     assert sum(map(len, asked)) == ANSWERED_AT_ONCE
     assert len(write_path.retried) == 10
 
@@ -304,7 +304,7 @@ def test_appends_decided_during_a_handover_are_retried_elsewhere_and_not_in_doub
     write_path.turn()
     assert write_path.core.log == []
     assert sorted(map(id, write_path.retried)) == sorted(id(context) for context, _ in asked)
-    assert not any(context.in_doubt or context.out for context, _ in asked)
+    assert not any(context.in_doubt or context.is_sent for context, _ in asked)
     assert write_path.batcher.in_flight() == write_path.batcher._responder.pending_count == 0
 
 

@@ -13,7 +13,7 @@ from allsource.cluster.protocol.requests import (
     ReadTag,
     read_from,
 )
-from allsource.node.requests.context import RequestContext
+from allsource.node.requests.context import ReadContext
 from allsource.node.requests.read import long_polls as module
 from allsource.storage.model.errors import Corrupt, Overloaded, Unavailable
 from tests.node.requests.read_path import Log
@@ -55,7 +55,7 @@ def ask(log: Log, request: Any, source: Caller | None = None, user: str = "") ->
     answers: list[Any] = []
     now = log.core.now
     log.reads.local(
-        RequestContext(request, 0, now, now + WAIT_US, False, answers.append, 0, source, user=user)
+        ReadContext(request, 0, now, now + WAIT_US, False, answers.append, 0, source, user=user)
     )
     return answers
 
@@ -205,7 +205,7 @@ def test_a_short_wait_ends_in_time_too(log: Log, began: int, wait_us: int) -> No
     """Waiting reads are checked with the deadline sweep, every ten milliseconds."""
     answers: list[Any] = []
     log.core.now = began
-    context = RequestContext(partition(4), 0, began, began + wait_us, False, answers.append)
+    context = ReadContext(partition(4), 0, began, began + wait_us, False, answers.append)
     log.reads.local(context)
     while not answers:
         log.core.now += 10_000
@@ -390,7 +390,7 @@ def test_events_committed_while_the_read_was_queued_are_seen(log: Log) -> None:
     """The read first uses the commit index from when it arrived, and finds nothing."""
     answers: list[Any] = []
     log.append(("a", 1))
-    context = RequestContext(stream("a", 3), 0, 0, WAIT_US, False, answers.append)
+    context = ReadContext(stream("a", 3), 0, 0, WAIT_US, False, answers.append)
     log.core.commit = log.index
     log.reads.serve(context, log.index - 1)
     assert numbers(answers) == [4]

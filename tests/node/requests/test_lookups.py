@@ -21,7 +21,7 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.metrics import LockFreeMetrics
-from allsource.node.requests.context import RequestContext
+from allsource.node.requests.context import ReadContext
 from allsource.node.requests.read.pages import Pages
 from allsource.node.requests.read.reads import Reads
 from allsource.storage.model.answers import StreamAppend
@@ -129,7 +129,7 @@ class Node(WritePath):
         )
         core.commit = self.core.commit
         end_us = self.now + deadline_us
-        contexts = [RequestContext(read, P, self.now, end_us, False, answers.append) for read in every]
+        contexts = [ReadContext(read, P, self.now, end_us, False, answers.append) for read in every]
         for context in contexts:
             reads.local(context)
         for _ in range(100):

@@ -19,7 +19,7 @@ from allsource.cluster.protocol.requests import (
     TagPage,
 )
 from allsource.config.schema import Limits
-from allsource.node.requests.context import RequestContext
+from allsource.node.requests.context import ReadContext
 from allsource.node.requests.read import reads as reads_module
 from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.entry import Entry, Mark
@@ -218,7 +218,7 @@ def test_a_token_beyond_the_confirmed_log_is_rejected_definitely(log: Log) -> No
 
 def test_expired_reads_are_forgotten(log: Log) -> None:
     answers: list[Any] = []
-    context = RequestContext(ReadStream("a", local=True, token="0:99"), 0, 0, 0, False, answers.append, 99)
+    context = ReadContext(ReadStream("a", local=True, token="0:99"), 0, 0, 0, False, answers.append, 99)
     log.reads.local(context)
     context.expire()
     log.reads.forget_finished()
@@ -233,7 +233,7 @@ def test_reads_that_wait_for_their_token_are_bounded(log: Log, monkeypatch: pyte
     monkeypatch.setattr(reads_module, "BEHIND_MAX", 2)
     contexts, answers = [], list[Any]()
     for _ in range(3):
-        contexts.append(RequestContext(ReadStream("a", local=True), 0, 0, 0, False, answers.append, 99))
+        contexts.append(ReadContext(ReadStream("a", local=True), 0, 0, 0, False, answers.append, 99))
         log.reads.local(contexts[-1])
     assert [type(answer) for answer in answers] == [Overloaded]
     contexts[0].expire()
@@ -280,9 +280,9 @@ class SlowLog:
 
         self.log.storage.head = slowly  # type: ignore[method-assign]
 
-    def ask(self, caller: Caller, count: int) -> list[RequestContext]:
+    def ask(self, caller: Caller, count: int) -> list[ReadContext]:
         contexts = [
-            RequestContext(ReadStream("a", local=True), 0, 0, 0, False, caller.answers.append, 0, caller)
+            ReadContext(ReadStream("a", local=True), 0, 0, 0, False, caller.answers.append, 0, caller)
             for _ in range(count)
         ]
         for context in contexts:
@@ -318,7 +318,7 @@ def test_a_backlog_of_reads_yields_to_appends() -> None:
 def test_reads_released_by_one_barrier_are_also_spread_over_iterations() -> None:
     slow, caller = SlowLog(), Caller()
     for _ in range(100):
-        context = RequestContext(ReadStream("a"), 0, 0, 0, False, caller.answers.append, 0, caller)
+        context = ReadContext(ReadStream("a"), 0, 0, 0, False, caller.answers.append, 0, caller)
         slow.log.reads.linearizable(context)
     slow.log.confirm(1)
     assert slow.served == 2

@@ -78,7 +78,7 @@ async def test_one_node_appends_and_reads() -> None:
 async def test_a_node_with_only_long_polls_checks_them_once_a_tick(monkeypatch: pytest.MonkeyPatch) -> None:
     checks, poll = [], long_polls.LongPolls.poll
     async with Cluster(1) as cluster:
-        service = cluster.members["n1"].service
+        service = cluster.members["n1"].requests.service
         monkeypatch.setattr(long_polls.LongPolls, "poll", lambda polls: checks.append(poll(polls)))
         answers: list[Any] = []
         read = ReadPartition(0, 1, local=True, waits=True)
@@ -103,7 +103,7 @@ async def test_an_unroutable_request_is_rejected_and_counted() -> None:
         assert type(await cluster.ask("n1", ReadStream(" a"))) is InvalidRequest
         counted = cluster.metrics["n1"]
         assert counted.counter(names.REJECTIONS, "invalid") == 2
-        cluster.members["n1"].service.stop_accepting()
+        cluster.members["n1"].requests.service.stop_accepting()
         assert type(await cluster.ask("n1", ReadStream("a"))) is ShuttingDown
         assert counted.counter(names.REJECTIONS, "shutting_down") == 1
 
@@ -194,7 +194,7 @@ async def test_a_token_from_the_future_is_rejected_at_once_and_leaves_no_state()
                 assert type(error) is InvalidRequest
                 assert error.details["reason"] == "token_from_the_future"
         leader = cluster.leader(0)
-        assert leader.service.in_flight() == 0
+        assert leader.requests.service.in_flight() == 0
         assert not leader.core._rounds._confirmed
 
 
@@ -760,7 +760,7 @@ async def test_no_more_is_sent_to_a_peer_than_it_answers(monkeypatch: pytest.Mon
         for named in kept:
             assert named["timeout_ms"] < 190, "the owner's word arrives before this node must guess"
             named["reply"](NoOwner("too late"))
-        await until(lambda: not cluster.members[other].service._forwarding._loads[owner].in_flight)
+        await until(lambda: not cluster.members[other].requests.service._forwarding._loads[owner].in_flight)
         assert isinstance(await cluster.ask(other, append((stream, events()))), AppendResult)
 
 
@@ -805,7 +805,7 @@ async def test_a_stopped_member_answers_all_its_pending_requests() -> None:
             if other != victim:
                 cluster.cut(victim, other)
         asked = [asyncio.ensure_future(cluster.ask(victim, append(("a", events())))) for _ in range(3)]
-        await until(lambda: cluster.members[victim].batcher.in_flight() == 3)
+        await until(lambda: cluster.members[victim].requests.batcher.in_flight() == 3)
         member = cluster.members.pop(victim)
         member.stop()
         assert [type(answer) for answer in await asyncio.gather(*asked)] == [OutcomeUnknown] * 3

@@ -11,7 +11,7 @@ from allsource.cluster.protocol.requests import AppendRequest
 from allsource.config.schema import Limits
 from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.metrics import LockFreeMetrics
-from allsource.node.requests.context import RequestContext
+from allsource.node.requests.context import AppendContext
 from allsource.node.requests.queue import LockFreeEventQueue
 from allsource.node.requests.write.batcher import Batcher
 from allsource.node.requests.write.policy import AppendPolicy
@@ -119,7 +119,7 @@ class WritePath:
         self.entries = RecentEntries(self.storage)
         self.core = Core(self.storage)
         self.metrics = LockFreeMetrics()
-        self.retried: list[RequestContext] = []
+        self.retried: list[AppendContext] = []
         self.now = 0
         self.wall_us = 1000
         self.scheduler = Scheduler() if scheduler is None else scheduler
@@ -138,9 +138,9 @@ class WritePath:
 
     def ask(
         self, request: AppendRequest, within_us: int = 5_000_000, user: str = ""
-    ) -> tuple[RequestContext, list[Any]]:
+    ) -> tuple[AppendContext, list[Any]]:
         answers: list[Any] = []
-        context = RequestContext(
+        context = AppendContext(
             request, P, self.now, self.now + within_us, False, answers.append, user=user
         )
         self.batcher.submit(context)
@@ -177,7 +177,7 @@ class WritePath:
     def depose(self) -> None:
         self.core.leads = False
         self.core.term += 1
-        self.batcher.changed(RoleChange(P, self.core.term, Role.FOLLOWER, "n2"))
+        self.batcher.role_changed(RoleChange(P, self.core.term, Role.FOLLOWER, "n2"))
 
     def truncate(self, index: int) -> None:
         """Truncate the log, as when the next leader overwrites uncommitted entries."""
@@ -192,4 +192,4 @@ class WritePath:
     def lead_again(self) -> None:
         self.core.leads = True
         self.core.term += 1
-        self.batcher.changed(RoleChange(P, self.core.term, Role.LEADER, "n1"))
+        self.batcher.role_changed(RoleChange(P, self.core.term, Role.LEADER, "n1"))
