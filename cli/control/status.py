@@ -9,6 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from allsource.cli.numbers import ranges
+from allsource.cli.output import to_type
 from allsource.cluster.membership.liveness import DOWN
 from allsource.cluster.membership.status import ClusterView, ClusterWarning, NodeView, PartitionView
 
@@ -81,13 +82,23 @@ def merge_statuses(statuses: Sequence[ClusterStatus]) -> ClusterStatus | None:
         return replace(view, replicas=owner.partitions[view.partition].replicas) if owner else view
 
     moves = {move.partition: move for status in statuses for move in status.moves}
+    # A node that has started during the moves has not seen the first copies finish.
+    alike = [view for view in statuses if _has_same_members(view, newest)]
+    rebalances = [view.rebalance for view in (newest, *alike) if view.rebalance is not None]
     return replace(
         newest,
+        rebalance=max(rebalances, key=lambda each: each.bytes_total, default=None),
         partitions=tuple(map(leader_view, newest.partitions)),
         nodes=with_stop_reasons(newest.nodes, statuses),
         moves=tuple(moves[partition] for partition in sorted(moves)),
         warnings=merge_warnings(statuses),
     )
+
+
+def _has_same_members(one: ClusterStatus, other: ClusterStatus) -> bool:
+    """Whether two nodes use the same map, and agree on who is down."""
+    down, others = ({node.id for node in view.nodes if node.state == DOWN} for view in (one, other))
+    return one.map_version == other.map_version and down == others
 
 
 def with_stop_reasons(nodes: Iterable[NodeView], statuses: Iterable[ClusterStatus]) -> tuple[NodeView, ...]:
@@ -103,6 +114,14 @@ def stop_lines(status: ClusterStatus) -> list[str]:
         for node in status.nodes
         if node.stop_waits_for
     ]
+
+
+def lost_lines(node: NodeView) -> list[str]:
+    """What to do about a node, if it is lost and down."""
+    if not node.lost or node.state != DOWN:
+        return []
+    remove = to_type("cluster", "remove", node.id, "--dead")
+    return [f"{node.id} is lost. If it will not return, run `{remove}`"]
 
 
 def merge_warnings(statuses: Iterable[ClusterStatus]) -> tuple[ClusterWarning, ...]:
@@ -165,6 +184,11 @@ def _state(node: NodeView) -> str:
         words.append("pauses repeatedly")
     if node.cordoned:
         words.append("cordoned")
+    if node.lost:
+        words.append("lost")
+    if (wait_s := node.reassign_in_s) is not None:
+        when = f"{wait_s} s" if wait_s < 120 else f"{round(wait_s / 60)} min"
+        words.append(f"replicas {'return' if node.lost and node.state == 'up' else 'move'} in {when}")
     if node.damaged:
         words.append(f"damaged: {ranges(node.damaged)}")
     return ", ".join(words)

@@ -4,7 +4,8 @@
 - `founding` is the subcommand that founds a cluster with a machine missing.
 - `api` calls the nodes over HTTP, with an access token or signed with the cluster secret.
 - `progress` computes from their responses how far a change is.
-- `report` formats plans and progress.
+- `planned` adds bytes and times to a plan, and formats it.
+- `report` formats the status and the progress.
 
 The cluster moves the replicas itself, so a change continues when the command exits.
 """

@@ -86,6 +86,15 @@ class ClusterApi:
         self._addresses |= {node: address for node, address in known.items() if node not in answered}
         return newest
 
+    async def map_before_change(self) -> ClusterMap:
+        """The map before the unfinished joins and departures. Call `map` first."""
+        if bodies := await self._ask_all("/v1/cluster/map/before-change"):
+            return max(map(ClusterMap.decode, bodies), key=lambda cluster_map: cluster_map.version)
+        raise click.ClickException(
+            f"{self.why_no_result()}. Nothing was changed. Cancelling needs a member of version 0.11 or"
+            " later; without one, apply the earlier config file"
+        )
+
     async def statuses(self) -> list[ClusterStatus]:
         """The status from each node that responds. Raises `ClickException` if two clusters respond."""
         statuses: list[ClusterStatus] = []

@@ -1,12 +1,11 @@
-"""`allsource cluster apply`, `remove`, `replace`, `cordon`, `uncordon` and `status`."""
+"""`allsource cluster apply`, `remove`, `replace`, `cancel`, `rate`, `cordon`, `uncordon` and `status`."""
 
 from __future__ import annotations
 
 import asyncio
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Mapping, Sequence
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -19,21 +18,19 @@ from allsource.cli.control.status import ClusterStatus, merge_statuses, stop_lin
 from allsource.cli.loop import run_loop
 from allsource.cli.members.api import ClusterApi, NoResponse, OutdatedPlan
 from allsource.cli.members.founding import found
+from allsource.cli.members.planned import ADDRESS_COLUMNS, PLAN_COLUMNS, Planned
 from allsource.cli.members.progress import (
     ChangeProgress,
-    TimeEstimate,
     is_empty,
     listening,
     living,
     progress,
+    rates,
     voters,
 )
 from allsource.cli.members.report import (
-    ADDRESS_COLUMNS,
     MEMBER_COLUMNS,
     MOVE_COLUMNS,
-    PLAN_COLUMNS,
-    Planned,
     check_health,
     elsewhere,
     head,
@@ -41,6 +38,7 @@ from allsource.cli.members.report import (
     missing_replicas,
     move_rows,
     progress_line,
+    rate_limit,
     status_json,
     waiting_moves,
 )
@@ -58,7 +56,7 @@ from allsource.cluster.membership.addresses import check_reachable
 from allsource.cluster.membership.cluster_map import ClusterMap, Member, MemberState
 from allsource.cluster.membership.plan import has_same_placement, is_within
 from allsource.config.load import load_settings
-from allsource.config.schema import Settings
+from allsource.config.schema import CATCH_UP_RATE, Settings
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.printable import pluralize
 
@@ -168,6 +166,52 @@ def replace(node: str, config: Path, **how: bool) -> int:
 
 
 @cluster.command()
+@config_option
+@_change_options
+def cancel(config: Path, **how: bool) -> int:
+    """Return to the members before the unfinished change.
+
+    Nodes that are being added leave again, and nodes that are being removed stay. Only the replicas that
+    have already moved are copied back. Replacements, removals with --dead and the repairs of lost nodes
+    continue.
+    """
+    return _run(_Change(config, "cancel", {}, None, **how))
+
+
+@cluster.command()
+@click.argument("size", required=False)
+@config_option
+def rate(size: str | None, config: Path) -> int:
+    """Show or set how fast nodes copy replicas.
+
+    SIZE is the most that each node sends per second, such as 128MiB. It applies at once, and replaces the
+    setting storage.catch_up_bytes_per_s, also across restarts. `default` returns to that setting.
+    """
+    try:
+        bytes_per_s = None if size is None or size == "default" else CATCH_UP_RATE.parse(size)
+    except ValueError:
+        raise click.UsageError(
+            f"SIZE: found {size!r}; allowed: default, or {CATCH_UP_RATE.allowed}"
+        ) from None
+    settings = load_settings(config, as_client=True)
+    run_loop(_rate(settings, None if size is None else {"bytes_per_s": bytes_per_s}))
+    return 0
+
+
+async def _rate(settings: Settings, request: Mapping[str, Any] | None) -> None:
+    name_store(settings)
+    async with ClusterApi(settings) as api:
+        newest = await (_commit_unplanned(api, "rate", request, "0.11") if request else api.map())
+        limits = rates(await api.statuses())
+    if not limits:
+        raise click.ClickException(
+            "no node reports its rate: that needs version 0.11, and the role ops or admin"
+        )
+    source = "`allsource cluster rate`" if newest.catch_up_bytes_per_s else "storage.catch_up_bytes_per_s"
+    say(f"replicas are copied at {rate_limit(limits.values())}, as set by {source}")
+
+
+@cluster.command()
 @click.argument("node")
 @config_option
 @_no_wait_option
@@ -194,14 +238,8 @@ def uncordon(node: str, config: Path, no_wait: bool) -> int:
 async def _cordon(settings: Settings, verb: str, node: str, *, waits: bool) -> None:
     name_store(settings)
     async with ClusterApi(settings) as api:
-        try:
-            version = await _commit_cordon(api, verb, node)
-        except AdminError as error:
-            if error.status != HTTPStatus.NOT_FOUND:
-                raise
-            raise click.ClickException(
-                f"`{verb}` needs version 0.8 on every member; finish the upgrade. Nothing was changed"
-            ) from None
+        changes.cordon(await api.map(), node, cordoned=True)  # an unknown node is a usage error
+        version = (await _commit_unplanned(api, verb, {"node": node}, "0.8")).version
         say(f"{node} is {verb}ed")
         if waits:
             status = (await watch(api, version, until_done=True)).newest
@@ -210,13 +248,21 @@ async def _cordon(settings: Settings, verb: str, node: str, *, waits: bool) -> N
                 say(line)
 
 
-async def _commit_cordon(api: ClusterApi, verb: str, node: str) -> int:
-    """Returns the version of the map to wait for."""
+async def _commit_unplanned(
+    api: ClusterApi, verb: str, request: Mapping[str, Any], release: str
+) -> ClusterMap:
+    """Make a change that suits any version of the map. `release` is the first that has it."""
     for _ in range(ATTEMPTS_MAX):
-        now = await api.map()
-        changes.cordon(now, node, cordoned=True)  # an unknown node is a usage error
-        with suppress(OutdatedPlan):
-            return (await api.change(verb, {"map_version": now.version, "node": node})).version
+        try:
+            return await api.change(verb, {"map_version": (await api.map()).version, **request})
+        except OutdatedPlan:
+            continue
+        except AdminError as error:
+            if error.status != HTTPStatus.NOT_FOUND:
+                raise
+            raise click.ClickException(
+                f"`{verb}` needs version {release} on every member; finish the upgrade. Nothing was changed"
+            ) from None
     raise OutdatedPlan("the cluster map keeps changing; nothing was changed, try again")
 
 
@@ -261,7 +307,7 @@ class _Change:
         file: Path,
         name: str,
         request: Mapping[str, Any],
-        make: Callable[[ClusterMap, Sequence[ClusterStatus]], ClusterMap],
+        make: Callable[[ClusterMap, Sequence[ClusterStatus]], ClusterMap] | None,
         *,
         as_json: bool,
         no_wait: bool,
@@ -270,7 +316,7 @@ class _Change:
         allow_empty: bool = False,
     ) -> None:
         """`file` is the config file. `make` predicts the map after `request`, from the current map and the
-        nodes' statuses."""
+        nodes' statuses. It is None for `cancel`, which needs an earlier map instead."""
         self.file, self.settings = file, load_settings(file, as_client=True)
         self.name, self.request, self.make = name, request, make
         self.as_json, self.waits, self.asks = as_json, not no_wait, not yes
@@ -302,7 +348,7 @@ def _run(change: _Change) -> int:
         _review(change, plan)
         if not plan.has_changes and change.name == "apply":
             _check_holds_data(change, plan)
-        if change.dry_run:
+        if change.dry_run or (change.name == "cancel" and not plan.has_changes):
             return 0
         version = _commit(change, plan)
     finally:
@@ -329,8 +375,9 @@ async def _plan(change: _Change) -> _Plan:
                 raise
             raise NoResponse(f"{error.message}. Nothing was changed. {_HOW_TO_MOVE}") from None
         change.founding_id = api.founding_id
+        earlier = before if change.make else await api.map_before_change()
     try:
-        after = change.make(before, statuses)
+        after = change.make(before, statuses) if change.make else changes.cancel(before, earlier)
     except InvalidRequest as refusal:
         if "node" in change.request and before.member(change.request["node"]) is None:
             raise
@@ -345,7 +392,14 @@ def _review(change: _Change, plan: _Plan) -> None:
     before, after, statuses, planned = plan
     if not change.as_json:
         say(f"cluster {change.settings.cluster_name!r}, version {before.version} of the map")
-        _show(planned, has_changes=plan.has_changes)
+        if plan.has_changes:
+            _show(planned)
+        elif change.name == "cancel":
+            say("nothing to cancel: no addition or removal of a node is left to undo")
+        else:
+            say("the cluster map already matches; nothing to change")
+        for line in planned.unfinished():
+            say(f"unfinished: {line}")
         newest = merge_statuses(statuses)
         for line in stop_lines(newest) if newest else ():
             say(line)
@@ -420,14 +474,13 @@ async def _make(change: _Change, before: ClusterMap) -> int:
     return made.version
 
 
-def _show(planned: Planned, *, has_changes: bool) -> None:
-    if not has_changes:
-        say("the cluster map already matches; nothing to change")
-        return
+def _show(planned: Planned) -> None:
     echo_table("", PLAN_COLUMNS, planned.rows())
     if planned.plan.addresses:
         echo_table("address changes", ADDRESS_COLUMNS, planned.address_rows())
     say(planned.summary())
+    for line in planned.rate_notes():
+        say(f"note: {line}")
     for warning in planned.warnings():
         say(f"warning: {warning}")
 
@@ -438,6 +491,8 @@ async def _wait(change: _Change, version: int) -> None:
     leaving = {member.id for member in goal if member.state is MemberState.LEAVING}
     if "node" in change.request:  # the transitions of other members are not this command's
         joining, leaving = (nodes & {change.request["node"]} for nodes in (joining, leaving))
+    elif change.name == "cancel":
+        joining -= {*change.plan.after.lost}
 
     def check(now: ChangeProgress) -> None:
         members = {node.id for node in now.newest.nodes}
@@ -449,7 +504,7 @@ async def _wait(change: _Change, version: int) -> None:
 
     async with ClusterApi(change.settings, change.founding_id) as api:
         await api.map()
-        await watch(api, version, until_done=True, check=check)
+        await watch(api, version, until_done=True, check=check, expected=joining)
     if leaving:
         note(f"the data directories of removed nodes may still hold events: {', '.join(sorted(leaving))}")
 
@@ -463,18 +518,17 @@ async def watch(
     *,
     until_done: bool,
     check: Callable[[ChangeProgress], None] = lambda _: None,
+    expected: Collection[str] = (),
 ) -> ChangeProgress:
     """Show the progress toward this version of the map or a newer one, until done or indefinitely. `check`
-    may raise before a result is shown as done."""
-    estimate = TimeEstimate()
+    may raise before a result is shown as done. See `ChangeProgress.expected`."""
     with _Screen() as screen:
         while True:
-            now = progress(await api.statuses(), version)
+            now = progress(await api.statuses(), version, expected)
             if now is not None:
                 if now.is_done:
                     check(now)
-                estimate.add(time.monotonic(), now.newest.lacking)
-                screen.show(now, estimate.left_s())
+                screen.show(now)
                 if until_done and now.is_done:
                     return now
             try:
@@ -488,22 +542,22 @@ def show(now: ChangeProgress) -> None:
     """Print the current member status."""
     say(head(now))
     echo_table("", MEMBER_COLUMNS, member_rows(now))
-    if now.newest.moves:
-        echo_table("moves", MOVE_COLUMNS, move_rows(now))
+    if rows := move_rows(now):
+        echo_table("moves", MOVE_COLUMNS, rows)
     notes = *warning_lines(now.newest), *waiting_moves(now), *missing_replicas(now)
     for line in (*notes, *stop_lines(now.newest)):
         say(line)
     if not now.is_done:
-        say(progress_line(now, None))
+        say(progress_line(now))
 
 
-def _lines(now: ChangeProgress, left_s: float | None) -> list[str]:
+def _lines(now: ChangeProgress) -> list[str]:
     rows = move_rows(now)
     moves = plain_table(MOVE_COLUMNS, rows[:_MOVES_SHOWN]) if rows else []
     more = [f"... and {len(rows) - _MOVES_SHOWN} more"] if len(rows) > _MOVES_SHOWN else []
     members = plain_table(MEMBER_COLUMNS, member_rows(now))
     notes = [*warning_lines(now.newest), *waiting_moves(now)[:_MOVES_SHOWN], *missing_replicas(now)]
-    return [head(now), *members, *moves, *more, *notes, *stop_lines(now.newest), progress_line(now, left_s)]
+    return [head(now), *members, *moves, *more, *notes, *stop_lines(now.newest), progress_line(now)]
 
 
 class _Screen:
@@ -526,9 +580,9 @@ class _Screen:
         if self._live is not None:
             self._live.stop()
 
-    def show(self, now: ChangeProgress, left_s: float | None) -> None:
+    def show(self, now: ChangeProgress) -> None:
         """Update the display, or print a line if the progress has changed."""
-        self._show(_lines(now, left_s), progress_line(now, left_s), is_last=now.is_done)
+        self._show(_lines(now), progress_line(now), is_last=now.is_done)
 
     def show_no_response(self, sentence: str) -> None:
         """Replace the display with a notice that no node responds, since it may be outdated."""

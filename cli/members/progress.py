@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from allsource.cli.control.status import ClusterStatus, merge_statuses
 from allsource.client.cluster_map import read_address
 from allsource.cluster.membership.addresses import Endpoint
 from allsource.cluster.membership.liveness import DOWN
+from allsource.cluster.membership.plan import Holders
 from allsource.cluster.membership.status import NodeView, PartitionView
 
 
@@ -22,18 +23,27 @@ class ChangeProgress:
     """Nodes that responded with an older map."""
     silent: tuple[str, ...]
     """Members that did not respond."""
+    expected: Collection[str] = ()
+    """Members that the watched change adds or replaces."""
 
     @property
     def awaited(self) -> list[str]:
         """Joining members that do not respond yet."""
         return [
-            node.id for node in self.newest.nodes if node.membership == "joining" and node.id in self.silent
+            node.id
+            for node in self.in_transition
+            if node.membership != "leaving" and node.id in self.silent
         ]
 
     @property
     def in_transition(self) -> list[NodeView]:
-        """Members that are joining or leaving."""
-        return [node for node in self.newest.nodes if node.membership != "member"]
+        """Members that are joining or leaving. A lost one counts as joining only if it is `expected`."""
+        return [
+            node
+            for node in self.newest.nodes
+            if node.membership == "leaving"
+            or (node.id in self.expected if node.lost else node.membership == "joining")
+        ]
 
     @property
     def nearly_full(self) -> list[str]:
@@ -73,7 +83,9 @@ class ChangeProgress:
         )
 
 
-def progress(statuses: Sequence[ClusterStatus], version: int = 0) -> ChangeProgress | None:
+def progress(
+    statuses: Sequence[ClusterStatus], version: int = 0, expected: Collection[str] = ()
+) -> ChangeProgress | None:
     """Merge the statuses. Returns None while no node knows this version of the map."""
     newest = merge_statuses(statuses)
     if newest is None or newest.map_version < version:
@@ -86,6 +98,7 @@ def progress(statuses: Sequence[ClusterStatus], version: int = 0) -> ChangeProgr
             node for node in members if node in answered and answered[node].map_version < newest.map_version
         ),
         tuple(node for node in members if node not in answered),
+        expected,
     )
 
 
@@ -122,26 +135,25 @@ def is_empty(statuses: Sequence[ClusterStatus]) -> bool:
     return bool(seen) and all(view.partition in seen and not view.last_position for _, view in partitions)
 
 
-class TimeEstimate:
-    """Estimates the remaining time from the rate at which the missing entries decrease."""
+def holders(statuses: Sequence[ClusterStatus]) -> Holders:
+    """The nodes that have a voting replica of each partition of events. A node votes in name only while it
+    fetches a replica that it has lost."""
+    if (newest := merge_statuses(statuses)) is None:
+        return {}
+    rows = {move.partition: move.holders for move in newest.rebalance.moves} if newest.rebalance else {}
+    for move in newest.moves:  # the leader's own report is the newest
+        rows[move.partition] = tuple(node for node in move.voters if node not in move.missing_entries)
+    return {
+        part.partition: sorted(rows.get(part.partition, part.replicas), key=(part.owner or "").__ne__)
+        for part in newest.partitions
+    }
 
-    def __init__(self, window_s: float = 10.0) -> None:
-        self._window_s = window_s
-        self._seen: list[tuple[float, int]] = []
 
-    def add(self, now_s: float, lacking: int) -> None:
-        """Record the current number of missing entries."""
-        if self._seen and lacking > self._seen[-1][1]:  # more replicas have started to catch up
-            self._seen.clear()
-        self._seen.append((now_s, lacking))
-        while len(self._seen) > 2 and self._seen[1][0] <= now_s - self._window_s:
-            self._seen.pop(0)
-
-    def left_s(self) -> float | None:
-        """The estimated seconds left, or None if unknown."""
-        if len(self._seen) < 2:
-            return None
-        (then_s, before), (now_s, lacking) = self._seen[0], self._seen[-1]
-        if before <= lacking:
-            return None
-        return lacking * (now_s - then_s) / (before - lacking)
+def rates(statuses: Sequence[ClusterStatus]) -> dict[str, int]:
+    """The most that each running member copies per second. A cluster of release 0.10 reports none."""
+    return {
+        node.id: node.catch_up_bytes_per_s
+        for status in sorted(statuses, key=lambda status: status.map_version)
+        for node in status.nodes
+        if node.catch_up_bytes_per_s and node.state != DOWN
+    }

@@ -1,150 +1,31 @@
-"""Formats the output of `allsource cluster`: plans, member status and progress. Pure."""
+"""Formats the output of `allsource cluster`: member status and progress. Pure."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any
 
 import click
 from msgspec import to_builtins
 
-from allsource.cli.control.status import ClusterStatus
-from allsource.cli.members.progress import ChangeProgress, listening
+from allsource.cli.control.status import ClusterStatus, lost_lines
+from allsource.cli.members.progress import ChangeProgress, listening, rates
 from allsource.cli.numbers import describe_partitions, duration, size
 from allsource.cli.output import to_type
 from allsource.cluster.membership.addresses import Endpoint
 from allsource.cluster.membership.cluster_map import ClusterMap
 from allsource.cluster.membership.liveness import DOWN
-from allsource.cluster.membership.plan import ChangePlan, difference
-from allsource.cluster.membership.status import MoveView
+from allsource.cluster.membership.status import BLOCKED, MoveProgress, MoveView, Rebalance
 from allsource.config.values import written_address
 from allsource.storage.model.printable import pluralize
 
-PLAN_COLUMNS = ("node", "change", "zone", "copies", "leads")
-ADDRESS_COLUMNS = ("node", "address", "http")
 MEMBER_COLUMNS = ("node", "member", "state", "zone", "address", "http", "copies", "leads")
-MOVE_COLUMNS = ("partition", "now", "wanted", "missing entries")
+MOVE_COLUMNS = ("partition", "now", "wanted", "missing entries", "state", "copied")
+_BAR_WIDTH = 20
 
 
-class Planned(NamedTuple):
-    """The plan for a membership change."""
-
-    plan: ChangePlan
-    after: ClusterMap
-    bytes: int
-    seconds: float
-    bytes_per_s: int
-    """Each node's rate limit for reading data for new replicas."""
-    without_zone: Sequence[str] = ()
-    """The members whose zone the change removes."""
-
-    @classmethod
-    def of(
-        cls, before: ClusterMap, after: ClusterMap, statuses: Sequence[ClusterStatus], bytes_per_s: int
-    ) -> Planned:
-        """Plan the change from `before` to `after`, using the data sizes in the statuses."""
-        plan, sizes = difference(before, after), sizes_in(statuses)
-        seconds = plan.bytes_of_one_sender(sizes) / bytes_per_s
-        zoned = {member.id for member in before.members if member.zone}
-        without_zone = [member.id for member in after.members if member.id in zoned and not member.zone]
-        return cls(plan, after, plan.bytes(sizes), seconds, bytes_per_s, without_zone)
-
-    def rows(self) -> list[list[str]]:
-        """A row for each node, before and after."""
-        zones = {member.id: member.zone for member in self.after.members}
-        return [
-            [
-                node,
-                "joins" if node in self.plan.joins else "leaves" if node in self.plan.leaves else "",
-                zones.get(node) or "-",
-                _step(kept),
-                _step(self.plan.prefers[node]),
-            ]
-            for node, kept in self.plan.keeps.items()
-        ]
-
-    def address_rows(self) -> list[list[str]]:
-        """A row for each member whose address changes."""
-        return [
-            [node, *map(_step, zip(_addresses(before), _addresses(after), strict=True))]
-            for node, before, after in self.plan.addresses
-        ]
-
-    def summary(self) -> str:
-        """Describe how much is copied and how long it will take."""
-        count, fewest = len(self.plan.moves), self._fewest_replicas
-        text = f"{pluralize(count, 'replica')} to create" if count else ""
-        if count and self.bytes:
-            text += (
-                f", about {size(self.bytes)}: roughly {duration(max(1.0, self.seconds))} at up to"
-                f" {size(self.bytes_per_s)}/s from each node"
-            )
-        if fewest < self.after.replication_factor:
-            text += f"{'; ' if text else ''}each partition will have {pluralize(fewest, 'replica')}, not"
-            text += f" {self.after.replication_factor}"
-        return text or "nothing has to be copied"
-
-    @property
-    def _fewest_replicas(self) -> int:
-        return min(map(len, self.after.replicas[:-1]))
-
-    @property
-    def failures_survived(self) -> int:
-        """How many arbitrary nodes can fail after the change while every partition keeps a quorum."""
-        return (self._fewest_replicas - 1) // 2
-
-    def warnings(self) -> list[str]:
-        """What the operator must know about the result."""
-        zones = f"the file removes the zone of {', '.join(self.without_zone)}, so one zone may get a quorum"
-        warnings = [zones] if self.without_zone else []
-        if self.failures_survived:
-            return warnings
-        cause = (
-            "a partition with 1 replica is unavailable while its node is down, and is lost with its disk"
-            if self._fewest_replicas == 1
-            else "a partition with 2 replicas accepts no writes while either of its nodes is down"
-        )
-        return [
-            *warnings,
-            f"the resulting cluster survives no failure: {cause}. Surviving one takes 3 replicas",
-        ]
-
-    def as_json(self) -> dict[str, Any]:
-        """The plan as JSON."""
-        return {
-            "map_version": self.after.version,
-            "joins": list(self.plan.joins),
-            "leaves": list(self.plan.leaves),
-            "moves": [move._asdict() for move in self.plan.moves],
-            "addresses": [
-                {"node": node, "before": before._asdict(), "after": after._asdict()}
-                for node, before, after in self.plan.addresses
-            ],
-            "bytes": self.bytes,
-            "seconds": round(self.seconds, 1),
-            "failures_survived": self.failures_survived,
-        }
-
-
-def sizes_in(statuses: Sequence[ClusterStatus]) -> dict[int, int]:
-    """Estimate the bytes in one replica of each partition: a node's stored bytes, weighted by the
-    partition's share of its events."""
-    sizes: dict[int, int] = {}
-    for status in statuses:
-        events = sum(part.last_position for part in status.partitions)
-        for view in status.partitions:
-            if view.last_position:
-                share = status.stored_bytes * view.last_position // events
-                sizes[view.partition] = max(sizes.get(view.partition, 0), share)
-    return sizes
-
-
-def _step(values: tuple[object, object]) -> str:
-    before, after = values
-    return str(after) if before == after else f"{before} -> {after}"
-
-
-def _addresses(at: Endpoint) -> tuple[str, str]:
+def written_addresses(at: Endpoint) -> tuple[str, str]:
+    """The native address and the HTTP address."""
     return written_address(at.host, at.port), written_address(at.host, at.http_port)
 
 
@@ -152,8 +33,8 @@ def elsewhere(cluster: ClusterMap, statuses: Sequence[ClusterStatus]) -> list[st
     """A line for each running member that does not listen where this map says."""
     endpoints = listening(statuses)
     return [
-        f"{member.id} listens at {' and '.join(_addresses(endpoints[member.id]))}, not at the map's"
-        f" {' and '.join(_addresses(Endpoint.of(member)))}: start it with a config file that has the"
+        f"{member.id} listens at {' and '.join(written_addresses(endpoints[member.id]))}, not at the map's"
+        f" {' and '.join(written_addresses(Endpoint.of(member)))}: start it with a config file that has the"
         " correct address, and apply the same file"
         for member in cluster.members
         if endpoints.get(member.id, Endpoint.of(member)) != Endpoint.of(member)
@@ -233,11 +114,44 @@ def member_rows(now: ChangeProgress) -> list[list[str]]:
 
 
 def move_rows(now: ChangeProgress) -> list[list[str]]:
-    """A row for each partition whose replicas are moving."""
-    return [
-        [str(move.partition), " ".join(move.voters), " ".join(move.wanted), _missing(move)]
-        for move in now.newest.moves
-    ]
+    """A row for each partition whose replicas are moving. A cluster of release 0.10 reports no progress."""
+    led, rebalance = {move.partition: move for move in now.newest.moves}, now.newest.rebalance
+    rows = {
+        p: [" ".join(move.voters), " ".join(move.wanted), _missing(move), "-", "-"]
+        for p, move in led.items()
+    }
+    for move in rebalance.moves if rebalance else ():
+        missing = _missing(led[move.partition]) if move.partition in led else "-"
+        rows[move.partition] = [
+            " ".join(move.holders),
+            " ".join(move.wanted),
+            missing,
+            move.state,
+            _copied(move),
+        ]
+    return [[str(p) if p < len(now.newest.partitions) else "cluster map", *rows[p]] for p in sorted(rows)]
+
+
+def _copied(move: MoveProgress | Rebalance) -> str:
+    percent, total = f"{int(move.progress * 100)}%", move.bytes_total
+    return f"{percent}, {size(total - move.bytes_left)} of {size(total)}" if total else percent
+
+
+def _describe(
+    now: ChangeProgress,
+    partitions: Collection[int],
+    words: Callable[[list[int]], str] = describe_partitions,
+) -> str:
+    """Describe partitions, of which one may be the cluster map's."""
+    of_events = [partition for partition in partitions if partition < len(now.newest.partitions)]
+    of_map = ["the cluster map"] if len(of_events) < len(partitions) else []
+    return " and ".join([words(of_events), *of_map] if of_events else of_map)
+
+
+def rate_limit(limits: Collection[int]) -> str:
+    """Describe the rate limits of some nodes."""
+    ends = dict.fromkeys(f"{size(limit)}/s" for limit in (min(limits), max(limits)))
+    return f"up to {' to '.join(ends)} from each node"
 
 
 def _missing(move: MoveView) -> str:
@@ -249,26 +163,37 @@ def _missing(move: MoveView) -> str:
 
 
 def waiting_moves(now: ChangeProgress) -> list[str]:
-    """A line for each reason why the voters of some partitions cannot change now."""
+    """A line for each reason why some moves are blocked."""
+    if (rebalance := now.newest.rebalance) is not None:
+        reasons = {move.partition: move.blocked_by for move in rebalance.moves}
+    else:  # release 0.10 also gives a reason while it only copies
+        able = {node.id for node in now.newest.nodes if node.state != DOWN and not node.full}
+        reasons = {move.partition: move.waiting for move in now.newest.moves if {*move.wanted} - able}
     waiting: dict[str, list[int]] = {}
-    for move in now.newest.moves:
-        if move.waiting:
-            waiting.setdefault(move.waiting, []).append(move.partition)
-    return [f"{describe_partitions(held)} cannot move yet: {reason}" for reason, held in waiting.items()]
+    for partition, reason in reasons.items():
+        if reason:
+            waiting.setdefault(reason, []).append(partition)
+    return [f"{_describe(now, held)} cannot move yet: {reason}" for reason, held in waiting.items()]
 
 
 def missing_replicas(now: ChangeProgress) -> list[str]:
     """Describe the partitions that lack replicas, with a line for each node that is down."""
     lines = []
+    if now.newest.rebalance is not None and (lacking := now.newest.rebalance.under_replicated):
+        lines.append(f"too few replicas: {describe_partitions(lacking)}")
     for node in now.newest.nodes:
         missed = [part.partition for part in now.newest.partitions if node.id in part.replicas]
         if node.state == DOWN and missed:
             since = f"{node.id} has been down for {duration(node.silent_s)}"
             lines.append(f"{since}: a replica is missing for {describe_partitions(missed)}")
+        lines += lost_lines(node)
+        if node.reassign_in_s is not None:
+            verb = "return to" if node.lost and node.state != DOWN else "move away from"
+            lines.append(f"replicas {verb} {node.id} in {duration(node.reassign_in_s)}")
         awaiting = [move.partition for move in now.newest.moves if node.id in move.missing_entries]
         if node.state == DOWN and awaiting and node.id not in now.awaited:
             lines.append(
-                f"{describe_partitions(awaiting)} cannot add a replica on {node.id}. If its data is lost:"
+                f"{_describe(now, awaiting)} cannot add a replica on {node.id}. If its data is lost:"
                 f" {to_type('cluster', 'replace', node.id)}, or"
                 f" {to_type('cluster', 'remove', node.id, '--dead')}"
             )
@@ -280,7 +205,7 @@ def missing_replicas(now: ChangeProgress) -> list[str]:
     return lines
 
 
-def progress_line(now: ChangeProgress, left_s: float | None) -> str:
+def progress_line(now: ChangeProgress) -> str:
     """A one-line summary of a change's progress."""
     if now.is_done:
         if remaining := problems(now):
@@ -292,11 +217,7 @@ def progress_line(now: ChangeProgress, left_s: float | None) -> str:
     if now.awaited:
         text.append(f"waiting for {', '.join(now.awaited)} to be started")
     if now.newest.moves:
-        count = now.newest.lacking
-        entries = f", {pluralize(count, 'entry', 'entries')} missing" if count else ""
-        text.append(f"{pluralize(len(now.newest.moves), 'partition is', 'partitions are')} moving{entries}")
-    if left_s is not None:
-        text.append(f"about {duration(left_s)} left")
+        text += _moving(now)
     if not now.newest.moves and now.off_preferred_leader:
         partitions = pluralize(len(now.off_preferred_leader), "partition is", "partitions are")
         text.append(f"{partitions} returning to the preferred leader")
@@ -306,6 +227,24 @@ def progress_line(now: ChangeProgress, left_s: float | None) -> str:
     if not text and leaving:
         text.append(f"{', '.join(leaving)} is about to leave")
     return "; ".join(text) or "nearly done"
+
+
+def _moving(now: ChangeProgress) -> list[str]:
+    """The parts of the progress line that describe the moves."""
+    rebalance, partitions = now.newest.rebalance, [move.partition for move in now.newest.moves]
+    which = _describe(now, partitions, lambda numbers: pluralize(len(numbers), "partition"))
+    moving = f"{which} {'is' if len(partitions) == 1 else 'are'} moving"
+    if rebalance is None or not rebalance.moves:
+        count = now.newest.lacking
+        return [f"{moving}, {pluralize(count, 'entry', 'entries')} missing" if count else moving]
+    if blocked := sum(move.state == BLOCKED for move in rebalance.moves):
+        moving += f", {blocked} blocked"
+    copied = f"[{'#' * int(rebalance.progress * _BAR_WIDTH):-<{_BAR_WIDTH}}] {_copied(rebalance)}"
+    if rebalance.bytes_per_s:
+        limits = rates([now.newest]).values()
+        copied += f" at {size(rebalance.bytes_per_s)}/s" + (f" ({rate_limit(limits)})" if limits else "")
+    left = [] if rebalance.seconds_left is None else [f"about {duration(rebalance.seconds_left)} left"]
+    return [moving, copied, *left]
 
 
 def status_json(now: ChangeProgress) -> dict[str, Any]:
@@ -318,6 +257,7 @@ def status_json(now: ChangeProgress) -> dict[str, Any]:
         "map_version": newest.map_version,
         "settled": now.is_done and pauses.issuperset(problems(now)),
         "without_owner": newest.ownerless(),
+        "lost": [node.id for node in newest.nodes if node.lost],
         "without_copy": now.without_copy,
         "warnings": to_builtins(newest.warnings),
         "stop_waits_for": {node.id: node.stop_waits_for for node in newest.nodes},
@@ -325,6 +265,7 @@ def status_json(now: ChangeProgress) -> dict[str, Any]:
             _member_json(row, node.machine)
             for row, node in zip(member_rows(now), newest.nodes, strict=True)
         ],
+        "rebalance": to_builtins(newest.rebalance),
         "moves": [
             {
                 "partition": move.partition,

@@ -3,6 +3,26 @@ rule_files: [alerts.yaml]
 evaluation_interval: 1m
 
 tests:
+  - name: a schedule is late if none of its workers keeps up
+    interval: 1m
+    input_series:
+      - series: 'allsource_schedule_next_due_timestamp_seconds{job="shop", instance="w1", schedule="stuck"}'
+        values: 60+0x10
+      - series: 'allsource_schedule_next_due_timestamp_seconds{job="shop", instance="w1", schedule="shared"}'
+        values: 60+0x10
+      - series: 'allsource_schedule_next_due_timestamp_seconds{job="shop", instance="w2", schedule="shared"}'
+        values: 60+60x10
+      - series: 'allsource_schedule_ahead{job="shop", instance="w2", schedule="shared"}'
+        values: 0+0x10
+      - series: 'allsource_schedule_ahead{job="shop", instance="w1", schedule="early"}'
+        values: 1+0x10
+    promql_expr_test:
+      - expr: count by (alertname, schedule) (ALERTS{alertstate="firing", job="shop"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="AllsourceScheduleLate", schedule="stuck"}', value: 1}
+          - {labels: '{alertname="AllsourceScheduleLate", schedule="early"}', value: 1}
+
   - name: an overloaded node raises alerts, unlike rate limits, conflicts and one failover
     interval: 1m
     input_series:
@@ -96,6 +116,8 @@ tests:
         values: 100+0x480
       - series: 'allsource_moves{job="allsource", instance="n1"}'
         values: 1+0x60 0+0x420
+      - series: 'allsource_partitions_under_replicated{job="allsource", instance="n1"}'
+        values: 8+0x3 0+0x476
       - series: 'allsource_partitions_damaged{job="allsource", instance="n1"}'
         values: 0+0x480
       - series: 'allsource_storage_pressure{job="allsource", instance="n1"}'
@@ -156,6 +178,8 @@ tests:
         values: 1+0x480
       - series: 'allsource_partitions_damaged{job="allsource", instance="n1"}'
         values: 1+0x480
+      - series: 'allsource_partitions_under_replicated{job="allsource", instance="n1"}'
+        values: 1+0x480
       - series: 'allsource_storage_pressure{job="allsource", instance="n1"}'
         values: 1+0x480
       - series: 'allsource_storage_disk_free_bytes{job="allsource", instance="n1"}'
@@ -190,6 +214,7 @@ tests:
           - {labels: '{alertname="AllsourceFollowerLagging"}', value: 1}
           - {labels: '{alertname="AllsourceConsumerGroupLagging"}', value: 1}
           - {labels: '{alertname="AllsourceReplicaMoveStuck"}', value: 1}
+          - {labels: '{alertname="AllsourcePartitionsUnderReplicated"}', value: 1}
           - {labels: '{alertname="AllsourceReplicaCorrupt"}', value: 1}
           - {labels: '{alertname="AllsourceStoragePressure"}', value: 1}
           - {labels: '{alertname="AllsourceDiskFillingUp"}', value: 1}

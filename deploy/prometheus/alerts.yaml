@@ -127,6 +127,16 @@ groups:
         annotations:
           summary: "No worker of {{ $labels.job }} runs and can read its store."
           description: "Read the workers' logs. allsource groups list shows whether a handler has stopped them."
+      - alert: AllsourceScheduleLate
+        # One worker that keeps up is enough.
+        expr: >-
+          time() - max by (job, schedule) (allsource_schedule_next_due_timestamp_seconds) > 300
+          or min by (job, schedule) (allsource_schedule_ahead) == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The schedule {{ $labels.schedule }} of {{ $labels.job }} does not append its events on time."
+          description: "The worker's log says whether the store is unavailable, or its clock was ahead."
       - alert: AllsourceOutboxStuck
         expr: max by (job, outbox) (allsource_outbox_oldest_age_seconds) > 300
         for: 1m
@@ -134,6 +144,13 @@ groups:
         annotations:
           summary: "A row has waited in the outbox of {{ $labels.job }} for over 5 minutes."
           description: "allsource outbox list shows the held rows. If there are none, read the relay's log."
+      - alert: AllsourcePartitionsUnderReplicated
+        expr: max by (job, cluster) (allsource_partitions_under_replicated * on (job, instance) group_left (cluster) allsource_node_info) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Partitions of {{ $labels.cluster }} lack a replica, so another failure may stop them."
+          description: "allsource cluster status shows the missing node, and the progress of the copies."
       - alert: AllsourceReplicaMoveStuck
         expr: sum by (job, cluster) (allsource_moves * on (job, instance) group_left (cluster) allsource_node_info) > 0
         for: 6h

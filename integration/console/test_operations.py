@@ -30,17 +30,26 @@ def retaining(cluster: Nodes) -> Iterator[Nodes]:
     set_policies(cluster)
 
 
-def test_membership_shows_the_moves_that_another_leader_reports(page: Page, cluster: Nodes) -> None:
-    """A real move of a small partition ends too soon to be seen, so one is added to n2's response."""
+def test_membership_and_the_overview_show_the_moves(page: Page, cluster: Nodes) -> None:
+    """A real move of a small partition ends too soon to be seen, so two are added to the response."""
 
     def with_move(route: Route) -> None:
         response = route.fetch()
         status = response.json()
-        status["partitions"][7]["commit_index"] = 4000
-        behind = [{"node": "n3", "missing_entries": 1000}]
-        status["moves"] = [
-            {"partition": 7, "voters": ["n2"], "wanted": ["n2", "n3"], "catching_up": behind}
+        copied = {"progress": 0.75, "bytes_total": 40 << 20, "bytes_left": 10 << 20}
+        move = {"holders": ["n1", "n2"], "wanted": ["n1", "n2", "n3"], **copied}
+        moves = [
+            move | {"partition": 7, "state": "copying", "blocked_by": ""},
+            move | {"partition": len(status["partitions"]), "state": "blocked", "blocked_by": "n3 is down"},
         ]
+        made_up = copied | {
+            "moves": moves,
+            "under_replicated": [7],
+            "bytes_per_s": 2 << 20,
+            "seconds_left": 5,
+        }
+        assert made_up.keys() <= status["rebalance"].keys()
+        status["rebalance"] |= made_up
         route.fulfill(response=response, json=status)
 
     page.goto(cluster.url("/operations"))
@@ -48,9 +57,17 @@ def test_membership_shows_the_moves_that_another_leader_reports(page: Page, clus
     expect(rows).to_contain_text([re.compile(rf"{node}UpMember.*8$") for node in ("n1", "n2", "n3")])
     expect(page.get_by_text("No replica is moving")).to_be_visible()
 
-    page.route(cluster.process.url("n2", "/v1/cluster"), with_move)
-    expect(page.get_by_role("progressbar", name="Copied to n3")).to_have_js_property("value", 0.75)
-    expect(page.get_by_role("region", name="Replica moves")).to_contain_text("1,000 entries behind")
+    page.route("**/v1/cluster", with_move)
+    card = page.get_by_role("region", name="Replica moves")
+    expect(card.get_by_role("row")).to_contain_text(
+        ["n3Copying75%10 MiB", re.compile("Cluster map.*is down")]
+    )
+    expect(card).to_contain_text("lacks a replica: 7")
+    expect(rows.last).to_contain_text("7 → 8")
+    page.get_by_role("link", name="Overview").click()
+    expect(card.get_by_role("link")).to_be_visible()
+    expect(card.get_by_role("progressbar")).to_have_js_property("value", 0.75)
+    expect(card.get_by_role("definition")).to_contain_text(["30 MiB of 40 MiB", "2 MiB/s", "5 s"])
     page.unroute_all(behavior="ignoreErrors")
 
 

@@ -204,6 +204,8 @@ STATES = [
         "warn",
         [("warn", "n1 has a damaged replica of partition 1")],
     ),
+    (made_up(9, {"n9": DOWN | {"lost": True}, 8: {"owner": "n1"}}), [], "warn", [("warn", "n9 is down")]),
+    (made_up(4, {"n4": {"lost": True, "reassign_in_s": 9}}), [], "ok", [("info", "n4 has returned")]),
     (made_up(3, {"n2": FULL}), [], "warn", [("warn", "full on n2")]),
     (made_up(1, {"n1": FULL}), [], "bad", [("bad", "full on n1")]),
     (made_up(3), [{"n2": 600}, {"n2": 0}, {"n2": 600}], "warn", [("warn", "n2 lags by 1,200")]),
@@ -257,6 +259,12 @@ JUDGE = """async ([status, lag, found]) => {
   const warnings = warningsOf(status, partitions, checks);
   return [healthOf(status, partitions, warnings, checks).level, warnings];
 }"""
+
+
+def test_a_node_that_is_down_has_the_time_until_its_replicas_move(modules):
+    status = made_up(9, {"n9": DOWN | {"reassign_in_s": 1210}, 8: {"owner": "n1"}})
+    _, [warning] = modules.evaluate(JUDGE, [status, [], {}])
+    assert "in 20 min" in warning["steps"][0]["text"]
 
 
 def test_each_problem_has_its_warning_and_commands_that_exist(modules):

@@ -176,6 +176,10 @@ HISTORIES = {
         ],
         [LOSS, BACK],
     ),
+    "a later response reaches further back": (
+        [report(node="n1", since=20_000, leaders=["n1", "n3", "n2", "n3"]), report(*KILL, *RETURN)],
+        [LOSS, BACK],
+    ),
     "a node returns between two responses": (
         [
             report(*KILL, now=8800),

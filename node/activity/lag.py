@@ -64,9 +64,9 @@ class ReplicaLag:
             leaders, lambda leader, node, at: self._before(leader, at if is_up(node) else None)
         )
 
-    def overdue(self, leaders: Sequence[str | None]) -> list[dict[str, int]]:
-        """Like `of`, but counts only the overdue entries."""
-        return self._lags(leaders, lambda leader, _, at: self._since(leader, at - self._grace_us))
+    def overdue(self, leaders: Sequence[str | None], *, periods: int = 1) -> list[dict[str, int]]:
+        """Like `of`, but counts only the entries that are overdue after one or two grace `periods`."""
+        return self._lags(leaders, lambda leader, _, at: self._since(leader, at - periods * self._grace_us))
 
     def _lags(
         self, leaders: Sequence[str | None], compared: Callable[[str, str, int], _Heartbeat]

@@ -188,10 +188,16 @@ class ActivityRecorder:
                 self._log.warning(warning.message, advice=warning.advice)
 
     def round_trips_us(self) -> dict[str, int]:
-        """The recent round trip to each peer that is not down; 0 if it is unknown."""
+        """The recent round trip to each peer that is not down; 0 if it is unknown.
+
+        It is unknown while either node catches up, because an echo then waits behind the entries. Distance
+        alone keeps no replica behind for two suspicion timeouts.
+        """
         core = self._replica.core
+        overdue = self._lag.overdue(self._failovers.timeline.leaders, periods=2)
+        behind = {node for lags in overdue for node, entries in lags.items() if entries}
         return {
-            peer: core.round_trip_us(peer)
+            peer: 0 if behind & {self._node_id, peer} else core.round_trip_us(peer)
             for peer in core.newest_beats
             if core.detector.state(peer) != DOWN
         }

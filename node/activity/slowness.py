@@ -1,8 +1,8 @@
 """Decides whether this node's disk, or its link to a peer, is slow.
 
 Each interval gives one sample of each. A process that lacks CPU time also sees late syncs and echoes, so
-the lateness of regular events is deducted: of this node's timer for the disk, and of the peer's heartbeats
-for a link. A long link delays all heartbeats equally, and so leaves them regular.
+the lateness of regular events is deducted: of this node's timer, and for a link also of the peer's
+heartbeats. A long link delays all heartbeats equally, and so leaves them regular.
 """
 
 from __future__ import annotations
@@ -58,10 +58,12 @@ class SlownessWatch:
     def measure(self, sync_us: int, round_trips_us: Mapping[str, int], now: int) -> None:
         """End an interval, with its median sync and the round trip to each peer that is not down. A time
         of 0 is unknown."""
-        self._disk.update(sync_us, SLOW_SYNC_US + self._cpu_wait_us(self._node_id, now), now)
+        own_wait_us = self._cpu_wait_us(self._node_id, now)
+        self._disk.update(sync_us, SLOW_SYNC_US + own_wait_us, now)
         self._links = {peer: self._links.get(peer) or _Samples() for peer in round_trips_us}
         for peer, link in self._links.items():
-            link.update(round_trips_us[peer], self._slow_link_us + self._cpu_wait_us(peer, now), now)
+            wait_us = max(own_wait_us, self._cpu_wait_us(peer, now))
+            link.update(round_trips_us[peer], self._slow_link_us + wait_us, now)
         self._measured_at = now
         self._beats.clear()
 

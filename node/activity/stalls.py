@@ -61,7 +61,7 @@ class StallWatch:
                 kind="replication",
                 message=f"{node} cannot catch up: its replicas lag, and the lag does not shrink",
                 advice=f"Read the logs of {node} and of the leaders, and check its disk, CPU and network."
-                " If appends outpace it, raise storage.catch_up_bytes_per_s.",
+                " If appends outpace it, raise the limit with `allsource cluster rate`.",
                 fails_check=True,
             )
             for node, backlog in sorted(self._backlogs.items())

@@ -23,7 +23,7 @@ from allsource.cluster.membership.cluster_map import ClusterMap, Member
 from allsource.cluster.membership.founding import FounderStatus
 from allsource.cluster.protocol.log_formats import format_in
 from allsource.config.fields import fields_of
-from allsource.config.schema import REPLICAS_MAX, NodeSettings
+from allsource.config.schema import CATCH_UP_RATE, REPLICAS_MAX, NodeSettings
 from allsource.node.activity.recorder import ActivityRecorder
 from allsource.node.activity.report import ClusterActivity
 from allsource.node.bootstrap.partial_founding import PartialFounding
@@ -116,6 +116,16 @@ class CordonMember(_ChangeBody, forbid_unknown_fields=True, kw_only=True):
     node: str
 
 
+class CancelChange(_ChangeBody, forbid_unknown_fields=True, kw_only=True):
+    """The version of the map whose unfinished change is to be cancelled."""
+
+
+class CatchUpRate(_ChangeBody, forbid_unknown_fields=True, kw_only=True):
+    """The most that each node copies to other replicas. With null, each uses its config file."""
+
+    bytes_per_s: Annotated[int, msgspec.Meta(ge=CATCH_UP_RATE.minimum, le=CATCH_UP_RATE.maximum)] | None
+
+
 class FoundWithout(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     """The nodes without which the cluster is to be founded."""
 
@@ -204,6 +214,16 @@ class MembershipRoutes:
         """
         return _answer(request, _joined(self.controller()).map)
 
+    @Operation(
+        "GET /v1/cluster/map/before-change",
+        "readClusterMapBeforeChange",
+        {200: Returns("That version, or the newest if no node is joining or leaving.", ClusterMap)},
+        errors=NEEDS_LEADER,
+    )
+    async def read_map_before_change(self, request: web.Request) -> web.Response:
+        """Read the cluster map as it was before the unfinished change of the members."""
+        return _answer(request, await _joined(self.controller()).before_change())
+
     @_membership_change(
         "POST /v1/cluster/apply",
         "applyMembers",
@@ -237,6 +257,21 @@ class MembershipRoutes:
         The member must be down.
         """
         return await self._change(request, "replace", ReplaceMember, _replace)
+
+    @_membership_change("POST /v1/cluster/cancel", "cancelChange", CancelChange, {"map_version": 0})
+    async def cancel(self, request: web.Request) -> web.Response:
+        """Return to the members before the unfinished change.
+
+        New members leave, and leaving ones stay. Replacements and the repairs of lost nodes continue.
+        """
+        return await self._change(request, "cancel", CancelChange, _cancel)
+
+    @_membership_change(
+        "POST /v1/cluster/rate", "setCatchUpRate", CatchUpRate, {"map_version": 0, "bytes_per_s": 64 << 20}
+    )
+    async def rate(self, request: web.Request) -> web.Response:
+        """Set the rate at which each node copies to other replicas, without a restart."""
+        return await self._change(request, "rate", CatchUpRate, _rate)
 
     @_membership_change(
         "POST /v1/cluster/cordon", "cordonMember", CordonMember, {"map_version": 0, "node": "n2"}
@@ -313,7 +348,7 @@ class MembershipRoutes:
                 await self.check_old_node(asked.id, format_in(request.headers))
             return await act(controller, asked)
 
-        what = f"{name} {_affected_members(asked)}"
+        what = f"{name} {_subject(asked)}"
         return _answer(
             request, await audited(self.audit, request, what, change(), user, repeats=name == "join")
         )
@@ -349,6 +384,16 @@ async def _replace(controller: Controller, asked: ReplaceMember) -> ClusterMap:
     return await controller.change(make, asked.map_version)
 
 
+async def _cancel(controller: Controller, asked: CancelChange) -> ClusterMap:
+    make = partial(changes.cancel, earlier=await controller.before_change())
+    return await controller.change(make, asked.map_version)
+
+
+async def _rate(controller: Controller, asked: CatchUpRate) -> ClusterMap:
+    make = partial(changes.limit_catch_up, bytes_per_s=asked.bytes_per_s or 0)
+    return await controller.change(make, asked.map_version)
+
+
 async def _cordon(controller: Controller, asked: CordonMember, *, cordoned: bool) -> ClusterMap:
     make = partial(changes.cordon, node=asked.node, cordoned=cordoned)
     return await controller.change(make, asked.map_version)
@@ -371,8 +416,12 @@ async def _join(controller: Controller, asked: Newcomer) -> ClusterMap:
     )
 
 
-def _affected_members(asked: msgspec.Struct) -> str:
-    """The members that a change is about."""
+def _subject(asked: msgspec.Struct) -> str:
+    """What a change is about, for the audit log."""
+    if isinstance(asked, CatchUpRate):
+        return CATCH_UP_RATE.show(asked.bytes_per_s) if asked.bytes_per_s else "default"
+    if isinstance(asked, CancelChange):
+        return f"at version {asked.map_version}"
     listed = [member.id for member in asked.members] if isinstance(asked, ApplyMembers) else []
     return ", ".join(listed) or getattr(asked, "node", "") or getattr(asked, "id", "")
 

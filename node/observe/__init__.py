@@ -3,6 +3,7 @@
 * `instruments`: the calls through which the request paths record metrics.
 * `metrics`, `histogram`: lock-free counters and histograms.
 * `prometheus`: exports them.
+* `ports`: groups the monitors of callers, certificates, connection limits and reloads.
 * `insecure_callers`: counts plain and anonymous callers while a cluster moves to TLS and users.
 * `certificate_watch`: announces the expiry of certificates.
 * `connection_limits`: reports the connections that were refused at a limit.

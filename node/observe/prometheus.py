@@ -175,9 +175,18 @@ METRICS: Table = {
     "log_write_failures": Counter("Attempts to write the log that failed because the disk was full."),
     "map_version": Gauge("Version of the cluster map that this node has applied."),
     "members": Gauge("Members in this node's cluster map, by state.", ("state",)),
+    "members_lost": Gauge("Members that were silent for reassign_after, and have not been readmitted."),
+    "repair_decisions": Counter(
+        "Decisions about lost nodes that this node has committed, by action.", ("action",)
+    ),
     "moves": Gauge("On the leader: partitions whose replicas have not yet moved to their target nodes."),
     "moves_missing_entries": Gauge(
         "On the leader: entries that new replicas of its partitions still lack."
+    ),
+    "moves_blocked": Gauge("Moves of the whole cluster that cannot finish now."),
+    "moves_remaining_bytes": Gauge("Estimated bytes that the whole cluster has yet to copy."),
+    "partitions_under_replicated": Gauge(
+        "Partitions of the whole cluster with fewer available replicas than the map names."
     ),
     "partitions_unavailable": Gauge(
         "Partitions of the whole cluster for which this node knows no live leader."

@@ -17,10 +17,15 @@ USERS, CERTIFICATES = FILES = ("users", "certificates")
 class Reloads:
     """The state of one node's users file and certificates."""
 
-    def __init__(self, node_id: str, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(
+        self,
+        node_id: str,
+        has_failed: Mapping[str, Callable[[], bool]],
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
         self._node_id = node_id
         self._clock = clock
-        self.has_failed: dict[str, Callable[[], bool]] = {}
+        self._has_failed = has_failed
         """For each of `FILES` that the node has, returns whether its latest reload has failed."""
         self._sides: list[list[str]] = []
         """The nodes, grouped by their users."""
@@ -64,4 +69,4 @@ class Reloads:
         yield "users_differ", self._differ_since is not None
 
     def _failed(self) -> list[str]:
-        return [file for file, has_failed in self.has_failed.items() if has_failed()]
+        return [file for file, has_failed in self._has_failed.items() if has_failed()]

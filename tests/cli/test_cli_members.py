@@ -22,12 +22,12 @@ from allsource.cli.app import run
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.members import command as members_command
 from allsource.cli.members.api import ClusterApi
-from allsource.cli.members.progress import TimeEstimate, is_empty, living, progress
+from allsource.cli.members.planned import sizes_in
+from allsource.cli.members.progress import is_empty, living, progress
 from allsource.cli.members.report import (
     head,
     missing_replicas,
     progress_line,
-    sizes_in,
     status_json,
     waiting_moves,
 )
@@ -218,7 +218,7 @@ def grown(file: Path, *nodes: int) -> str:
     return str(path)
 
 
-def test_the_plan_uses_the_configured_rate(
+def test_the_plan_assumes_the_files_rate_for_nodes_of_0_10(
     toy: ToyCluster, file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     five = Path(grown(file, 1, 2, 3, 4, 5))
@@ -545,13 +545,13 @@ def test_a_change_is_done_when_all_nodes_apply_it_and_lead_as_planned(three: Clu
     assert late is not None
     assert late.late == ("n2",)
     assert not late.is_done
-    assert progress_line(late, None) == "waiting for n2 to apply the new map"
+    assert progress_line(late) == "waiting for n2 to apply the new map"
 
     off_preferred_leader = describe(three)
     off_preferred_leader["partitions"][7]["owner"] = "n3"
     found = progress([ClusterStatus.read(off_preferred_leader)])
     assert found is not None
-    assert progress_line(found, None) == "1 partition is returning to the preferred leader"
+    assert progress_line(found) == "1 partition is returning to the preferred leader"
     off_preferred_leader["nodes"][1]["state"] = "suspect"  # transient: it will lead
     found = progress([ClusterStatus.read(off_preferred_leader)])
     assert found is not None
@@ -559,10 +559,41 @@ def test_a_change_is_done_when_all_nodes_apply_it_and_lead_as_planned(three: Clu
     found = progress([ClusterStatus.read(describe(three, {"n2"}))])  # which cannot lead what it should
     assert found is not None
     assert found.is_done
-    assert "n2 is down" in progress_line(found, None)
+    assert "n2 is down" in progress_line(found)
     assert missing_replicas(found) == [
         "n2 has been down for 3m10s: a replica is missing for 32 partitions (0-31)"
     ]
+
+
+def test_no_command_waits_for_a_lost_member_to_join(three: ClusterMap) -> None:
+    view = describe(changes.lose(three, "n3"), {"n3"})
+    for lost in (False, True):
+        view["nodes"][2]["lost"] = lost
+        now = progress([ClusterStatus.read(view)])
+        assert (now.is_done, now.awaited) == (lost, [] if lost else ["n3"])
+
+
+def test_status_shows_the_progress_of_the_node_that_has_seen_most(three: ClusterMap) -> None:
+    def status(node: str, total: int) -> ClusterStatus:
+        amounts = {"progress": 1 - 10 / total, "bytes_total": total << 20, "bytes_left": 10 << 20}
+        move = {"partition": 32, "wanted": ["n2"], "voters": ["n1"], "catching_up": []}
+        state = {"leader": "n1", "holders": ["n1"], "state": "copying", "blocked_by": ""}
+        rebalance = {
+            **amounts,
+            "bytes_per_s": 2 << 20,
+            "seconds_left": 5,
+            "moves": [move | state | amounts],
+        }
+        return ClusterStatus.read({**describe(three, node=node), "moves": [move], "rebalance": rebalance})
+
+    line = progress_line(progress([status("n1", 10), status("n2", 40)]))
+    for part in ("cluster map", f"[{'#' * 15}-----]", "30M of 40M", "2.0M/s", "5s left"):
+        assert part in line
+
+
+@pytest.mark.parametrize("size", ["fast", "0", "2GiB"])
+def test_a_rate_out_of_range_is_a_usage_error(size: str) -> None:
+    assert run(["cluster", "rate", size, "--config", str(EXAMPLE)]) == 2
 
 
 def test_status_says_why_moves_wait(three: ClusterMap) -> None:
@@ -575,6 +606,9 @@ def test_status_says_why_moves_wait(three: ClusterMap) -> None:
     assert found is not None
     assert waiting_moves(found) == ["2 partitions (0-1) cannot move yet: n4 must be up and have caught up"]
     assert [move["waiting"] for move in status_json(found)["moves"]] == reasons
+
+    copying = [{**move, "wanted": ["n2"]} for move in moves]  # as release 0.10 reports it
+    assert waiting_moves(progress([ClusterStatus.read({**describe(three), "moves": copying})])) == []
 
 
 def test_an_outage_is_reported_first(three: ClusterMap) -> None:
@@ -589,7 +623,7 @@ def test_an_outage_is_reported_first(three: ClusterMap) -> None:
         "no owner, so no writes: 32 partitions (0-31); n2 is down; n3 is down;"
         " n1 is damaged: 1 partition (4)"
     )
-    assert progress_line(found, None) == "32 partitions have no owner"
+    assert progress_line(found) == "32 partitions have no owner"
     assert not found.is_done, "who waits for a change waits for owners too"
     assert status_json(found)["settled"] is False
 
@@ -660,16 +694,6 @@ def test_check_tells_an_outage_from_a_degraded_cluster(
     assert run([*words, "--check"]) == exit_status
     checked = capsys.readouterr()
     assert (checked.out, "n3" in checked.err) == (unchecked.out, bool(exit_status))
-
-
-def test_remaining_time_is_estimated_from_progress() -> None:
-    estimate = TimeEstimate()
-    estimate.add(0.0, 1000)
-    assert estimate.left_s() is None
-    estimate.add(2.0, 600)
-    assert estimate.left_s() == 3.0
-    estimate.add(3.0, 5000)  # more transfers started
-    assert estimate.left_s() is None
 
 
 def test_a_partition_is_as_large_as_its_share_of_the_events(three: ClusterMap) -> None:

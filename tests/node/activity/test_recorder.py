@@ -45,7 +45,7 @@ def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def report(cluster: Cluster, node: str = "n1", after: str = "") -> ClusterActivity:
-    return cluster.members[node].activity.report(after)
+    return cluster.members[node].monitors.activity.report(after)
 
 
 def final_leaders(found: ClusterActivity) -> list[str | None]:
@@ -208,7 +208,7 @@ async def test_traffic_and_lag_need_the_role_ops_or_admin(tmp_path: Path) -> Non
             health=Health(
                 metrics_render=lambda: (b"", "text/plain"),
                 readiness=list,
-                activity=lambda: cluster.members["n1"].activity,
+                activity=lambda: cluster.members["n1"].monitors.activity,
             ),
             access=Access(callers=Callers(watcher(tmp_path), (), (), Audit(structlog.get_logger()))),
         )

@@ -5,9 +5,11 @@ from __future__ import annotations
 import pytest
 
 from allsource.cli.control.status import ClusterStatus, merge_statuses
+from allsource.cluster.consensus.messages import Append
 from allsource.node.activity import recorder
 from allsource.node.activity.slowness import MEMORY_US, SAMPLES, SlownessWatch
-from tests.node.members import Cluster, until
+from tests.node.appends import append, events
+from tests.node.members import Cluster, Link, streams_in, until
 
 INTERVAL_US = 2_000_000
 
@@ -36,6 +38,7 @@ class Watched:
         ({"link_ms": 210}, ["link"]),
         ({"sync_ms": 300, "link_ms": 400, "own_beats": 10, "peer_beats": 10}, []),  # n1 is busy
         ({"sync_ms": 300, "link_ms": 400, "peer_beats": 10}, ["disk"]),  # n2 is busy
+        ({"link_ms": 400, "own_beats": 10}, []),  # n1 is busy, and reads several heartbeats at once
     ],
 )
 def test_a_delay_counts_unless_a_busy_process_explains_it(conditions, kinds) -> None:
@@ -61,12 +64,36 @@ def test_a_warning_outlasts_a_short_idle_time_only() -> None:
     assert node.kinds_after(MEMORY_US // INTERVAL_US, sync_ms=0) == []
 
 
+async def test_the_round_trips_of_a_node_that_catches_up_say_nothing_about_its_links(monkeypatch) -> None:
+    send = Link.send_messages
+
+    def without_entries(link, peer, messages) -> None:
+        send(link, peer, [one for one in messages if peer != "n3" or not isinstance(one, Append)])
+
+    async with Cluster(3) as cluster:
+
+        def measured() -> set[tuple[str, str]]:
+            return {
+                (node, peer)
+                for node, member in cluster.members.items()
+                for peer, took_us in member.monitors.activity.round_trips_us().items()
+                if took_us
+            }
+
+        await until(lambda: len(measured()) == 6)
+        with monkeypatch.context() as patch:
+            patch.setattr(Link, "send_messages", without_entries)
+            await cluster.ask("n1", append((streams_in(0, 1)[0], events())))
+            await until(lambda: measured() == {("n1", "n2"), ("n2", "n1")})
+        await until(lambda: len(measured()) == 6)
+
+
 async def test_the_status_and_the_metrics_name_each_once_and_no_check_fails(monkeypatch) -> None:
     monkeypatch.setattr(recorder, "INTERVAL_US", 100_000)
     async with Cluster(3) as cluster:
         for node, far in (("n1", "n2"), ("n2", "n1")):
             trips = {far: 900_000, "n3": 100}
-            monkeypatch.setattr(cluster.members[node].activity, "round_trips_us", trips.copy)
+            monkeypatch.setattr(cluster.members[node].monitors.activity, "round_trips_us", trips.copy)
 
         def slow() -> set[tuple]:
             for _ in range(100):

@@ -27,6 +27,7 @@ def test_no_file_has(pattern: re.Pattern[str], example: str) -> None:
     assert [(path.name, found) for path, text in SOURCES.items() for found in pattern.findall(text)] == []
 
 
+@pytest.mark.completeness
 def test_the_page_loads_every_file_and_no_missing_one() -> None:
     loaded, pending = set(), [STATIC / "index.html"]
     while pending:

@@ -63,6 +63,7 @@ def sections() -> dict[str, str]:
     return dict(found)
 
 
+@pytest.mark.completeness
 def test_the_page_has_every_route_and_no_other() -> None:
     routes = {
         f"{route.method} {route.resource.canonical}"
@@ -124,6 +125,7 @@ WAITING = [
 
 
 @pytest.mark.parametrize("route", ROUTES)
+@pytest.mark.completeness
 async def test_the_page_has_every_parameter_of_a_route(http: TestClient[Any, Any], route: str) -> None:
     """The error for an unknown parameter lists the known ones."""
     answer = await http.request(route.split()[0], url_of(route), params={"nonsense": "1"})
@@ -247,6 +249,7 @@ def _codes(node: ast.Assign) -> Iterator[str]:
                 yield str(value.value)
 
 
+@pytest.mark.completeness
 def test_the_page_has_every_error_code_and_no_other() -> None:
     raised = {cls.code for cls in kinds(AllsourceError)} - set(LEFT_OUT)
     assert allsource.node.daemon
@@ -255,6 +258,7 @@ def test_the_page_has_every_error_code_and_no_other() -> None:
     assert set(codes) == raised | spelled()
 
 
+@pytest.mark.completeness
 def test_the_page_says_the_status_of_each_error_and_whether_it_is_definite() -> None:
     classes = {cls.code: cls for cls in kinds(AllsourceError)}
     for row in rows():

@@ -19,6 +19,7 @@ from aiohttp.test_utils import TestServer, make_mocked_request
 from allsource.client import NewEvent
 from allsource.client.consuming import consumer
 from allsource.cluster.consumer_groups import coordinator
+from allsource.cluster.membership.changes import leave
 from allsource.cluster.protocol.requests import ClusterView
 from allsource.config.admin_key import signed_headers
 from allsource.node.admission import pipeline
@@ -285,12 +286,15 @@ MEMBERSHIP = {
     "applyMembers": ("apply", {"map_version": 0, "members": [_N4], "replication_factor": 1}),
     "removeMember": ("remove", {"map_version": 0, "node": "n3"}),
     "replaceMember": ("replace", {"map_version": 0, "node": "n3"}),
+    "cancelChange": ("cancel", {"map_version": 0}),
+    "setCatchUpRate": ("rate", {"map_version": 0, "bytes_per_s": 1 << 20}),
     "cordonMember": ("cordon", {"map_version": 0, "node": "n3"}),
     "uncordonMember": ("uncordon", {"map_version": 0, "node": "n2"}),
     "foundCluster": ("found", {"without": ["n3"]}),
 }
 
 
+@pytest.mark.completeness
 def test_every_writing_route_has_a_check():
     operations = [route.handler.operation for route in http_app.http_app().router.routes()]
     checked = {name for names in (ON_ANY_NODE | ON_ONE_NODE).values() for name in names}
@@ -696,7 +700,7 @@ async def test_a_node_administers_itself_once(operation, monkeypatch):
 @pytest.mark.parametrize("operation", MEMBERSHIP)
 async def test_the_membership_changes_once(operation):
     controller, (action, body) = cluster_routes.ToyController(), MEMBERSHIP[operation]
-    controller.map = replace(controller.map, cordoned=("n2",))
+    controller.map = replace(leave(controller.map, "n1"), version=0, cordoned=("n2",))
     app = cluster_routes.http_app(lambda: controller)
     status = await _signed_twice(app, cluster_routes.SECRET, "POST", f"/v1/cluster/{action}", body)
     assert controller.map.version == (status == 200)

@@ -41,6 +41,7 @@ def described(limits: Limits | None = None, partitions: int = 32) -> dict[str, A
     return document(list(OPERATIONS.values()), limits or Limits(), partitions)
 
 
+@pytest.mark.completeness
 def test_the_document_has_every_route_and_no_other() -> None:
     routes = {
         f"{route.method} {route.resource.canonical}"
@@ -51,6 +52,7 @@ def test_the_document_has_every_route_and_no_other() -> None:
     assert {f"{method.upper()} {path}" for path in paths for method in paths[path]} == routes
 
 
+@pytest.mark.completeness
 def test_every_operation_has_a_summary_and_a_name_of_its_own() -> None:
     assert all(operation.summary for operation in OPERATIONS.values())
     assert len({operation.name for operation in OPERATIONS.values()}) == len(OPERATIONS)
@@ -105,6 +107,7 @@ def url_of(route: str, operation: Operation) -> str:
 
 
 @pytest.mark.parametrize("route", [route for route in OPERATIONS if " /v1" in route])
+@pytest.mark.completeness
 async def test_every_query_parameter_of_a_route_is_described(route: str) -> None:
     """The error for an unknown parameter lists the known ones."""
     operation = OPERATIONS[route]

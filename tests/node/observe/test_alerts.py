@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+import pytest
 import yaml
 
 from tests.examples import page
@@ -15,6 +16,7 @@ __all__ = ["shown"]
 RULES = yaml.safe_load((ROOT / "deploy/prometheus/alerts.yaml").read_text())["groups"][0]["rules"]
 
 
+@pytest.mark.completeness
 def test_every_rule_uses_metrics_and_labels_that_are_exported(shown: Labels) -> None:
     series = {**shown, "up": OF_THE_TARGET, "ALERTS": {"alertname", "cluster", *OF_THE_TARGET}}
     for rule in RULES:
@@ -25,6 +27,7 @@ def test_every_rule_uses_metrics_and_labels_that_are_exported(shown: Labels) -> 
         assert set(re.findall(r"\$labels\.(\w+)", str(rule["annotations"]))) <= labels, rule["alert"]
 
 
+@pytest.mark.completeness
 def test_the_manual_lists_every_alert() -> None:
     assert set(re.findall(r"`(Allsource\w+)`", page("operating/monitoring"))) == {
         rule["alert"] for rule in RULES

@@ -205,7 +205,7 @@ async def test_a_running_node_reports_an_expiry_everywhere(site, tmp_path, capsy
         (warning,) = (warning for warning in view["warnings"] if warning["kind"] == "certificate")
         assert ("n2" in warning["message"], warning["fails_check"]) == (True, False)
 
-        n2.view.certificates._clock = lambda: NOW.timestamp() + 6 * DAY
+        n2.view.ports.certificates._clock = lambda: NOW.timestamp() + 6 * DAY
         for reasons in (n2.waits_for(), n2.waits_for_in_part()):
             assert any("certificate of n2 expired" in reason for reason in reasons)
 

@@ -38,6 +38,7 @@ def expressions() -> Iterator[tuple[str, str]]:
             yield f"${name}", re.fullmatch(r"(?:label_values|query_result)\((.*?)(?:, \w+)?\)", query)[1]  # type: ignore[index]
 
 
+@pytest.mark.completeness
 def test_every_query_uses_metrics_that_are_exported(shown: Labels) -> None:
     faults = [fault for where, text in expressions() for fault in errors_of(where, text, shown)]
     for title, target in targets():
@@ -53,6 +54,7 @@ def test_every_query_uses_metrics_that_are_exported(shown: Labels) -> None:
     assert not faults, "\n".join(["", *faults])
 
 
+@pytest.mark.completeness
 def test_every_metric_is_on_the_dashboard(shown: Labels) -> None:
     """Metrics that are only for reference, or that duplicate others, are exempt."""
     used = set().union(*(metrics_in(text) for _, text in expressions()))

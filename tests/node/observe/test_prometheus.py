@@ -14,12 +14,11 @@ from allsource.node.observe import metrics as names
 from allsource.node.observe.metrics import LockFreeMetrics
 from allsource.node.observe.prometheus import METRICS, Gauge, Latency, Sample, render
 from allsource.node.requests.queue import LockFreeEventQueue
-from allsource.node.status import NodeStatus
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.open import open_storage
 from allsource.storage.postgres.storage import PostgresStorage
 from tests.node.appends import append, events
-from tests.node.members import Cluster, streams_in, until
+from tests.node.members import Cluster, node_status, streams_in, until
 from tests.node.observe.exposition import families_of
 
 Series = dict[tuple[str, tuple[tuple[str, str], ...]], float]
@@ -186,7 +185,7 @@ async def test_a_node_samples_every_gauge_with_the_labels_of_the_table(has_joine
     async with Cluster(3) as cluster:
         member = cluster.members["n1"] if has_joined else None
         storage, queue = cluster.storages["n1"], cluster.queues["n1"]
-        view = NodeStatus(cluster.settings, "n1", storage, queue, lambda: member, lambda: cluster.map)
+        view = node_status(cluster.settings, "n1", storage, queue, lambda: member, lambda: cluster.map)
         samples = list(view.samples())
     for name, _, *labels in samples:
         metric = METRICS[name]
@@ -204,7 +203,7 @@ async def test_a_node_reports_its_queue_and_its_corrupt_replicas() -> None:
         member.driver.quarantine(5, Corrupt("record 7 fails its CRC"))
         await until(lambda: 5 in cluster.views["n1"].damaged)
         storage = cluster.storages["n1"]
-        view = NodeStatus(cluster.settings, "n1", storage, queue, lambda: member, lambda: cluster.map)
+        view = node_status(cluster.settings, "n1", storage, queue, lambda: member, lambda: cluster.map)
         found = scrape(LockFreeMetrics(), view.samples())
     assert found["allsource_queue_length", ()] == 4
     assert found["allsource_queue_capacity", ()] == 16

@@ -34,7 +34,7 @@ def test_the_digest_covers_every_property_of_a_user_but_no_order():
 
 def test_different_users_fail_the_check_only_if_they_last():
     now = 0.0
-    reloads = Reloads("n1", lambda: now)
+    reloads = Reloads("n1", {}, lambda: now)
 
     def fails(**digests):
         reloads.compare_users(digests)

@@ -11,6 +11,7 @@ const PATH = "/v1/cluster/activity";
 const TIMEOUT_MS = 3000;
 /** A node's history is at least this long unless the node has started since. */
 const FULL_HISTORY_MS = 14 * 60_000;
+const PEERS_ASKED = 4;
 const RANGES = new Map([[60, "1 min"], [300, "5 min"], [900, "15 min"], [3600, "1 h"]]);
 
 let history = null;
@@ -47,22 +48,24 @@ function current() {
   return history;
 }
 
-/** A node that was restarted or paused does not know what happened meanwhile. Ask the peer that has restarted least often. */
+/** A node that is new, or was restarted or paused, does not know what happened meanwhile. A peer may. */
 async function fromPeer(response, signal) {
-  const { nodes } = cluster();
-  const isShort = response.now_ms - response.since_ms < FULL_HISTORY_MS;
-  const hasRestarted = isShort && nodes.some((node) => node.id === response.node && node.incarnation > 1);
-  const wasPaused = response.changes.some((change) => change.node === response.node && change.state === "down");
-  const [peer] = nodes
+  const { nodes, map_version: version } = cluster();
+  const isFirstRunOfFounder = version <= 1 && nodes.some((node) => node.id === response.node && node.incarnation === 1);
+  const isWhole = isFirstRunOfFounder || response.now_ms - response.since_ms >= FULL_HISTORY_MS;
+  if (isWhole && !wasPaused(response)) return null;
+  const peers = nodes
     .filter((node) => node.id !== response.node && node.state === "up")
-    .sort((a, b) => a.incarnation - b.incarnation);
-  if (!peer || !(hasRestarted || wasPaused)) return null;
-  try {
-    return await get(PATH, null, { signal, node: peer.id, timeoutMs: TIMEOUT_MS });
-  } catch (error) {
-    if (error.name !== "ApiError") throw error;
-    return null;
-  }
+    .sort((a, b) => a.incarnation - b.incarnation)
+    .slice(0, PEERS_ASKED);
+  const answers = await Promise.allSettled(peers.map(({ id }) => get(PATH, null, { signal, node: id, timeoutMs: TIMEOUT_MS })));
+  const [best] = [response, ...answers.flatMap(({ value }) => value ?? [])]
+    .sort((a, b) => wasPaused(a) - wasPaused(b) || a.since_ms - b.since_ms);
+  return best === response ? null : best;
+}
+
+function wasPaused({ node, changes }) {
+  return changes.some((change) => change.node === node && change.state === "down");
 }
 
 /** The seconds in the URL's parameter `range`, or `fallback` if it is not one of the choices. */

@@ -86,9 +86,10 @@ function reliableFrom(history, node) {
   return absence ? absence.end + SETTLING_MS : 0;
 }
 
-/** The old track before `cut`, and the fresh one from there. A time that neither covers is unknown. */
+/** The old track from its start until `cut`, and the fresh one before and after. A time that neither covers is unknown. */
 function joined(old, oldEnd, fresh, cut) {
-  const track = old.filter((step) => step.time < cut);
+  const track = fresh.filter((step) => step.time < Math.min(old[0]?.time ?? cut, cut));
+  for (const step of old) if (step.time < cut) add(track, step);
   if (track.length && oldEnd < cut) add(track, { time: oldEnd, value: undefined });
   add(track, { ...fresh.findLast((step) => step.time <= cut), time: cut });
   for (const step of fresh) if (step.time > cut) add(track, step);

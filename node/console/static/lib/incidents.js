@@ -12,7 +12,7 @@
  *
  * @typedef {object} Incident
  * @property {number} time
- * @property {"loss"|"stop"|"return"|"removal"|"election"} kind
+ * @property {"loss"|"stop"|"return"|"removal"|"election"|"reassignment"|"readmission"} kind
  * @property {string|null} node
  * @property {Outage[]} outages
  * @property {Outage[]} related The planned transfers of leadership just before and after a loss.
@@ -168,7 +168,8 @@ function electionIncident(outages) {
   return incident("election", outages[0].start, null, outages, cause, recovery(outages));
 }
 
-function incident(kind, time, node, outages, cause, effect) {
+/** @returns {Incident} */
+export function incident(kind, time, node, outages, cause, effect) {
   const isOpen = outages.some((one) => one.isOpen);
   return { kind, time, node, outages, related: [], pause: longest(outages), isOpen, cause, effect };
 }

@@ -1,6 +1,7 @@
 /** Who is signed in, what that user may do, and the cluster's latest status, which one poll fetches for all views. */
 
 import { ApiError, authenticate, get } from "./api.js";
+import { assignColors, ownColor } from "./colors.js";
 import { connection, currentBase, learnMembers, tryHome } from "./connection.js";
 import { poll, sleep } from "./poll.js";
 
@@ -10,7 +11,6 @@ const STATUS_MS = 2000;
 const DATABASE_STATUS_MS = 5000;
 const STATUS_TIMEOUT_MS = 3000;
 const GRANTS_MS = 15_000;
-const NODE_COLORS = 8;
 
 const updates = new EventTarget();
 const colors = new Map();
@@ -85,11 +85,10 @@ export function onCluster(callback, signal) {
   if (status && !signal?.aborted) callback(status);
 }
 
-/** A node's colour, as a CSS value. It stays the same while the page is open. */
+/** A node's colour, as a CSS value. */
 export function nodeColor(id) {
   if (id == null) return "var(--muted)";
-  if (!colors.has(id)) colors.set(id, colors.size % NODE_COLORS);
-  return `var(--node-${colors.get(id)})`;
+  return `var(--node-${colors.get(id) ?? ownColor(id)})`;
 }
 
 /**
@@ -170,7 +169,7 @@ async function fetchStatus(signal) {
     throw error;
   }
   learnMembers(status, currentBase());
-  for (const node of status.nodes) nodeColor(node.id);
+  assignColors(colors, status.nodes.map((node) => node.id));
   updates.dispatchEvent(new Event("status"));
   if (hasPollFailed) updates.dispatchEvent(new Event("available"));
   hasPollFailed = false;

@@ -46,7 +46,7 @@ const LEVELS = ["bad", "warn", "info"];
 export function partitionsOf(cluster, lag = []) {
   const nodes = new Map(cluster.nodes.map((node) => [node.id, node]));
   const isDown = (id) => (nodes.get(id)?.state ?? "down") === "down" || nodes.get(id).disk_hangs;
-  return cluster.partitions.map((one) => {
+  return withHolders(cluster).map((one) => {
     const isDamaged = (id) => nodes.get(id).damaged.includes(one.partition) || (id === cluster.node && one.damaged);
     const replicas = one.replicas.map((id) => ({
       node: id,
@@ -66,6 +66,12 @@ export function partitionsOf(cluster, lag = []) {
   });
 }
 
+/** The partitions with the replicas that exist. For one that the node does not host, `replicas` is only the target. */
+export function withHolders({ partitions, rebalance }) {
+  const holders = new Map(rebalance?.moves.filter((move) => move.holders.length).map((move) => [move.partition, move.holders]));
+  return partitions.map((one) => ({ ...one, replicas: holders.get(one.partition) ?? one.replicas }));
+}
+
 /** The entries that a node's working replicas lack, over all partitions; null if that is unknown. */
 export function lagOf(node, partitions) {
   const replicas = partitions.flatMap((one) => one.replicas).filter((one) => one.node === node && one.state === "up");
@@ -76,8 +82,8 @@ export function lagOf(node, partitions) {
 /** @returns {Warning[]} Worst first. */
 export function warningsOf(cluster, partitions, checks) {
   const rules = [
-    leaderless, databaseOutages, fullDisks, absentNodes, damagedReplicas, reported, laggingNodes, clocks, security, suspension,
-    holds, overdueTimers, consumerGroups, backups, moves, lastResort,
+    leaderless, databaseOutages, fullDisks, absentNodes, returnedNodes, damagedReplicas, reported, laggingNodes, clocks, security,
+    suspension, holds, overdueTimers, consumerGroups, backups, moves, lastResort,
   ];
   return rules
     .flatMap((rule) => rule(cluster, partitions, checks))
@@ -102,7 +108,7 @@ export function healthOf(cluster, partitions, warnings, checks) {
     return { level: "bad", sentence: `${which}${down.length ? `: ${are(down)} down` : ""}.`, margin: "" };
   }
   const margin = marginOf(cluster, partitions, checks) + (unchecked.size ? ` Not checked: ${listed([...unchecked].sort())}.` : "");
-  const down = cluster.nodes.filter(isLost).map((node) => node.id);
+  const down = cluster.nodes.filter(hasFailed).map((node) => node.id);
   if (down.length) return { level: "warn", sentence: `${are(down)} down, but ${all} writes.`, margin };
   const problems = warnings.filter((one) => one.level !== "info").length;
   if (problems) {
@@ -241,15 +247,28 @@ function absentNodes(cluster, partitions) {
     .map((node) => {
       const id = quoted(node.id);
       const start = startOf(node.id);
-      if (!isLost(node)) {
+      if (!hasFailed(node)) {
         return { level: "info", title: `${node.id} has not joined yet`, steps: [{ text: "Start it:", command: start }] };
       }
       const steps = [
+        node.reassign_in_s != null && { text: `Unless it returns, its replicas move to other nodes ${when(node)}.` },
+        node.lost && { text: "The cluster has reassigned its replicas, as far as other nodes can take them." },
         { text: "Start it again, and it catches up by itself:", command: start },
         canReplace && { text: "If its disk is lost, let an empty one take its place:", command: `allsource cluster replace ${id}` },
+        canReplace && node.lost && { text: "If it will not return, remove it:", command: `allsource cluster remove ${id} --dead` },
       ].filter(Boolean);
       return { level: "warn", title: `${node.id} is down`, steps };
     });
+}
+
+function returnedNodes({ nodes }) {
+  return nodes
+    .filter((node) => node.lost && node.state !== "down" && node.reassign_in_s != null)
+    .map((node) => ({ level: "info", title: `${node.id} has returned`, steps: [{ text: `If it stays up, it gets its share again ${when(node)}.` }] }));
+}
+
+function when({ reassign_in_s: seconds }) {
+  return seconds ? `in ${duration(seconds < 60 ? 1000 * seconds : 60_000 * Math.round(seconds / 60))}` : "now";
 }
 
 function damagedReplicas(cluster, partitions) {
@@ -366,7 +385,7 @@ function suspension(cluster) {
 
 function moves(cluster, partitions) {
   const moving = partitions.filter((one) => one.isMoving);
-  if (!moving.length) return [];
+  if (!moving.length || cluster.rebalance?.moves.length) return []; // `rebalance` has a card of its own
   return {
     level: "info",
     title: `Replicas are moving for ${numbered(moving)}`,
@@ -375,7 +394,7 @@ function moves(cluster, partitions) {
 }
 
 /** Whether a node is down, as opposed to being expected for the first time. */
-function isLost(node) {
+function hasFailed(node) {
   return node.state === "down" && !(node.membership === "joining" && node.incarnation === 0);
 }
 

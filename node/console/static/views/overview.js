@@ -11,6 +11,7 @@ import { href } from "../lib/router.js";
 import { can, cluster, nodeColor, onCluster } from "../lib/session.js";
 import { badge, card, copyButton, errorBox, icon, loading, nodeLabel, notice, page, table, update } from "../lib/ui.js";
 import { listed } from "../lib/words.js";
+import { movesSummary } from "./operations/moves.js";
 import { followChecks } from "./overview-checks.js";
 import { healthOf, LAG_MAX, lagOf, partitionsOf, stopReasonsOf, warningsOf } from "./overview-health.js";
 import { highest, latest, ofNode, total } from "./overview-traffic.js";
@@ -78,6 +79,7 @@ function render(root, params, signal) {
   const lastIncident = h("div", { class: "health-incident" });
   const warnings = h("section", { class: "warnings", "aria-label": "Warnings" });
   const [nodes, owners] = [h("div"), h("div", { class: "owners" })];
+  const moves = h("div", { class: "moves" });
   const detail = h("p", { class: "hint partition-detail", "aria-hidden": true });
   const traffic = trafficCharts(seconds);
   const picker = rangePicker("/", seconds);
@@ -86,6 +88,7 @@ function render(root, params, signal) {
   root.append(page("Overview", { subtitle, actions: picker },
     h("div", { class: "card health" }, health, lastIncident),
     warnings,
+    moves,
     traffic.element,
     card("Nodes", nodes),
     card({ title: "Partitions", hint: "By leader. A mark stands for each replica." }, owners, detail)));
@@ -98,6 +101,7 @@ function render(root, params, signal) {
     update(health, healthSummary(connection().state === "lost" ? UNKNOWN_HEALTH : healthOf(status, partitions, found, checks)));
     const isOpen = Boolean(warnings.querySelector("details[open]"));
     update(warnings, found.map((warning) => warningBox(warning, isOpen)));
+    update(moves, movesSummary(status));
     update(nodes, nodeTable(status, partitions, history, checks));
     drawOwners(owners, status, partitions);
   };
@@ -215,13 +219,14 @@ function nodeTable(status, partitions, history, checks) {
   return table(columns, status.nodes.map(row));
 }
 
-function nodeBadges({ state, membership, yields, full, outage, disk_hangs: hangs, pausing, cordoned, damaged }, stopReasons) {
+function nodeBadges({ state, membership, yields, full, outage, disk_hangs: hangs, pausing, cordoned, lost, damaged }, stopReasons) {
   return [
     badge(STATE_KINDS[state] ?? "muted", state),
     membership !== "member" && badge("info", membership),
     yields && state !== "down" && badge("warn", outage ? "database outage" : full ? "disk full" : "disk nearly full"),
     hangs && badge("warn", "disk hangs"),
     pausing && badge("warn", "pauses repeatedly"),
+    lost && (state === "down" ? badge("warn", "lost") : badge("info", "returned")),
     cordoned && badge("info", "cordoned"),
     damaged.length > 0 && badge("warn", "damaged"),
     stopReasons.length > 0 && h("span", { title: stopReasons.join("; ") }, badge("info", "do not stop")),

@@ -15,6 +15,7 @@ const DRAG_PX = 6;
 const WIDE_PX = 600;
 /** An estimate of the width of a character, which saves measuring each label. */
 const CHARACTER_PX = 6.6;
+const DECISION_ARROWS = { reassignment: "M-3 0H3M0-3 3 0 0 3", readmission: "M3 0H-3M0-3-3 0 0 3" };
 const AXIS_PX = 24;
 const LANE_PX = 22;
 const GAP_PX = 10;
@@ -184,6 +185,7 @@ function marks({ incidents }, layout) {
     [elections, outages].map(({ top, height }) =>
       svg("path", { class: "grid", d: `M${layout.left} ${top + height / 2 + 0.5}H${layout.width}` })),
     losses.map((loss) => lossMark(layout, loss)),
+    incidents.filter((one) => one.kind in DECISION_ARROWS && within(one.time)).map((one) => decisionMark(layout, one)),
     [...electedAt].map((at) => svg("path", { class: "election", d: `M${at} ${middle - 5}l5 5-5 5-5-5z` })),
     united(all).map((span) => bar(layout, outages, span, { inset: 5, kind: "outage", labels: [] })),
     pauseLabels(layout, incidents.filter((one) => one.outages.some(overlaps))));
@@ -196,6 +198,12 @@ function lossMark({ x, nodes, height }, { node, time }) {
     svg("line", { x1: at, x2: at, y1: middle, y2: height }),
     svg("circle", { cx: at, cy: middle, r: 7 }),
     svg("path", { d: `M${at - 2.5} ${middle - 2.5}l5 5m0-5-5 5` }));
+}
+
+function decisionMark({ x, nodes }, { kind, node, time }) {
+  const row = nodes.find((one) => one.id === node);
+  return row && svg("g", { class: "decision", transform: `translate(${x(time)} ${row.top + row.height / 2})` },
+    svg("circle", { r: 7 }), svg("path", { d: DECISION_ARROWS[kind] }));
 }
 
 /** The times in which at least one of the outages lasted. */

@@ -1,12 +1,15 @@
 /** The failover timeline: the chart, the incidents in sentences, and the changes of leaders in a zoomed range. */
 
 import { followHistory, rangeOf, rangePicker } from "../lib/activity.js";
+import { get } from "../lib/api.js";
+import { decisionsOf } from "../lib/decisions.js";
 import { h } from "../lib/dom.js";
 import { count, duration, time } from "../lib/format.js";
 import { KEPT_MS, lastSeconds } from "../lib/history.js";
 import { closeUp, incidentsOf, pauseText } from "../lib/incidents.js";
+import { poll } from "../lib/poll.js";
 import { go, href } from "../lib/router.js";
-import { cluster } from "../lib/session.js";
+import { can, cluster } from "../lib/session.js";
 import { card, copyButton, empty, errorBox, icon, loading, nodeLabel, notice, page, table, update } from "../lib/ui.js";
 import { timelineChart } from "./timeline-chart.js";
 
@@ -17,7 +20,8 @@ const POLL_MS = 1000;
 const RANGE_S = 900;
 const ZOOM_MIN_MS = 10;
 const ROWS_MAX = 200;
-const ICONS = { loss: "bad", stop: "warn", return: "ok", removal: "info", election: "info" };
+const MAP_VERSIONS_MAX = 100;
+const ICONS = { loss: "bad", stop: "warn", return: "ok", removal: "info", election: "info", reassignment: "warn", readmission: "ok" };
 
 function render(root, params, signal) {
   const [zoom, seconds] = [zoomOf(params), rangeOf(params, RANGE_S)];
@@ -33,15 +37,29 @@ function render(root, params, signal) {
   const subtitle = "Which node led each partition, and how long writes had to wait.";
   root.append(page("Failover timeline", { subtitle, actions: rangePicker(PATH, zoom ? null : seconds) }, problem, panels));
 
+  let decisions = [];
+  if (can("read", "$cluster")) followDecisions((found) => (decisions = found), signal);
   followHistory((history, error) => {
     panels.hidden = !history;
     update(problem, problemBox(history, error, zoom));
     if (!history) return;
-    const incidents = incidentsOf(history);
+    const incidents = [...incidentsOf(history), ...decisions.filter((one) => one.time >= history.since)].sort((a, b) => b.time - a.time);
     chart.update({ history, incidents, groups: byPreferredLeader(history), ...(zoom ?? lastSeconds(history, seconds)) });
     update(observer, `Since ${time(history.since)}, now reported by ${history.node}`);
     drawIncidents(incidentList, incidents, zoom);
     update(changes, zoom && changeTable(incidents, zoom));
+  }, POLL_MS, signal);
+}
+
+/** Call `callback` with the decisions about lost nodes, whenever the cluster map has changed. */
+function followDecisions(callback, signal) {
+  let version = 1;
+  poll(async () => {
+    if (cluster().map_version <= version) return;
+    const query = { direction: "backward", limit: MAP_VERSIONS_MAX, consistency: "local" };
+    const { events } = await get("/v1/streams/$cluster/events", query, { signal });
+    version = events[0].version;
+    callback(decisionsOf(events));
   }, POLL_MS, signal);
 }
 
@@ -65,7 +83,7 @@ function zoomLinks({ from, to }) {
 }
 
 function legend() {
-  const keys = { loss: "Node lost", election: "Election", outage: "No writes" };
+  const keys = { loss: "Node lost", decision: "Replicas reassigned", election: "Election", outage: "No writes" };
   return h("div", { class: "timeline-legend" },
     Object.entries(keys).map(([kind, label]) => h("span", null, h("i", { class: kind }), label)));
 }
@@ -92,7 +110,7 @@ function byPreferredLeader(history) {
 function drawIncidents(element, incidents, zoom) {
   const list = element.querySelector("ol") ?? h("ol", { class: "incidents" });
   update(list, incidents.slice(0, ROWS_MAX).map((incident) => incidentItem(incident, zoom)));
-  update(element, list, omitted(incidents), !incidents.some((one) => one.kind === "loss") && noFailover());
+  update(element, list, omitted(incidents), !incidents.some((one) => ["loss", "reassignment"].includes(one.kind)) && noFailover());
 }
 
 function incidentItem(incident, zoom) {

@@ -1,27 +1,17 @@
-/** The members, and the replicas that are moving. Only a partition's leader knows the progress of its move. */
+/** The members, and the replicas that are moving. */
 
-import { get } from "../../lib/api.js";
 import { h } from "../../lib/dom.js";
-import { count, plural } from "../../lib/format.js";
-import { poll } from "../../lib/poll.js";
-import { cluster } from "../../lib/session.js";
-import { badge, card, empty, facts, loading, nodeLabel, notice, table, update } from "../../lib/ui.js";
-import { askMembers } from "./members.js";
+import { count } from "../../lib/format.js";
+import { onCluster } from "../../lib/session.js";
+import { badge, card, facts, nodeLabel, table, update } from "../../lib/ui.js";
+import { withHolders } from "../overview-health.js";
+import { movesInDetail } from "./moves.js";
 
-const POLL_MS = 2000;
 const STATES = { up: ["ok", "Up"], suspect: ["warn", "Suspect"], down: ["bad", "Down"] };
 const MEMBERSHIPS = { joining: ["info", "Joining"], leaving: ["warn", "Leaving"] };
 
 export function renderMembership(root, params, signal) {
-  root.append(loading());
-  poll(async () => {
-    const status = cluster();
-    const answers = await askMembers((node) => (node === status.node ? status : get("/v1/cluster", null, { node, signal })));
-    const views = new Map(answers.map(({ node, value }) => [node.id, value]));
-    // A node without a replica of a partition reports the target replicas, so the leader's report is used.
-    const partitions = status.partitions.map((one) => views.get(one.owner)?.partitions[one.partition] ?? one);
-    update(root, summary(status), members(status, partitions), moves(answers, status));
-  }, POLL_MS, signal);
+  onCluster((status) => update(root, summary(status), members(status, withHolders(status)), movesInDetail(status)), signal);
 }
 
 /** Only a machine's second and later nodes name it. Its first node has the machine's id. */
@@ -46,7 +36,7 @@ function members(status, partitions) {
     return [
       nodeLabel(node.id),
       badge(...STATES[node.state]),
-      node.membership in MEMBERSHIPS ? badge(...MEMBERSHIPS[node.membership]) : "Member",
+      node.membership in MEMBERSHIPS ? badge(...MEMBERSHIPS[node.membership]) : node.lost ? badge(...(node.state === "down" ? ["warn", "Lost"] : ["info", "Returned"])) : "Member",
       ...(hasMachines(status) ? [machineOf(node)] : []),
       node.zone || h("span", { class: "muted" }, "–"),
       h("span", { class: "mono nowrap" }, node.address),
@@ -59,40 +49,4 @@ function members(status, partitions) {
   const machine = hasMachines(status) ? ["Machine"] : [];
   return card({ title: "Members", hint },
     table(["Node", "State", "Membership", ...machine, "Zone", "Address", ...numbers], status.nodes.map(row)));
-}
-
-function moves(answers, status) {
-  const byPartition = new Map(answers.flatMap(({ value }) => (value?.moves ?? []).map((move) => [move.partition, [move, value]])));
-  const rows = [...byPartition].sort(([a], [b]) => a - b).map(([, found]) => moveRow(...found));
-  const silent = answers
-    .filter(({ node, value }) => !value && status.partitions.some((one) => one.owner === node.id))
-    .map(({ node }) => node.id);
-  return card({ title: "Replica moves", hint: rows.length > 0 && `${plural(rows.length, "partition")} left to move.` },
-    h("div", { class: "stack" },
-      silent.length > 0 && notice("warn", `No response from ${silent.join(", ")}. Moves of the partitions led there are not shown.`),
-      rows.length
-        ? table(["Partition", "Leader", "Voters", "Target", "Progress"], rows)
-        : empty("No replica is moving", "Moves appear here when a node joins, leaves or is replaced.")));
-}
-
-function moveRow(move, leader) {
-  const partition = leader.partitions[move.partition]; // the cluster map's own partition is not listed
-  const labels = (ids) => h("span", { class: "node-list" }, ids.map(nodeLabel));
-  return [
-    partition ? move.partition : "Cluster map",
-    nodeLabel(leader.node),
-    labels(move.voters),
-    labels(move.wanted),
-    move.catching_up.length
-      ? move.catching_up.map((replica) => progress(replica, partition?.commit_index))
-      : h("span", { class: "muted" }, "Waiting"),
-  ];
-}
-
-function progress({ node, missing_entries: missing }, entries) {
-  if (missing == null) return h("div", { class: "muted nowrap" }, `Waiting for ${node}`);
-  const copied = entries ? Math.max(0, 1 - missing / entries) : Number(missing === 0);
-  return h("div", { class: "move-progress" },
-    h("progress", { value: copied, "aria-label": `Copied to ${node}` }),
-    `${node} is ${plural(missing, "entry", "entries")} behind`);
 }

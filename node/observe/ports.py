@@ -1,0 +1,20 @@
+"""The monitors of a process's ports, which the listeners update and the status reports."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from allsource.node.observe.certificate_watch import CertificateWatch
+from allsource.node.observe.connection_limits import ConnectionLimits
+from allsource.node.observe.insecure_callers import InsecureCallers
+from allsource.node.observe.reloads import Reloads
+
+
+@dataclass(frozen=True)
+class PortMonitors:
+    """Shared by all ports of a node, or of `allsource serve`."""
+
+    certificates: CertificateWatch
+    connection_limits: ConnectionLimits
+    reloads: Reloads
+    insecure_callers: InsecureCallers
