@@ -18,6 +18,7 @@ routing and consensus in `cluster`, formats and indexes in `storage`.
     bootstrap/         founding and joining a cluster, and detecting stale data directories
     retention/         turns the retention policies into deletions
     reconcile/         applies the cluster map, and proposes changes to it
+    copying/           sends and receives new replicas as tables
     replica/           runs Raft on the event loop; monitors, quarantine and scrub
     requests/          the path of a request: routing, writes and reads
     admission/         users, authorization and limits

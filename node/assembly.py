@@ -2,7 +2,8 @@
 
 Each component receives its dependencies when it is constructed. Some dependencies are circular: a
 `ServingNode` sends on the peer links, and the links report when the node may start serving. Such a
-component receives a callback, which finds the other one in `Parts` when it is called.
+component receives a callback, which finds the other one in `Parts` when it is called. Only observers
+register later: the subscribers of `UsersWatcher.on_change`, and the `ServingNode` with its `Driver`.
 """
 
 from __future__ import annotations
@@ -32,15 +33,14 @@ from allsource.cluster.protocol.kinds import CLIENT, PEER
 from allsource.cluster.protocol.user_proof import NoUsers
 from allsource.cluster.transport.certificates import CertificateFiles, NodeCertificates
 from allsource.cluster.transport.peers import PeerLinks
-from allsource.cluster.transport.server import OUTGOING_BYTES_MAX, Server, worked_us
+from allsource.cluster.transport.server import OUTGOING_BYTES_MAX, Server, ServerCallbacks, worked_us
 from allsource.config.listening import http_listen_address, listen_address
 from allsource.config.schema import Limits, Settings
-from allsource.config.values import file_of, written_address
+from allsource.config.values import written_address
 from allsource.node.activity.recorder import ActivityRecorder
 from allsource.node.admission.accounts import Accounts
 from allsource.node.admission.pipeline import Admission
 from allsource.node.admission.users import User
-from allsource.node.admission.watcher import UsersWatcher
 from allsource.node.audit.trail import AuditTrail
 from allsource.node.backups import Backups
 from allsource.node.bootstrap.incarnations import IncarnationCheck
@@ -55,12 +55,10 @@ from allsource.node.http.bodies import COMPACT_RETRIES, MSGPACK_VALUES
 from allsource.node.http.error_log import ClientErrorLog
 from allsource.node.http.listener import ListenerLimits
 from allsource.node.http.server import HttpServer
-from allsource.node.http_access import access_of, insecure_callers, log_new_certificates, report_reloads
+from allsource.node.http_access import access_of, log_new_certificates, port_monitors, users_watcher
 from allsource.node.load.recorder import LoadRecorder
 from allsource.node.native.handler import NativeHandler, end_revoked, refusal_of
 from allsource.node.observe.audit import Audit
-from allsource.node.observe.certificate_watch import CertificateWatch
-from allsource.node.observe.connection_limits import ConnectionLimits
 from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.metrics import LockFreeMetrics
 from allsource.node.observe.prometheus import render
@@ -70,7 +68,7 @@ from allsource.node.reconcile.joining import Joining
 from allsource.node.reconcile.local_replicas import DamagedPartitions, LocalReplicas
 from allsource.node.replica.assembly import Clocks, MapStore, ReplicaContext, build_member, log_ends_of
 from allsource.node.replica.member import ServingNode
-from allsource.node.requests.context import RequestContext
+from allsource.node.requests.context import AppendContext
 from allsource.node.requests.faults import FaultLog, ProtocolViolations
 from allsource.node.requests.queue import LockFreeEventQueue
 from allsource.node.requests.read.pages import Pages
@@ -130,7 +128,7 @@ class Parts:
         self._dials_with = self.certificates if settings.tls.is_dialled else None
         self._metrics = LockFreeMetrics()
         self._instruments = Instruments(self._metrics)
-        self._queue: LockFreeEventQueue[RequestContext] = LockFreeEventQueue(settings.limits.queue_capacity)
+        self._queue: LockFreeEventQueue[AppendContext] = LockFreeEventQueue(settings.limits.queue_capacity)
 
         self.bootstrap = bootstrap = Bootstrap(
             storage,
@@ -169,20 +167,23 @@ class Parts:
 
         self.trail = AuditTrail(
             node_id,
-            lambda: member.service.submit if (member := self._member()) else None,
+            lambda: member.requests.service.submit if (member := self._member()) else None,
             log,
             steady_us=clock_us,
             wall_us=self._wall_us,
         )
         self._audit = Audit(log, self.trail.take)
-        users_file = settings.auth.users_file
-        self.users = UsersWatcher(file_of(users_file, node_id), self._audit) if users_file else None
+        self.users = users_watcher(settings, node_id, self._audit, log)
+        self.ports = port_monitors(node_id, self.users, self.certificates, clock_us, log)
         self._user_named: Callable[[str], User | None] = lambda name: None
         if self.users is not None:
             self._user_named = self.users.named
-        self._accounts = Accounts(self._user_named, clock_us, self._instruments.limited)
-        self._connection_limits = ConnectionLimits(node_id, log.warning)
-        self._accounts.on_connection_limit = partial(self._connection_limits.reached, "user")
+        self._accounts = Accounts(
+            self._user_named,
+            clock_us,
+            self._instruments.limited,
+            partial(self.ports.connection_limits.reached, "user"),
+        )
         self._shares = FairShares(clock_us, worked_us, lambda name: self._accounts.limits_of(name).inflight)
 
         self.joining = self._build_joining(join_addresses)
@@ -195,7 +196,6 @@ class Parts:
             asks_to_join=self.joining.ask,
             stop=stop,
         )
-        self.links: PeerLinks = self._build_links()
 
         descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         members = max(len(settings.nodes), len(bootstrap.map.members))
@@ -216,8 +216,7 @@ class Parts:
             self.load.sampler,
         )
         self.server = self._build_server(admission, caps)
-        self.server.on_limit = self._connection_limits.reached
-        self.links.arriving_bytes = self.server.arriving_bytes
+        self.links: PeerLinks = self._build_links()
         if self.users is not None:
             self.users.on_change.append(lambda before, after: self._shares.reload_limits())
             self.users.on_change.append(
@@ -229,7 +228,7 @@ class Parts:
             limits=ListenerLimits(caps.http, settings.limits.held_bytes_max),
             certificates=self.certificates,
             accepts_plain=settings.tls.is_optional,
-            on_limit=self._connection_limits.reached,
+            on_limit=self.ports.connection_limits.reached,
         )
 
     def stop_serving(self) -> None:
@@ -266,24 +265,18 @@ class Parts:
 
     def _build_status(self) -> NodeStatus:
         bootstrap = self.bootstrap
-        view = NodeStatus(
+        return NodeStatus(
             self._settings,
             self._me.id,
             self.storage,
             self._queue,
             self._member,
             lambda: bootstrap.map,
-            lambda: bootstrap.founding_id,
+            founding_id=lambda: bootstrap.founding_id,
+            locate=self._address_book.locate,
+            format_of=self._formats.format_of,
+            ports=self.ports,
         )
-        view.locate = self._address_book.locate
-        view.format_of = self._formats.format_of
-        view.connection_limits = self._connection_limits
-        if (certificates := self.certificates) is not None:
-            view.certificates = CertificateWatch(self._me.id, lambda: certificates.now.expiries)
-        report_reloads(view.reloads, self.users, certificates, self._log)
-        view.warning_sources += (view.certificates.warnings, view.connection_limits.warnings)
-        view.insecure_callers = insecure_callers(clock_us, self._log)
-        return view
 
     def _build_member(self, clocks: Clocks) -> ServingNode:
         view = self.participation.view
@@ -307,6 +300,7 @@ class Parts:
                 has_many_users=self._shares.compete,
                 tag_bytes_of=lambda user: self._accounts.limits_of(user).tag_bytes,
                 upgrades=self._formats,
+                audit=self._audit,
             )
         )
 
@@ -326,6 +320,7 @@ class Parts:
             ),
             self.participation,
             alternatives=self._address_book.alternatives,
+            arriving_bytes=self.server.arriving_bytes,
             jitter=random.random,
             # Short enough for several connection attempts within one suspicion timeout.
             connect_timeout_s=min(max(0.25, 0.6 * settings.suspicion_timeout_ms / 1000), 2.0),
@@ -360,24 +355,28 @@ class Parts:
             log_format=self.storage.log_format_max,
         )
         faults = FaultLog(self._log, self._instruments, clock_us)
-        return Server(
-            NativeHandler(self.participation, admission, self._user_named, faults.report),
-            acceptor,
-            *listen_address(settings, self._me),
+        callbacks = ServerCallbacks(
             on_peer=self._dialled_by,
-            outgoing_bytes_max=_outgoing_bytes_max(limits),
-            held_bytes_max=limits.held_bytes_max,
-            connections_max=caps.clients,
-            unauthenticated_max=caps.unauthenticated,
             on_refusal=self._incarnation_check.refused_by,
             on_violation=ProtocolViolations(self._log, self._instruments, clock_us).report,
             on_error=lambda why, origin: error_log.client(
                 "rejected a connection on the peer port", why=why, peer=origin
             ),
-            certificates=self.certificates,
             on_wrong_secret=lambda origin: self._audit.on_rejected(
                 "", origin, "connect", "wrong key or token"
             ),
+            on_limit=self.ports.connection_limits.reached,
+        )
+        return Server(
+            NativeHandler(self.participation, admission, self._user_named, faults.report),
+            acceptor,
+            *listen_address(settings, self._me),
+            callbacks=callbacks,
+            outgoing_bytes_max=_outgoing_bytes_max(limits),
+            held_bytes_max=limits.held_bytes_max,
+            connections_max=caps.clients,
+            unauthenticated_max=caps.unauthenticated,
+            certificates=self.certificates,
             shares=self._shares,
             refusal_of=partial(refusal_of, self._accounts),
             on_plain=self._count_plain if settings.tls.is_optional else None,
@@ -413,7 +412,7 @@ class Parts:
                 self.users,
                 admission,
                 self._audit,
-                participation.view.insecure_callers,
+                self.ports.insecure_callers,
                 hosts=[*(node.host for node in settings.nodes), http_listen_address(settings, self._me)[0]],
                 founding_id=participation.view.founding_id,
                 client_secrets=(settings.client_secret, settings.previous_client_secret),
@@ -425,8 +424,8 @@ class Parts:
                 scavenging=ScavengeControl(node_id, self._member, checkpoints),
                 backups=Backups(self.storage, self._member, self._wall_us),
                 secrets=secrets,
-                controller=lambda: member.controller if (member := self._member()) else None,
-                retention=lambda: member.retention if (member := self._member()) else None,
+                controller=lambda: member.placement.controller if (member := self._member()) else None,
+                retention=lambda: member.tasks.retention if (member := self._member()) else None,
                 founding=PartialFounding(
                     self.bootstrap, self.storage.identity, self._log, reconnect=self._reconnect
                 ),
@@ -443,7 +442,7 @@ class Parts:
         return self.participation.member
 
     def _activity(self) -> ActivityRecorder | None:
-        return member.activity if (member := self._member()) else None
+        return member.monitors.activity if (member := self._member()) else None
 
     def _log_ends(self) -> Sequence[LogEnd]:
         if (member := self._member()) is not None:
@@ -463,7 +462,7 @@ class Parts:
         ]
 
     def _count_plain(self, hello: Hello, origin: str) -> Callable[[], None]:
-        insecure = self.participation.view.insecure_callers
+        insecure = self.ports.insecure_callers
         return insecure.begin("plain_peer" if hello.role == PEER else "plain_native", origin)
 
     def _remember(self, newest: ClusterMap) -> None:

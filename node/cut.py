@@ -85,7 +85,7 @@ class CutParticipant:
         if self._expiry is None:  # a second request does not extend the hold
             self._held_at = self._loop.time()
             self._expire_in(HOLD_S)
-            member.batcher.hold(self._append_waits)
+            member.requests.batcher.hold(self._append_waits)
 
     def _append_waits(self, slack_us: int) -> None:
         """Shorten the hold, if necessary, for an append that can wait only `slack_us`."""
@@ -107,7 +107,7 @@ class CutParticipant:
             self._expiry = None
             now = self._loop.time()
             self._next_hold_at = now + min(now - self._held_at, HOLD_S)
-            member.batcher.release()
+            member.requests.batcher.release()
 
 
 class _Barrier:

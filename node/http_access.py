@@ -10,6 +10,7 @@ from structlog.typing import FilteringBoundLogger
 from allsource.cluster.transport.certificates import NodeCertificates
 from allsource.config.schema import Settings
 from allsource.config.server import ServerSettings
+from allsource.config.values import file_of
 from allsource.node.admission.pipeline import Admission
 from allsource.node.admission.watcher import UsersWatcher
 from allsource.node.console.site import ConsoleSite, schemes_of
@@ -19,7 +20,10 @@ from allsource.node.http.error_log import ClientErrorLog
 from allsource.node.http.guards import Hosts
 from allsource.node.http.proxies import Proxies
 from allsource.node.observe.audit import Audit
+from allsource.node.observe.certificate_watch import CertificateWatch
+from allsource.node.observe.connection_limits import ConnectionLimits
 from allsource.node.observe.insecure_callers import InsecureCallers
+from allsource.node.observe.ports import PortMonitors
 from allsource.node.observe.reloads import CERTIFICATES, USERS, Reloads
 from allsource.storage.model.errors import AllsourceError
 
@@ -59,7 +63,7 @@ def access_of(
     )
 
 
-def insecure_callers(now_us: Callable[[], int], log: FilteringBoundLogger) -> InsecureCallers:
+def _insecure_callers(now_us: Callable[[], int], log: FilteringBoundLogger) -> InsecureCallers:
     """Counts and logs the calls that only a transitional mode accepts."""
     error_log = ClientErrorLog(log)
     return InsecureCallers(
@@ -70,20 +74,38 @@ def insecure_callers(now_us: Callable[[], int], log: FilteringBoundLogger) -> In
     )
 
 
-def report_reloads(
-    reloads: Reloads,
+def port_monitors(
+    node_id: str,
     users: UsersWatcher | None,
     certificates: NodeCertificates | None,
+    now_us: Callable[[], int],
     log: FilteringBoundLogger,
-) -> None:
-    """Let the status and the log show a reload that has failed."""
+) -> PortMonitors:
+    """The monitors of the ports that use these users and certificates."""
+    has_failed: dict[str, Callable[[], bool]] = {}
     if certificates is not None:
-        reloads.has_failed[CERTIFICATES] = certificates.has_failed_reload
+        has_failed[CERTIFICATES] = certificates.has_failed_reload
     if users is not None:
-        reloads.has_failed[USERS] = lambda: users.has_failed_reload
-        users.on_failure = lambda reason: log.error(
-            "the users file cannot be reloaded; keeping the old users", reason=reason
-        )
+        has_failed[USERS] = lambda: users.has_failed_reload
+    return PortMonitors(
+        CertificateWatch(node_id, lambda: () if certificates is None else certificates.now.expiries),
+        ConnectionLimits(node_id, log.warning),
+        Reloads(node_id, has_failed),
+        _insecure_callers(now_us, log),
+    )
+
+
+def users_watcher(
+    settings: Settings | ServerSettings, node_id: str, audit: Audit, log: FilteringBoundLogger
+) -> UsersWatcher | None:
+    """The watcher of the users file, if there is one. Raises `ConfigFault`."""
+    if not settings.auth.users_file:
+        return None
+    return UsersWatcher(
+        file_of(settings.auth.users_file, node_id),
+        audit,
+        lambda reason: log.error("the users file cannot be reloaded; keeping the old users", reason=reason),
+    )
 
 
 def log_new_certificates(log: FilteringBoundLogger, error: AllsourceError | None) -> None:

@@ -89,7 +89,7 @@ class Participation:
     def on_drain(self, source: RequestSource) -> None:
         """Handle a connection that can accept responses again, or has closed."""
         if self.member is not None:
-            self.member.service.on_drain(source)
+            self.member.requests.service.on_drain(source)
 
     def waits_for(self) -> list[str]:
         """The reasons why this node is not ready, one sentence each."""

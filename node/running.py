@@ -136,8 +136,7 @@ async def start_node(
         undo.push_async_callback(parts.joining.stop)
         # Stop serving before the links close, so that closing them does not make the peers suspect.
         undo.callback(parts.stop_serving)
-        certificates = parts.participation.view.certificates
-        for check in (warn_about_loopback(settings, node_id, log), certificates.run(log)):
+        for check in (warn_about_loopback(settings, node_id, log), parts.ports.certificates.run(log)):
             checking = asyncio.create_task(check)
             undo.push_async_callback(asyncio.wait, [checking])
             undo.callback(checking.cancel)

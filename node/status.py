@@ -25,14 +25,14 @@ from allsource.cluster.membership.cluster_map import Member as MapMember
 from allsource.cluster.membership.liveness import DOWN, SUSPECT, UP
 from allsource.cluster.membership.pauses import PROCESS, SYNC
 from allsource.cluster.membership.registry import Readiness
+from allsource.cluster.membership.repair import Action
 from allsource.cluster.membership.replica_names import node_of
 from allsource.cluster.membership.status import (
-    CatchingUp,
     ClusterView,
     ClusterWarning,
-    MoveView,
     NodeView,
     PartitionView,
+    Rebalance,
     RetentionHold,
     TimerCounts,
 )
@@ -48,15 +48,13 @@ from allsource.node.backups import backup_age_s
 from allsource.node.compiled import loading
 from allsource.node.differences import differences
 from allsource.node.group_states import GroupFigures, GroupStates
-from allsource.node.observe.certificate_watch import CertificateWatch
-from allsource.node.observe.connection_limits import ConnectionLimits
-from allsource.node.observe.insecure_callers import InsecureCallers
 from allsource.node.observe.pause_watch import pause_warnings
+from allsource.node.observe.ports import PortMonitors
 from allsource.node.observe.prometheus import Sample
-from allsource.node.observe.reloads import Reloads
 from allsource.node.replica.member import ServingNode
 from allsource.node.replica.monitors import ClockMetrics
-from allsource.node.requests.context import RequestContext
+from allsource.node.replica.move_watch import led_moves, move_samples
+from allsource.node.requests.context import AppendContext
 from allsource.node.requests.queue import LockFreeEventQueue
 from allsource.node.retention.service import Retention
 from allsource.storage import kernels
@@ -126,10 +124,14 @@ class NodeStatus:
         settings: Settings,
         node_id: str,
         storage: Storage,
-        queue: LockFreeEventQueue[RequestContext],
+        queue: LockFreeEventQueue[AppendContext],
         member: Callable[[], ServingNode | None],
         newest_map: Callable[[], ClusterMap],
-        founding_id: Callable[[], str] = str,
+        *,
+        founding_id: Callable[[], str],
+        locate: Callable[[MapMember], Endpoint],
+        format_of: Callable[[str], int | None],
+        ports: PortMonitors,
     ) -> None:
         """`member` returns the `ServingNode`, or None until the node has joined. `newest_map` returns the
         cluster map in use."""
@@ -146,17 +148,11 @@ class NodeStatus:
         self._map = newest_map
         self.founding_id = founding_id
         """Returns the cluster's founding id, or an empty string while it is unknown."""
-        self.locate: Callable[[MapMember], Endpoint] = Endpoint.of
+        self._locate = locate
         """Returns the endpoint at which a member listens, which may differ from the one in the map."""
-        self.format_of: Callable[[str], int | None] = lambda node: None
+        self._format_of = format_of
         """Returns the newest log format that a member can read, if that is known."""
-        self.insecure_callers = InsecureCallers()
-        """The callers that this node accepts only in a transitional mode."""
-        self.warning_sources: list[Callable[[], Iterable[ClusterWarning]]] = [self._replica_warnings]
-        """Each returns its current warnings, for every description of the cluster."""
-        self.certificates = CertificateWatch(node_id)
-        self.connection_limits = ConnectionLimits(node_id)
-        self.reloads = Reloads(node_id)
+        self.ports = ports
         self._group_states = GroupStates(settings.partitions)
         self._stored_bytes = shared(
             lambda: stored_bytes(storage.properties()),
@@ -180,7 +176,7 @@ class NodeStatus:
         if (member := self._member()) is not None:
             member.replica.users_digest = digest
             digests = {**member.users_digests, self._node_id: digest}
-            self.reloads.compare_users({node: digests.get(node, 0) for node in self._running()})
+            self.ports.reloads.compare_users({node: digests.get(node, 0) for node in self._running()})
 
     def _running(self) -> list[str]:
         return [node.id for node in self._map().members if self._state(node.id) != DOWN]
@@ -201,7 +197,7 @@ class NodeStatus:
     def damaged(self) -> Mapping[int, str]:
         """The partitions whose local replica is corrupt, with what was found."""
         member = self._member()
-        return member.damage.found if member is not None else {}
+        return member.placement.damage.found if member is not None else {}
 
     # -- GET /v1/cluster
 
@@ -218,7 +214,8 @@ class NodeStatus:
     def _view(self) -> ClusterView:
         tls, auth = self._settings.tls, self._settings.auth
         promise, newest, member = guarantee_of(self._settings), self._map(), self._member()
-        holds = member.retention.holds if member is not None else ()
+        holds = member.tasks.retention.holds if member is not None else ()
+        rebalance = member.monitors.moves.progress() if member is not None else None
         return ClusterView(
             node=self._node_id,
             pid=os.getpid(),
@@ -234,12 +231,12 @@ class NodeStatus:
             tls_mode=(tls.mode or "require") if tls.is_on else "off",
             auth_mode=("optional" if auth.is_optional else "required") if auth.users_file else "off",
             transition=transition_of(self._settings),
-            insecure_calls=self.insecure_callers.metrics(),
-            warnings=tuple(warning for source in self.warning_sources for warning in source()),
-            clock_warnings=tuple(member.clock_watch.warnings()) if member is not None else (),
+            insecure_calls=self.ports.insecure_callers.metrics(),
+            warnings=tuple(self.warnings()),
+            clock_warnings=tuple(member.monitors.clock_watch.warnings()) if member is not None else (),
             retention_holds=tuple(RetentionHold(**hold._asdict()) for hold in holds),
             suspended_policies=self._suspended_policies(),
-            timers=member.timers.counts() if member is not None else TimerCounts(),
+            timers=member.tasks.timers.counts() if member is not None else TimerCounts(),
             replication_factor=newest.replication_factor,
             map_version=newest.version,
             has_deletions=self._storage.has_deletions,
@@ -249,30 +246,35 @@ class NodeStatus:
             stored_bytes=self._stored_bytes(),
             nodes=tuple(map(self._node, newest.members)),
             partitions=tuple(self._partition(newest, p) for p in range(newest.partitions)),
-            moves=tuple(map(_move, self._moves())),
+            moves=led_moves(self._moves(), rebalance) if rebalance is not None else (),
+            rebalance=rebalance,
         )
 
-    def _replica_warnings(self) -> Iterator[ClusterWarning]:
+    def warnings(self) -> Iterator[ClusterWarning]:
+        """The current warnings, for every description of the cluster."""
         if (member := self._member()) is not None:
-            yield from member.hung_disks.warnings()
-            yield from member.activity.stalls.warnings()
-            yield from member.activity.slowness.warnings()
+            yield from member.monitors.hung_disks.warnings()
+            yield from member.monitors.activity.stalls.warnings()
+            yield from member.monitors.activity.slowness.warnings()
             yield from pause_warnings(member.core)
-            yield from member.damage.corruptions.warnings(self._node_id)
-            yield from member.scrub.warnings(self._node_id)
+            yield from member.placement.controller.lost_nodes.warnings()
+            yield from member.placement.damage.corruptions.warnings(self._node_id)
+            yield from member.tasks.scrub.warnings(self._node_id)
             yield from (_cordon_warning(node, member.core.outdated_peers) for node in self._map().cordoned)
-        yield from self.reloads.warnings()
+        yield from self.ports.reloads.warnings()
         running = self._running()
         yield from differences({node: self.profiles[node] for node in running if node in self.profiles})
+        yield from self.ports.certificates.warnings()
+        yield from self.ports.connection_limits.warnings()
 
     def _suspended_policies(self) -> list[dict[str, Any]] | None:
         member = self._member()
-        if member is None or not member.retention.stored.suspended:
+        if member is None or not member.tasks.retention.stored.suspended:
             return None
-        return [policy.as_json() for policy in member.retention.stored.policies]
+        return [policy.as_json() for policy in member.tasks.retention.stored.policies]
 
     def _node(self, node: MapMember) -> NodeView:
-        node_id, member, at = node.id, self._member(), self.locate(node)
+        node_id, member, at = node.id, self._member(), self._locate(node)
         is_stuck, outage = self._is_stuck(node_id), self._has_outage(node_id)
         return NodeView(
             id=node_id,
@@ -287,11 +289,16 @@ class NodeStatus:
             disk_hangs=self._disk_hangs(node_id),
             pausing=self._readiness(node_id) is Readiness.PAUSES,
             cordoned=node_id in self._map().cordoned,
+            lost=node_id in self._map().lost,
+            reassign_in_s=member.placement.controller.lost_nodes.wait_s(node_id)
+            if member is not None
+            else None,
             damaged=tuple(member.core.damaged.get(node_id, ())) if member is not None else (),
             incarnation=self._incarnations.get(node_id, 0),
             compiled=self._compiled.get(node_id),
-            log_format=self.format_of(node_id),
+            log_format=self._format_of(node_id),
             stop_waits_for=tuple(self.stop_waits_for()) if node_id == self._node_id else None,
+            catch_up_bytes_per_s=member.monitors.moves.rate_of(node_id, self.profiles) if member else None,
             address=written_address(at.host, at.port),
             http_address=written_address(at.host, at.http_port),
         )
@@ -308,7 +315,7 @@ class NodeStatus:
 
     def _disk_hangs(self, node_id: str) -> bool:
         member = self._member()
-        return member is not None and member.hung_disks.hangs(node_id)
+        return member is not None and member.monitors.hung_disks.hangs(node_id)
 
     def _has_outage(self, node_id: str) -> bool:
         if (member := self._member()) is None:
@@ -365,7 +372,7 @@ class NodeStatus:
     def waits_for(self) -> list[str]:
         """The reasons why this node is not ready, one sentence each. Empty when it is ready."""
         member = self._member()
-        if member is None or member.service.is_leaving:
+        if member is None or member.requests.service.is_leaving:
             return [_NOT_JOINED if member is None else _LEAVING]
         replica, faults = member.replica, self._own_faults(member)
         if leaderless := self._leaderless_faults(member):
@@ -377,17 +384,17 @@ class NodeStatus:
         faults += [
             f"partition {partition} is damaged here, and "
             f"{'served by its peers' if replica.core.leader_of(partition) else 'nobody serves it'}: {why}"
-            for partition, why in sorted(member.damage.found.items())
+            for partition, why in sorted(member.placement.damage.found.items())
         ]
-        if member.scrub.unrepairable:
-            faults.append(f"this node's metadata is corrupt: {member.scrub.unrepairable}")
+        if member.tasks.scrub.unrepairable:
+            faults.append(f"this node's metadata is corrupt: {member.tasks.scrub.unrepairable}")
         return faults
 
     def waits_for_in_part(self) -> list[str]:
         """The reasons why this node cannot serve even some partitions. A partition that is corrupt or has
         no quorum does not count: it would take every node that has a replica out of a load balancer."""
         member = self._member()
-        if member is None or member.service.is_leaving:
+        if member is None or member.requests.service.is_leaving:
             return [_NOT_JOINED if member is None else _LEAVING]
         faults, unavailable = self._own_faults(member), self._unavailable(member)
         if len(unavailable) == self._settings.partitions:
@@ -410,7 +417,7 @@ class NodeStatus:
         if member is None or member.replica.stuck is not None:
             return []
         core = member.core
-        lags = member.activity.overdue([core.leader_of(p) for p in range(self._map().control + 1)])
+        lags = member.monitors.activity.overdue([core.leader_of(p) for p in range(self._map().control + 1)])
         return stop_waits_for(core, lags, member.replica.now())
 
     def _own_faults(self, member: ServingNode) -> list[str]:
@@ -419,14 +426,21 @@ class NodeStatus:
             faults.append(f"the log cannot be written: {outage}")
         elif self._disk_hangs(self._node_id):
             faults.append("the disk hangs: a sync of the log does not return")
-        return faults + self.certificates.faults()
+        return faults + self.ports.certificates.faults()
 
     def _lag_faults(self, member: ServingNode) -> list[str]:
+        if lacking := self._unfinished_replacements(member):
+            return [f"this node replaces a lost disk, and lacks {pluralize(len(lacking), 'replica')}"]
         replica = member.replica
         kept = [p for p in range(self._settings.partitions) if replica.hosts(p)]
         behind = sum(_lag(member.core.groups[p], replica.commit_index(p)) for p in kept)
         fault = f"this node is catching up after its start: it lacks {behind} entries"
         return [fault] if behind > BEHIND_MAX else []
+
+    def _unfinished_replacements(self, member: ServingNode) -> list[int]:
+        """The partitions whose quorum still counts a lost replica instead of this node's."""
+        replaced, groups = self._map().replacements_on(self._node_id), member.core.groups
+        return [partition for partition in replaced if not _is_full_voter(groups.get(partition))]
 
     def _unavailable(self, member: ServingNode | None) -> list[int]:
         """The data partitions, hosted here or not, for which this node knows no live leader."""
@@ -472,39 +486,42 @@ class NodeStatus:
         hosted = [group for partition, group in groups.items() if partition != self._map().control]
         yield "partitions_without_owner", sum(group.leader is None for group in hosted)
         yield "partitions_damaged", len(self.damaged)
-        yield "corruptions", member.damage.corruptions.total if member is not None else 0
+        yield "corruptions", member.placement.damage.corruptions.total if member is not None else 0
         yield "log_write_failures", member.write_failures if member is not None else 0
         yield from self._membership_samples()
-        yield "subscription_reads_waiting", member.service.long_polls.count if member is not None else 0
+        yield (
+            "subscription_reads_waiting",
+            member.requests.service.long_polls.count if member is not None else 0,
+        )
         yield from self._group_samples()
-        yield "retention_suspended", member is not None and member.retention.stored.suspended
-        timers = member.timers.counts() if member is not None else TimerCounts()
+        yield "retention_suspended", member is not None and member.tasks.retention.stored.suspended
+        timers = member.tasks.timers.counts() if member is not None else TimerCounts()
         yield "timers_pending", timers.pending
         yield "timers_overdue", timers.overdue
         yield "timers_late_seconds", timers.late_ms / 1000
-        yield "timers_fired", member.timers.fired if member is not None else 0
-        clocks = member.clock_watch.metrics if member is not None else ClockMetrics()
+        yield "timers_fired", member.tasks.timers.fired if member is not None else 0
+        clocks = member.monitors.clock_watch.metrics if member is not None else ClockMetrics()
         yield "clock_offset_seconds", clocks.offset_s
         yield "clock_step_seconds", clocks.step_s
         yield "clock_timestamps_ahead_seconds", clocks.timestamps_ahead_s
         yield "backup_age_seconds", self._backup_age_s()
         yield "security_transitional", bool(transition_of(settings))
-        for calls in self.insecure_callers.metrics():
+        for calls in self.ports.insecure_callers.metrics():
             yield "insecure_calls", calls["total"], calls["kind"]
             yield "insecure_calls_open", calls["open"], calls["kind"]
-        yield from self.certificates.samples()
-        yield from self.connection_limits.samples()
-        yield from self.reloads.samples()
+        yield from self.ports.certificates.samples()
+        yield from self.ports.connection_limits.samples()
+        yield from self.ports.reloads.samples()
         for cause in (PROCESS, SYNC):
             yield "pauses", member.core.pauses.totals[cause] if member is not None else 0, cause
         yield "yielding", self._readiness(self._node_id) is Readiness.YIELDS, "storage"
         yield "yielding", self._readiness(self._node_id) is Readiness.PAUSES, "pauses"
         yield "yielding", self._node_id in self._map().cordoned, "cordon"
         yield "disk_hung", self._disk_hangs(self._node_id)
-        yield "disk_slow", member is not None and member.activity.slowness.is_disk_slow
+        yield "disk_slow", member is not None and member.monitors.activity.slowness.is_disk_slow
         yield "storage_pressure", self.refuses_appends
         if member is not None:
-            yield from _retention_samples(member.retention)
+            yield from _retention_samples(member.tasks.retention)
             for group in hosted:
                 yield from _partition_samples(group, member.replica.commit_index(group.partition))
 
@@ -513,13 +530,18 @@ class NodeStatus:
         yield "map_version", newest.version
         for state in MemberState:
             yield "members", sum(node.state is state for node in newest.members), state.value
+        yield "members_lost", len(newest.lost)
+        for action in Action:
+            count = member.placement.controller.lost_nodes.decisions[action] if member is not None else 0
+            yield "repair_decisions", count, action.value
+        yield from move_samples(member.monitors.moves.progress() if member is not None else Rebalance())
         yield "moves", len(moves)
         yield (
             "moves_missing_entries",
             sum(new.missing_entries or 0 for move in moves for new in move.catching_up),
         )
         yield "partitions_unavailable", len(self._unavailable(member))
-        slow_peers = member.activity.slowness.slow_peers() if member is not None else []
+        slow_peers = member.monitors.activity.slowness.slow_peers() if member is not None else []
         for peer in sorted(node.id for node in newest.members if node.id != self._node_id):
             yield "link_slow", peer in slow_peers, peer
             for liveness in (UP, SUSPECT, DOWN):
@@ -530,7 +552,7 @@ class NodeStatus:
         member = self._member()
         if member is None:
             return {}
-        busy = member.service.groups.metrics()
+        busy = member.requests.service.groups.metrics()
         measured = {
             name: GroupMetrics(busy[name].members if name in busy else 0, figures.lag)
             for name, figures in self._group_figures().items()
@@ -541,7 +563,7 @@ class NodeStatus:
         if (member := self._member()) is None:
             return {}
         led = set(filter(member.core.is_leader, range(self._settings.partitions)))
-        return self._group_states.measured(member.service.submit, led)
+        return self._group_states.measured(member.requests.service.submit, led)
 
     def _group_samples(self) -> Iterator[Sample]:
         for name, (members, lag) in sorted(self.group_metrics().items()):
@@ -559,13 +581,13 @@ class NodeStatus:
 
     def _backup_age_s(self) -> float:
         member = self._member()
-        now_s = time.time() if member is None else member.scavenger.last_backup.timestamp_us() / 1e6
+        now_s = time.time() if member is None else member.tasks.scavenger.last_backup.timestamp_us() / 1e6
         return backup_age_s(self._storage, now_s)
 
     def storage_properties(self) -> Mapping[str, int]:
         """The storage backend's own metrics, and those of the scrub and the scavenger."""
         member = self._member()
-        own = {} if member is None else member.scrub.metrics() | member.scavenger.metrics()
+        own = {} if member is None else member.tasks.scrub.metrics() | member.tasks.scavenger.metrics()
         return {**self._storage.properties(), **own}
 
 
@@ -599,19 +621,6 @@ def _listed(partitions: Iterable[int]) -> str:
     return ", ".join(map(str, partitions))
 
 
-def _move(move: Reassignment) -> MoveView:
-    return MoveView(
-        partition=move.partition,
-        voters=tuple(dict.fromkeys(map(node_of, move.voters))),
-        wanted=tuple(map(node_of, move.target)),
-        catching_up=tuple(
-            CatchingUp(node=node_of(new.replica), missing_entries=new.missing_entries)
-            for new in move.catching_up
-        ),
-        waiting=move.waiting,
-    )
-
-
 @lru_cache(maxsize=1024)
 def _nodes_in_order(copies: tuple[str, ...], wanted: tuple[str, ...]) -> tuple[str, ...]:
     """The nodes of these replicas: first the target nodes in their order, then the others."""
@@ -621,7 +630,7 @@ def _nodes_in_order(copies: tuple[str, ...], wanted: tuple[str, ...]) -> tuple[s
 
 def _last_position(member: ServingNode, partition: int, commit: int) -> int:
     try:
-        return member.pages.last_position(partition, commit)
+        return member.requests.pages.last_position(partition, commit)
     except Corrupt as error:
         member.driver.quarantine(partition, error)
         return 0
@@ -654,6 +663,14 @@ def hold_samples(every_hold: Sequence[Hold]) -> Iterator[Sample]:
         holds = [hold for hold in every_hold if hold.group == group]
         yield "retention_held_events", sum(hold.events for hold in holds), group
         yield "retention_held_by_parked_events", sum(hold.by_parked for hold in holds), group
+
+
+def _is_full_voter(group: Group | None) -> bool:
+    """Whether the replica votes, also among the outgoing voters of a joint configuration."""
+    if group is None:
+        return False
+    voters, _, outgoing, _ = group.log.configuration
+    return group.replica in voters and group.replica in (outgoing or voters)
 
 
 def _lag(group: Group, commit: int) -> int:

@@ -25,7 +25,10 @@ TIMER_SLACK_NS = 1_000
 LARGE_BYTES = 1 << 20
 """Larger allocations (bodies, pages) use mmap, and return to the system when freed. By default glibc raises
 this threshold up to 32 MiB, and a few large bodies then leave holes in the heap (mallopt(3))."""
-_M_MMAP_THRESHOLD = -3
+_SPARE_BYTES = 4 * LARGE_BYTES
+"""How much free memory the top of a heap keeps. With a fixed `LARGE_BYTES`, glibc would keep 128 KiB, and
+fault in the buffers of each larger message again."""
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
 
 
 def shorten_switch_interval() -> None:
@@ -50,4 +53,6 @@ def tune_memory() -> None:
     gc.freeze()
     gc.set_threshold(15_000, 20, 100)
     with suppress(OSError, AttributeError):  # only glibc has mallopt
-        ctypes.CDLL(None).mallopt(_M_MMAP_THRESHOLD, LARGE_BYTES)
+        mallopt = ctypes.CDLL(None).mallopt
+        mallopt(_M_MMAP_THRESHOLD, LARGE_BYTES)
+        mallopt(_M_TRIM_THRESHOLD, _SPARE_BYTES)

@@ -39,7 +39,8 @@ class Accounts:
     """The connections and rate limits of all users on this node.
 
     `user_of` looks up a user's current entry. `now_us` is a monotonic clock. `refused` is called with the
-    name of the limit for each rejection.
+    name of the limit for each rejection, and `on_connection_limit` with the limit and the user for each
+    refused connection.
     """
 
     def __init__(
@@ -47,12 +48,12 @@ class Accounts:
         user_of: Callable[[str], User | None],
         now_us: Callable[[], int],
         refused: Callable[[LimitName], None],
+        on_connection_limit: Callable[[int, str], None] = lambda limit, user: None,
     ) -> None:
         self._user_of = user_of
         self._now_us = now_us
         self._refused = refused
-        self.on_connection_limit: Callable[[int, str], None] = lambda limit, user: None
-        """Called when a user's connection is refused."""
+        self._on_connection_limit = on_connection_limit
         self._accounts: dict[str, _Account] = {}
         self._of_connection: dict[Hashable, str] = {}
 
@@ -77,7 +78,7 @@ class Accounts:
         account = self._accounts.setdefault(name, _Account())
         if limit is not None and account.connections >= limit:
             self._refused("connections")
-            self.on_connection_limit(limit, name)
+            self._on_connection_limit(limit, name)
             return Overloaded(
                 f"user {name} has {pluralize(account.connections, 'connection')} to this node, and may "
                 f"have {limit}; close one, or use another node",

@@ -22,6 +22,7 @@ from allsource.cluster.protocol.requests import (
     GroupHeartbeat,
     ListStreams,
     LookupIds,
+    OfferRows,
     OnBehalf,
     PassOn,
     Ping,
@@ -29,6 +30,7 @@ from allsource.cluster.protocol.requests import (
     ReadLag,
     ReadMark,
     ReadPartition,
+    ReadRows,
     ReadStats,
     ReadStream,
     ReadTag,
@@ -316,6 +318,11 @@ def _for_nodes(rights: Rights, request: PassOn | OnBehalf) -> MissingGrant | Non
     return CHECKS[type(request.request)](rights, request.request)
 
 
+def _read_rows(rights: Rights, request: OfferRows | ReadRows) -> MissingGrant | None:
+    """Only nodes send these. The service rejects them even from a client that may read all streams."""
+    return _read_all(rights, ListStreams(request.partition))
+
+
 def _allow_any_user(rights: Rights, request: DescribeCluster | Ping) -> MissingGrant | None:
     """Allow what every client needs for routing. `redaction` removes the privileged parts."""
     return None
@@ -340,5 +347,7 @@ CHECKS: Mapping[type[Request], Callable[[Rights, Any], MissingGrant | None]] = {
     Ping: _allow_any_user,
     PassOn: _for_nodes,
     OnBehalf: _for_nodes,
+    OfferRows: _read_rows,
+    ReadRows: _read_rows,
 }
 """The check for each type of request. A type without a row is never served to a user who needs grants."""

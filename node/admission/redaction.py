@@ -51,6 +51,7 @@ _INSTRUMENTS: dict[str, Any] = {
     "retention_holds": [],
     "suspended_policies": None,
     "timers": None,
+    "rebalance": None,
 }
 _OF_PARTITION = {"commit_index": 0, "last_position": 0, "damaged": None}
 
@@ -195,4 +196,6 @@ def _public_status(view: dict[str, Any]) -> dict[str, Any]:
         for move in view.get("moves", ())
     ]
     warnings = [each for each in view.get("warnings", ()) if each["kind"] != "settings"]
-    return {**view, **_INSTRUMENTS, "warnings": warnings, "partitions": partitions, "moves": moves}
+    nodes = [{**each, "catch_up_bytes_per_s": None} for each in view.get("nodes", ())]
+    public = {"warnings": warnings, "partitions": partitions, "moves": moves}
+    return {**view, **_INSTRUMENTS, **public, **({"nodes": nodes} if nodes else {})}

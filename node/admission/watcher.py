@@ -55,14 +55,16 @@ class UsersWatcher:
     without knowing its users.
     """
 
-    def __init__(self, path: Path, audit: Audit) -> None:
+    def __init__(
+        self, path: Path, audit: Audit, on_failure: Callable[[str], object] = lambda reason: None
+    ) -> None:
         self._path = path
         self._audit = audit
         self._seen = _Stamp.of(path)
         self.now = read_users(path)
         self.on_change: list[Callable[[Users, Users], None]] = []
         """Called with the old and the new users after each reload."""
-        self.on_failure: Callable[[str], object] = lambda reason: None
+        self._on_failure = on_failure
         """Called after each reload that has failed."""
         self.has_failed_reload = False
         """Whether the latest reload has failed, so that earlier users are in effect."""
@@ -106,7 +108,7 @@ class UsersWatcher:
                 after = await self._read_in_thread()
             except (ConfigFault, RuntimeError) as fault:  # or no thread could be started; keep polling
                 self.has_failed_reload = True
-                self.on_failure(str(fault))
+                self._on_failure(str(fault))
                 self._audit.acted(
                     "", "", "reload users", "faulty: they stay as they were", fault=str(fault)
                 )

@@ -8,7 +8,7 @@ from functools import partial
 from allsource.cluster.budgets.request_inbox import Batch, RequestInbox
 from allsource.cluster.consensus.messages import Heartbeat, Message
 from allsource.cluster.protocol.frames import ProtocolError
-from allsource.cluster.protocol.requests import AppendRequest, Request
+from allsource.cluster.protocol.requests import AppendRequest, OfferRows, ReadRows, Request
 from allsource.cluster.transport.server_connection import ServerConnection
 from allsource.node.admission.accounts import Accounts
 from allsource.node.admission.pipeline import Admission
@@ -20,6 +20,8 @@ from allsource.node.requests.internal import within
 from allsource.node.requests.service import Service, system_stream_of
 from allsource.node.retention.policies import NativeChanges
 from allsource.storage.model.partition import POLICY_STREAM
+
+_FOR_COPIES = frozenset((OfferRows, ReadRows))
 
 
 class NativeHandler:
@@ -62,7 +64,11 @@ class NativeHandler:
                     sampler.skips -= 1
                     if sampler.skips < 0:
                         sampled = self._sampled(caller, request_id, request)
-                if service is None or (type(request) is AppendRequest and system_stream_of(request)):
+                if (
+                    service is None
+                    or (type(request) is AppendRequest and system_stream_of(request))
+                    or (forwarded and type(request) in _FOR_COPIES)
+                ):
                     reply: Reply = partial(caller.reply, request_id) if sampled is None else sampled
                     self._admit(caller, reply, left_ms, request, forwarded)
                 elif sampled is not None:
@@ -82,7 +88,10 @@ class NativeHandler:
     ) -> None:
         node, name, changes = self._participation, caller.user, self._policy_changes
         if forwarded:  # the node that the client reached has admitted it
-            node.submit(request, timeout_ms=timeout_ms, forwarded=True, reply=reply, source=caller)
+            if isinstance(request, OfferRows | ReadRows) and node.member and node.member.tasks.copies:
+                node.member.tasks.copies.sender.submit(caller.name, request, reply)
+            else:
+                node.submit(request, timeout_ms=timeout_ms, forwarded=True, reply=reply, source=caller)
             return
         user = (self._user_of(name) or User(name)) if name else WITH_CLIENT_SECRET  # removed: no grants
         if changes and isinstance(request, AppendRequest) and system_stream_of(request) == POLICY_STREAM:

@@ -7,6 +7,8 @@
     driver       runs consensus on the event loop, and stops it on any exception
     monitors     periodic checks of the peers, the disk and the wall clocks
     hung_disks   finds the disks, here and on peers, whose sync does not return
+    move_watch   collects the progress of the cluster's replica moves
+    planned_pauses  transfers the leaderships before the storage pauses the process
     scrub        the background scan for corruption
     scavenger    removes deleted data from the logs and files, in the background and on request
     timers       fires the timers that are due, and counts the pending ones

@@ -14,6 +14,7 @@ from allsource.cluster.consumer_groups.host import GroupHost
 from allsource.cluster.membership.addresses import Endpoint
 from allsource.cluster.membership.clocks import ClusterClock
 from allsource.cluster.membership.cluster_map import ClusterMap, Member
+from allsource.cluster.membership.copy_plan import capacity_of
 from allsource.cluster.membership.domains import FailureDomains
 from allsource.cluster.membership.founding import founding_id
 from allsource.cluster.membership.pauses import MEMORY_US
@@ -22,35 +23,48 @@ from allsource.cluster.membership.router import RequestRouter
 from allsource.cluster.protocol.incarnations import LogEnd
 from allsource.cluster.shell.log_reader import LogReader
 from allsource.cluster.shell.replica import Links
+from allsource.config.resources import usable_cores, usable_memory
 from allsource.config.schema import Settings
 from allsource.node.activity.recorder import ActivityRecorder
+from allsource.node.activity.traffic import stored_bytes
+from allsource.node.observe.audit import Audit
 from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.leadership import LeadershipLog
 from allsource.node.observe.pause_watch import PauseWatch
 from allsource.node.reconcile.controller import Controller
 from allsource.node.reconcile.local_replicas import DamagedPartitions, LocalReplicas
-from allsource.node.reconcile.reconciler import Reconciler
+from allsource.node.reconcile.lost_nodes import LostNodes
+from allsource.node.reconcile.reconciler import MapPeers, Reconciler
 from allsource.node.replica.clock_marks import ClockMarks
-from allsource.node.replica.components import BackgroundTasks, Durability, Monitors, Placement, RequestPaths
+from allsource.node.replica.components import (
+    BackgroundTasks,
+    Copies,
+    Durability,
+    Monitors,
+    Placement,
+    RequestPaths,
+)
 from allsource.node.replica.driver import Driver
 from allsource.node.replica.exit import end_for_failed_sync
 from allsource.node.replica.hung_disks import HungDisks
 from allsource.node.replica.last_backup import LastBackup
 from allsource.node.replica.member import ServingNode
 from allsource.node.replica.monitors import ClockWatch, DiskWatch, PeerWatch, Poller
+from allsource.node.replica.move_watch import MoveWatch
+from allsource.node.replica.planned_pauses import PlannedPauses
 from allsource.node.replica.reporter import Reporter
 from allsource.node.replica.scavenger import Scavenger
 from allsource.node.replica.scrub import Scrub
 from allsource.node.replica.timers import Timers
 from allsource.node.requests.background import Background
-from allsource.node.requests.context import RequestContext
+from allsource.node.requests.context import AppendContext
 from allsource.node.requests.faults import FaultLog
 from allsource.node.requests.queue import LockFreeEventQueue
 from allsource.node.requests.read.pages import Pages
 from allsource.node.requests.read.reads import Reads
 from allsource.node.requests.routing.forwarding import Forwarding, Peers
 from allsource.node.requests.routing.wait_queue import WaitQueue
-from allsource.node.requests.service import Service
+from allsource.node.requests.service import NodeInfo, Service
 from allsource.node.requests.upgrade_gate import UpgradeGate
 from allsource.node.requests.write.batcher import Batcher
 from allsource.node.requests.write.policy import AppendPolicy
@@ -62,6 +76,7 @@ from allsource.storage.model.history import ORIGIN, history_id
 from allsource.storage.model.identity import FOUNDING_ID
 from allsource.storage.model.log import PartitionState
 from allsource.storage.model.recovery.forced import RESTORED, start_history
+from allsource.storage.pause_gate import pause_gate_of
 from allsource.storage.reading.entries import RecentEntries
 
 WAITING_MAX = 8192
@@ -116,7 +131,7 @@ class ReplicaContext(NamedTuple):
     storage: Storage
     network: PeerNetwork
     map_store: MapStore
-    queue: LockFreeEventQueue[RequestContext]
+    queue: LockFreeEventQueue[AppendContext]
     describe: Callable[[], dict[str, Any]]
     """Builds the response to `GET /v1/cluster`."""
     instruments: Instruments
@@ -126,6 +141,7 @@ class ReplicaContext(NamedTuple):
     seed: int
     """The seed for the core's randomized timeouts."""
     upgrades: UpgradeGate
+    audit: Audit
     has_many_users: Callable[[], bool] = lambda: False
     """Whether several users are active."""
     tag_bytes_of: Callable[[str], int | None] = lambda user: None
@@ -136,19 +152,16 @@ class ReplicaContext(NamedTuple):
         return TimeSlices(self.loop.call_soon, self.clocks.steady, budget_us, self.has_many_users)
 
 
-class _Base(NamedTuple):
-    """The components that the background tasks use."""
+class _ClusterTime(NamedTuple):
+    """The times that a node derives from its own clock and its peers'."""
 
     context: ReplicaContext
-    driver: Driver
-    service: Service
-    reconciler: Reconciler
     cluster_clock: ClusterClock
-    background: Background
+    reconciler: Reconciler
 
-    def timestamp_us(self) -> int:
+    def lag_us(self) -> int:
         clocks = self.context.clocks
-        return self.cluster_clock.time(clocks.wall(), clocks.steady())
+        return self.cluster_clock.lag(clocks.wall(), clocks.steady())
 
     def earliest_us(self) -> int:
         """The time by which events expire and timers fire, or 0 while the cluster has other machines and
@@ -165,6 +178,19 @@ class _Base(NamedTuple):
         return self.earliest_us() or (self.context.clocks.wall() if 2 * here > len(machines) else 0)
 
 
+class _Base(NamedTuple):
+    """The components that the background tasks use."""
+
+    context: ReplicaContext
+    driver: Driver
+    service: Service
+    reconciler: Reconciler
+    cluster_clock: ClusterClock
+    background: Background
+    timestamp_us: Callable[[], int]
+    earliest_us: Callable[[], int]
+
+
 def build_member(context: ReplicaContext) -> ServingNode:
     """Build a `ServingNode`. The caller must start it."""
     settings, storage, log, map_store = context.settings, context.storage, context.log, context.map_store
@@ -174,21 +200,33 @@ def build_member(context: ReplicaContext) -> ServingNode:
     if present.version == 0 and storage.get_meta(RESTORED):
         _start_history(storage, present, damage.states())
     states = damage.states()
-    core = _build_core(context, present, local.kept, states)
+    complete = {p: number for p, number in local.kept.items() if p in states or p in damage.found}
+    core = _build_core(context, present, complete, states)
     core.cordon(present.cordoned)
-    core.has_time_to_read = Background(storage).may_read  # its own turns, because a quorum may need them
+    core.limit_catch_up(present.catch_up_bytes_per_s)
     driver = _build_driver(context, core, states)
     clocks, cluster_clock = context.clocks, ClusterClock()
-    requests = _build_requests(context, driver, cluster_clock)
-    service, pages = requests.service, requests.pages
-    reconciler = _build_reconciler(context, local, driver, pages, damage)
-    base = _Base(context, driver, service, reconciler, cluster_clock, Background(storage))
-    service.earliest_us = base.earliest_us
+
+    def timestamp_us() -> int:
+        return cluster_clock.time(clocks.wall(), clocks.steady())
+
+    entries, window_us = RecentEntries(storage), settings.scavenge.deduplication_window_ms * 1000
+    pages = Pages(storage, entries, settings.limits, lambda: timestamp_us() - window_us)
+    copies = _build_copies(context, local, driver, damage)
+    reconciler = _build_reconciler(context, local, driver, pages, damage, copies)
+    times = _ClusterTime(context, cluster_clock, reconciler)
+    run_clock = RunClock(clocks.steady, timestamp_us, times.lag_us, window_us)
+    requests = _build_requests(context, driver, entries, pages, run_clock, times.earliest_us)
+    service, background = requests.service, Background(storage)
+    base = _Base(
+        context, driver, service, reconciler, cluster_clock, background, timestamp_us, times.earliest_us
+    )
     disk = DiskWatch(storage, core, driver.yield_leadership, context.clocks.steady, log)
     hung_disks = HungDisks(driver.replica, context.network.send_beat, driver.resign, log)
     clock = _build_clock_watch(base)
-    controller = _build_controller(base, states)
+    controller = _build_controller(base, states, _build_lost_nodes(base, hung_disks))
     retention, timers, activity = _build_retention(base), _build_timers(base), _build_activity(base)
+    moves = MoveWatch(driver.replica, lambda: reconciler.map, activity)
     stored_errors = _build_stored_errors(base)
     last_backup = LastBackup(
         storage,
@@ -196,41 +234,45 @@ def build_member(context: ReplicaContext) -> ServingNode:
         settings,
         wall_us=clocks.wall,
         timestamp_us=base.timestamp_us,
-        passed_us=base.backup_time_us,
+        passed_us=times.backup_time_us,
         log=log,
     )
+    pauses = PlannedPauses(pause_gate_of(storage), driver)
     polls = (
         disk.poll,
         hung_disks.poll,
         PauseWatch(core, log).poll,
+        pauses.poll,
         clock.poll,
-        ClockMarks(
-            context.storage, driver.replica, service.submit, base.timestamp_us, base.background
-        ).poll,
+        ClockMarks(storage, driver.replica, service.submit, timestamp_us, background).poll,
         reconciler.poll,
+        *((copies.arrivals.poll, copies.sender.poll) if copies else ()),
         controller.poll,
         retention.poll,
         stored_errors.poll,
         last_backup.poll,
         timers.poll,
         activity.tick,
+        moves.poll,
         lambda: map_store.poll(pages, driver.replica.commit_index(present.control)),
     )
     peers = PeerWatch(core, hung_disks, context.network.renew, context.instruments, log)
     tasks = BackgroundTasks(
         Poller(polls, settings.heartbeat_interval_ms / 1000, context.loop),
-        _build_scrub(context, driver, damage),
+        pauses,
+        _build_scrub(context, driver, damage, reconciler),
         retention,
         stored_errors,
         timers,
-        _build_scavenger(base, local, retention, stored_errors, last_backup),
+        _build_scavenger(base, local, retention, stored_errors, last_backup, copies),
+        copies,
     )
     return ServingNode(
         driver,
         requests,
         Placement(reconciler, controller, damage),
         tasks,
-        Monitors(peers, activity, clock, cluster_clock, clocks.steady),
+        Monitors(peers, hung_disks, activity, moves, clock, cluster_clock, clocks.steady),
         Durability(log_ends_of(states), survives_power_cut=settings.durability == "fsync"),
         Reporter(log, context.instruments, LeadershipLog(log.info, context.loop.call_later), clocks.steady),
         log,
@@ -257,7 +299,12 @@ def _build_driver(context: ReplicaContext, core: MultiRaft, states: Mapping[int,
 
 
 def _build_reconciler(
-    context: ReplicaContext, local: LocalReplicas, driver: Driver, pages: Pages, damage: DamagedPartitions
+    context: ReplicaContext,
+    local: LocalReplicas,
+    driver: Driver,
+    pages: Pages,
+    damage: DamagedPartitions,
+    copies: Copies | None,
 ) -> Reconciler:
     return Reconciler(
         context.node_id,
@@ -268,11 +315,58 @@ def _build_reconciler(
         pages,
         damage,
         context.log,
-        ahead=driver.replica.core.peers_ahead,
-        ask=lambda peer, question, reply: context.network.request(peer, question, MAP_TIMEOUT_MS, reply),
+        peers=MapPeers(
+            ahead=driver.replica.core.peers_ahead,
+            ask=lambda peer, question, reply: context.network.request(
+                peer, question, MAP_TIMEOUT_MS, reply
+            ),
+        ),
         remember=context.map_store.remember,
         left=context.map_store.left,
+        copy=copies.arrivals.take if copies else lambda partitions: (),
     )
+
+
+def _build_copies(
+    context: ReplicaContext, local: LocalReplicas, driver: Driver, damage: DamagedPartitions
+) -> Copies | None:
+    if not context.settings.storage.traits.in_data_dir:  # the other backends run without rocksdict
+        return None
+    from allsource.node.copying.arrivals import Arrivals
+    from allsource.node.copying.download import Downloader
+    from allsource.node.copying.sender import Sender
+    from allsource.node.copying.workers import Workers
+    from allsource.storage.rocksdb.storage import RocksStorage
+
+    storage, settings, newest_map = context.storage, context.settings, context.map_store.map
+    if not isinstance(storage, RocksStorage):
+        return None
+    core, machines = driver.replica.core, newest_map().machines()
+    nodes_here = list(machines.values()).count(machines.get(context.node_id, "")) or 1
+    capacity = capacity_of(usable_cores(), usable_memory(), nodes_here)
+    cores = asyncio.Semaphore(capacity.cores)
+    reserve = 2 * settings.limits.disk_free_bytes_min  # a copy ends before the node rejects appends
+    arrivals = Arrivals(
+        storage,
+        driver.replica,
+        local.kept,
+        Downloader(context.network, core.reaches, Workers(), cores, reserve),
+        host=driver.host,
+        newest_map=newest_map,
+        capacity=capacity,
+        bytes_min=settings.storage.copy_bytes_min,
+        log=context.log,
+    )
+    sender = Sender(
+        storage,
+        core,
+        cores,
+        bytes_per_s=lambda: newest_map().catch_up_bytes_per_s or settings.storage.catch_up_bytes_per_s,
+        disk_free_bytes_min=reserve,
+        on_corruption=damage.corruptions.add,
+        log=context.log,
+    )
+    return Copies(arrivals, sender)
 
 
 def _build_clock_watch(base: _Base) -> ClockWatch:
@@ -287,7 +381,28 @@ def _build_clock_watch(base: _Base) -> ClockWatch:
     )
 
 
-def _build_controller(base: _Base, states: Mapping[int, PartitionState]) -> Controller:
+def _build_lost_nodes(base: _Base, hung_disks: HungDisks) -> LostNodes:
+    context = base.context
+
+    def space() -> tuple[int, int | None]:
+        properties = context.storage.properties()
+        return stored_bytes(properties), properties.get("disk_free_bytes")
+
+    return LostNodes(
+        base.driver.replica.core,
+        lambda: base.reconciler.map,
+        context.settings.reassign_after_ms * 1000,
+        waiting_peers=hung_disks.waiting_peers,
+        space=space,
+        steady_us=context.clocks.steady,
+        audit=context.audit,
+        log=context.log,
+    )
+
+
+def _build_controller(
+    base: _Base, states: Mapping[int, PartitionState], lost_nodes: LostNodes
+) -> Controller:
     context, core, control = base.context, base.driver.replica.core, base.reconciler.map.control
     return Controller(
         base.service.submit,
@@ -300,6 +415,7 @@ def _build_controller(base: _Base, states: Mapping[int, PartitionState]) -> Cont
         highest_generation(state for partition, state in states.items() if partition != control),
         read_bytes_per_s=context.settings.storage.catch_up_bytes_per_s,
         locate=context.map_store.locate,
+        lost_nodes=lost_nodes,
         upgrades=context.upgrades,
     )
 
@@ -364,7 +480,9 @@ def _build_activity(base: _Base) -> ActivityRecorder:
     )
 
 
-def _build_scrub(context: ReplicaContext, driver: Driver, damage: DamagedPartitions) -> Scrub:
+def _build_scrub(
+    context: ReplicaContext, driver: Driver, damage: DamagedPartitions, reconciler: Reconciler
+) -> Scrub:
     return Scrub(
         context.storage,
         context.settings.partitions + 1,
@@ -375,27 +493,33 @@ def _build_scrub(context: ReplicaContext, driver: Driver, damage: DamagedPartiti
         now_s=lambda: context.clocks.wall() / 1e6,
         log=context.log,
         on_corrupt_index=damage.corruptions.add,
+        on_repaired=reconciler.host_repaired,
     )
 
 
 def _build_scavenger(
-    base: _Base, local: LocalReplicas, retention: Retention, errors: StoredErrors, last_backup: LastBackup
+    base: _Base,
+    local: LocalReplicas,
+    retention: Retention,
+    errors: StoredErrors,
+    last_backup: LastBackup,
+    copies: Copies | None,
 ) -> Scavenger:
     context = base.context
     return Scavenger(
         context.storage,
-        base.driver.replica,
+        base.driver,
         local.kept,
         context.settings.scavenge,
         background=base.background,
         submit=base.service.submit,
-        quarantine=base.driver.quarantine,
         upgrades=context.upgrades,
         preparations={
             "the retention policies were not applied": retention.apply_now,
             "stored errors of consumer groups were not removed": errors.remove_now,
         },
         last_backup=last_backup,
+        sender=copies.sender if copies else None,
         map_version=lambda: base.reconciler.map.version,
         steady_us=context.clocks.steady,
         wall_us=base.timestamp_us,
@@ -430,7 +554,8 @@ def _build_core(
         context.node_id,
         tuple(member.id for member in present.members),
         states,
-        LogReader(context.storage),
+        # The reader has its own turns at the disk, because a quorum may need them.
+        LogReader(context.storage, Background(context.storage).may_read),
         config=ConsensusConfig(
             heartbeat_us=settings.heartbeat_interval_ms * 1000,
             suspicion_us=settings.suspicion_timeout_ms * 1000,
@@ -452,16 +577,17 @@ def _build_core(
     )
 
 
-def _build_requests(context: ReplicaContext, driver: Driver, cluster_clock: ClusterClock) -> RequestPaths:
+def _build_requests(
+    context: ReplicaContext,
+    driver: Driver,
+    entries: RecentEntries,
+    pages: Pages,
+    run_clock: RunClock,
+    earliest_us: Callable[[], int],
+) -> RequestPaths:
     """Build the request paths: routing, writes and reads."""
     settings, instruments, clocks = context.settings, context.instruments, context.clocks
     replica, core = driver.replica, driver.replica.core
-
-    def timestamp_us() -> int:
-        return cluster_clock.time(clocks.wall(), clocks.steady())
-
-    entries, window_us = RecentEntries(context.storage), settings.scavenge.deduplication_window_ms * 1000
-    pages = Pages(context.storage, entries, settings.limits, lambda: timestamp_us() - window_us)
     faults = FaultLog(context.log, instruments, clocks.steady)
     router = RequestRouter(
         core.registry,
@@ -484,12 +610,7 @@ def _build_requests(context: ReplicaContext, driver: Driver, cluster_clock: Clus
         entries,
         context.queue,
         AppendPolicy(settings.limits, context.upgrades, settings.partitions, context.tag_bytes_of),
-        RunClock(
-            clocks.steady,
-            timestamp_us,
-            lambda: cluster_clock.lag(clocks.wall(), clocks.steady()),
-            window_us,
-        ),
+        run_clock,
         instruments,
         retry=wait_queue.retry,
         scheduler=context.time_slices(ANSWERS_US),
@@ -518,7 +639,7 @@ def _build_requests(context: ReplicaContext, driver: Driver, cluster_clock: Clus
         loop=context.loop,
         now_us=clocks.steady,
         partition_count=settings.partitions,
-        describe=context.describe,
+        info=NodeInfo(context.describe, earliest_us),
         instruments=instruments,
         scheduler=context.time_slices(RETRIES_US),
         in_flight_max=max(settings.limits.queue_capacity, IN_FLIGHT_MAX),

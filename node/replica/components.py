@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from allsource.cluster.membership.clocks import ClusterClock
 from allsource.cluster.protocol.incarnations import LogEnd
@@ -11,7 +12,10 @@ from allsource.node.activity.recorder import ActivityRecorder
 from allsource.node.reconcile.controller import Controller
 from allsource.node.reconcile.local_replicas import DamagedPartitions
 from allsource.node.reconcile.reconciler import Reconciler
+from allsource.node.replica.hung_disks import HungDisks
 from allsource.node.replica.monitors import ClockWatch, PeerWatch, Poller
+from allsource.node.replica.move_watch import MoveWatch
+from allsource.node.replica.planned_pauses import PlannedPauses
 from allsource.node.replica.scavenger import Scavenger
 from allsource.node.replica.scrub import Scrub
 from allsource.node.replica.timers import Timers
@@ -20,6 +24,10 @@ from allsource.node.requests.service import Service
 from allsource.node.requests.write.batcher import Batcher
 from allsource.node.retention.service import Retention
 from allsource.node.retention.stored_errors import StoredErrors
+
+if TYPE_CHECKING:  # these need rocksdict
+    from allsource.node.copying.arrivals import Arrivals
+    from allsource.node.copying.sender import Sender
 
 
 @dataclass(frozen=True)
@@ -45,7 +53,9 @@ class Monitors:
     """The components that follow the peers' heartbeats and clocks."""
 
     peers: PeerWatch
+    hung_disks: HungDisks
     activity: ActivityRecorder
+    moves: MoveWatch
     clock_watch: ClockWatch
     cluster_clock: ClusterClock
     steady_us: Callable[[], int]
@@ -63,27 +73,45 @@ class Durability:
 
 
 @dataclass(frozen=True)
+class Copies:
+    """The two sides of copying partitions as tables."""
+
+    arrivals: Arrivals
+    sender: Sender
+
+
+@dataclass(frozen=True)
 class BackgroundTasks:
     """The work that no request starts."""
 
     poller: Poller
+    pauses: PlannedPauses
     scrub: Scrub
     retention: Retention
     stored_errors: StoredErrors
     timers: Timers
     scavenger: Scavenger
+    copies: Copies | None
+    """None unless the backend is RocksDB."""
 
     def start(self) -> None:
         """Start the tasks that schedule themselves. The poller runs the others."""
+        self.pauses.start()
         self.poller.start()
         self.scrub.start()
         self.scavenger.start()
+        if self.copies:
+            self.copies.arrivals.start()
 
     def stop(self) -> None:
         """Stop all tasks."""
         self.poller.stop()
+        self.pauses.stop()
         self.scrub.stop()
         self.retention.stop()
         self.stored_errors.stop()
         self.timers.stop()
         self.scavenger.stop()
+        if self.copies:
+            self.copies.arrivals.stop()
+            self.copies.sender.stop()

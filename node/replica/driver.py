@@ -203,7 +203,7 @@ class Driver:
         self._feed(self.replica.adopt, newest, renewed)
 
     def host(self, state: PartitionState, generation: int) -> None:
-        """Start hosting a partition as replica number `generation`, with an empty log."""
+        """Start hosting a partition as replica number `generation`, from its stored state."""
         self._feed(self.replica.host, state, generation)
 
     def yield_leadership(self, yields: bool) -> None:

@@ -41,38 +41,15 @@ class ServingNode:
         self.driver = driver
         self.replica = driver.replica
         self.core = driver.replica.core
-
-        self.service = requests.service
-        self.batcher = requests.batcher
-        self.pages = requests.pages
-        self.submit = requests.service.submit
-        self.propose_queued = requests.batcher.propose_queued
-
-        self.reconciler = placement.reconciler
-        self.controller = placement.controller
-        self.damage = placement.damage
-        self._control = placement.reconciler.map.control
-
-        self._tasks = tasks
-        self.scrub = tasks.scrub
-        self.retention = tasks.retention
-        self.stored_errors = tasks.stored_errors
-        self.timers = tasks.timers
-        self.scavenger = tasks.scavenger
-
-        self._peers = monitors.peers
-        self.hung_disks = monitors.peers.hung_disks
-        self.activity = monitors.activity
-        self.clock_watch = monitors.clock_watch
-        self._cluster_clock = monitors.cluster_clock
-        self._clock = monitors.steady_us
-
-        self._log = log
-        self._reporter = reporter
-        self._instruments = reporter.instruments
-        self.synced = reporter.instruments.synced
-
+        self.requests = requests
+        self.placement = placement
+        self.tasks = tasks
+        self.monitors = monitors
         self.durability = durability
+        self._reporter = reporter
+        self._log = log
+        self.submit = requests.service.submit
+        """Where the listeners submit requests. `allsource.testing` replaces it to inject faults."""
         self.write_failures = 0
         """How often the disk was too full for a write of the log."""
         self.users_digests: dict[str, int] = {}
@@ -83,30 +60,30 @@ class ServingNode:
 
     def start(self) -> None:
         """Start serving."""
-        for partition, reason in self.damage.found.items():
+        for partition, reason in self.placement.damage.found.items():
             self._reporter.damaged(partition, reason)
         self.driver.start()
-        self._tasks.start()
+        self.tasks.start()
 
     async def leave(self, timeout_s: float) -> None:
         """Reject new requests, finish those in flight, and transfer every leadership, as far as that is
         possible within `timeout_s`."""
-        self.service.stop_accepting()
+        self.requests.service.stop_accepting()
         loop = asyncio.get_running_loop()
         end = loop.time() + timeout_s
         # This happens once, so polling is cheaper than a notification from every response.
-        while self.batcher.in_flight() and loop.time() < end - timeout_s / 2:  # noqa: ASYNC110
+        while self.requests.batcher.in_flight() and loop.time() < end - timeout_s / 2:  # noqa: ASYNC110
             await asyncio.sleep(_LEAVING_STEP_S)
         while loop.time() < end:
-            if self.driver.hand_over() and not self.service.in_flight():
+            if self.driver.hand_over() and not self.requests.service.in_flight():
                 return
             await asyncio.sleep(_LEAVING_STEP_S)
 
     def stop(self) -> None:
         """Fail the remaining requests, stop the background tasks, and wait for the sync thread."""
-        self._tasks.stop()
-        self.controller.stop()
-        self.service.close()
+        self.tasks.stop()
+        self.placement.controller.stop()
+        self.requests.service.close()
         self.driver.stop()
         self._reporter.flush()
 
@@ -120,48 +97,58 @@ class ServingNode:
 
     def beat(self, peer: str, beat: Heartbeat) -> None:
         """Handle a peer's heartbeat."""
-        self.hung_disks.record_heartbeat(peer, beat)
+        self.monitors.hung_disks.record_heartbeat(peer, beat)
         if beat.sync_wait_us:
             return
         self.driver.beat(peer, beat)
         self.users_digests[peer] = beat.users_digest
-        self.scavenger.last_backup.record_heartbeat(beat)
-        machine = self.reconciler.machines.get(peer, peer)
-        if beat.wall_us and machine != self.reconciler.machines.get(self.core.node_id):
-            self._cluster_clock.record_peer_time(machine, beat.wall_us, self._clock())
-        self._instruments.beat_received()
-        self._peers.poll()
+        self.tasks.scavenger.last_backup.record_heartbeat(beat)
+        machines = self.placement.reconciler.machines
+        machine = machines.get(peer, peer)
+        if beat.wall_us and machine != machines.get(self.core.node_id):
+            self.monitors.cluster_clock.record_peer_time(machine, beat.wall_us, self.monitors.steady_us())
+        self._reporter.instruments.beat_received()
+        self.monitors.peers.poll()
         if not beat.stuck:
-            self.activity.record_heartbeat(peer, beat)
+            self.monitors.activity.record_heartbeat(peer, beat)
 
     def connected(self, peer: str, incarnation: int) -> None:
         """The connections to the peer are established."""
         self.core.registry.record_incarnation(peer, incarnation)
         self.driver.connected(peer)
-        self._peers.poll()
-        self.activity.poll()
+        self.monitors.peers.poll()
+        self.monitors.activity.poll()
 
     def lost(self, peer: str) -> None:
         """A connection with the peer broke."""
         self.driver.lost(peer)
-        self._peers.poll()
-        self.activity.lost(peer)
+        self.monitors.peers.poll()
+        self.monitors.activity.lost(peer)
 
     def refused(self, peer: str) -> None:
         """The peer's address refuses connections."""
         self.driver.refused(peer)
-        self._peers.poll()
-        self.activity.poll()
+        self.monitors.peers.poll()
+        self.monitors.activity.poll()
 
     # -- from the driver (`driver.Work`)
+
+    def propose_queued(self) -> bool:
+        """Propose queued appends. Returns True if some are left for another turn."""
+        return self.requests.batcher.propose_queued()
+
+    def synced(self, took_us: int) -> None:
+        """Record the duration of a sync."""
+        self._reporter.instruments.synced(took_us)
 
     def act(self, outcome: Outcome) -> None:  # noqa: C901
         """Notify waiting requests, then update durable state, then the metrics and the log (rule 31)."""
         changes, committed = outcome.changes, outcome.committed
         damaged, released = outcome.damaged, outcome.released
-        service = self.service
+        service, reconciler = self.requests.service, self.placement.reconciler
+        control = reconciler.map.control
         for change in changes:
-            service.changed(change)
+            service.role_changed(change)
         for partition, commit in committed:
             service.committed(partition, commit)
         if outcome.reads:
@@ -173,25 +160,26 @@ class ServingNode:
         for partition, reason in damaged:
             self._remember_damage(partition, reason)
         if released:
-            self.reconciler.released(released)
+            reconciler.released(released)
         for partition, commit in committed:
-            if partition == self._control:
-                self.reconciler.committed(commit)
+            if partition == control:
+                reconciler.committed(commit)
         for change in changes:
-            if change.partition != self._control:  # only data partitions are reported
+            if change.partition != control:  # only data partitions are reported
                 self._reporter.role_changed(change)
         if outcome.beats:
-            self._instruments.beats_sent(outcome.beats)
-            self._peers.poll()
-            self.activity.sent()
+            self._reporter.instruments.beats_sent(outcome.beats)
+            self.monitors.peers.poll()
+            self.monitors.activity.sent()
         elif changes:
-            self.activity.poll()
+            self.monitors.activity.poll()
         if outcome.sync_us is not None:
-            self._instruments.synced(outcome.sync_us)
+            self.synced(outcome.sync_us)
 
     def _remember_damage(self, partition: int, reason: str) -> None:
         with suppress(Unavailable):  # the next start may then have to find the corruption again
-            self.damage.add(partition, reason)
+            self.placement.damage.add(partition, reason)
+        self.tasks.scrub.wake()
         self._reporter.damaged(partition, reason)
 
     def stuck(self, error: DiskFull | None) -> None:

@@ -48,7 +48,7 @@ class PeerWatch:
     ) -> None:
         """`renew` reconnects to a peer. It does nothing if a connection attempt is in progress."""
         self._core = core
-        self.hung_disks = hung_disks
+        self._hung_disks = hung_disks
         self._renew = renew
         self._instruments = instruments
         self._log = log
@@ -59,7 +59,7 @@ class PeerWatch:
 
     def poll(self) -> None:
         """Report the peers whose state has changed since the last check."""
-        core, waiting = self._core, self.hung_disks.waiting_peers
+        core, waiting = self._core, self._hung_disks.waiting_peers
         has_same_reasons = core.stuck_peers.keys() == self._stuck and waiting.keys() == self._waiting
         if core.detector.version == self._version and has_same_reasons:
             return

@@ -17,8 +17,9 @@ _DAMAGED = (
     " this node has stopped serving it, and its peers serve it. The node fetches a new replica once all"
     " other replicas are up and have a quorum. Keep the node running, and check whether its disk fails."
     " With only two replicas, the partition is unavailable until you run allsource unsafe-recover for it"
-    " on the other node. The damaged replica stays on the disk until an intact one is known to exist; if"
-    " it is the only replica, restore a backup"
+    " on the other node. The damaged replica stays on the disk until an intact one is known to exist. If"
+    " it is the only replica, the node rebuilds a damaged index and serves it again; if its log is damaged,"
+    " restore a backup"
 )
 """The log message about a corrupt replica."""
 

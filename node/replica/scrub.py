@@ -61,6 +61,7 @@ class Scrub:
         now_s: Callable[[], float],
         log: FilteringBoundLogger,
         on_corrupt_index: Callable[[], None] = lambda: None,
+        on_repaired: Callable[[], None] = lambda: None,
         cpu_s: Callable[[], float] = time.thread_time,
     ) -> None:
         """`partitions` is the number of partitions to scan, starting at 0. `hosts` returns whether this
@@ -75,6 +76,7 @@ class Scrub:
         self._now_s = now_s
         self._log = log
         self._on_corrupt_index = on_corrupt_index
+        self._on_repaired = on_repaired
         self._cpu_s = cpu_s
         self._paused = (0.0, AGAIN_S)
         """The CPU time at the start of the last pause, and the length of that pause."""
@@ -101,6 +103,13 @@ class Scrub:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
+
+    def wake(self) -> None:
+        """End a long pause, because a reader has found corruption that may need a repair."""
+        if self._timer is not None and self._paused[1] > AGAIN_S:
+            self.stop()
+            self._paused = self._cpu_s(), AGAIN_S
+            self.start()
 
     def metrics(self) -> dict[str, int]:
         """The scrub's values for `/metrics`."""
@@ -171,6 +180,7 @@ class Scrub:
             return AGAIN_S
         self._repairs_since = None
         self._log.info("all damaged blocks were replaced")
+        self._on_repaired()
         return AGAIN_S
 
     def _verify_more(self) -> float:

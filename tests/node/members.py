@@ -18,6 +18,7 @@ import structlog
 
 from allsource.cluster.consensus.link_health import Traffic
 from allsource.cluster.consensus.messages import Heartbeat, Message
+from allsource.cluster.membership.addresses import Endpoint
 from allsource.cluster.membership.changes import founding_map
 from allsource.cluster.protocol.codec import decode_requests, encode_request
 from allsource.cluster.protocol.kinds import Kind
@@ -30,6 +31,8 @@ from allsource.cluster.protocol.message_codec import (
 from allsource.cluster.protocol.payload import batch_prefix, unpack
 from allsource.cluster.protocol.requests import Request, Result
 from allsource.config.schema import Limits, NodeSettings, Settings, StorageSettings
+from allsource.node.http_access import port_monitors
+from allsource.node.observe.audit import Audit
 from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.metrics import LockFreeMetrics
 from allsource.node.reconcile.local_replicas import founding_replicas
@@ -164,6 +167,20 @@ class _Call:
             asyncio.get_running_loop().call_soon(reply, result)
 
 
+def node_status(settings: Settings, node_id: str, *sources: Any) -> NodeStatus:
+    """The status of a node that has no ports. `sources` are the other positional arguments."""
+    ports = port_monitors(node_id, None, None, lambda: 0, structlog.get_logger())
+    return NodeStatus(
+        settings,
+        node_id,
+        *sources,
+        founding_id=str,
+        locate=Endpoint.of,
+        format_of=lambda node: None,
+        ports=ports,
+    )
+
+
 class Cluster:
     """Use as an async context manager. `members` holds the running members."""
 
@@ -212,7 +229,7 @@ class Cluster:
         self.metrics[node_id] = LockFreeMetrics()
         queue = self.queues[node_id] = LockFreeEventQueue(self.settings.limits.queue_capacity)
         storage = self.storages[node_id]
-        view = NodeStatus(self.settings, node_id, storage, queue, lambda: member, lambda: self.map)
+        view = node_status(self.settings, node_id, storage, queue, lambda: member, lambda: self.map)
         self.views[node_id] = view
         loop = asyncio.get_running_loop()
         clocks = Clocks(
@@ -238,6 +255,7 @@ class Cluster:
                 clocks,
                 seed=sum(node_id.encode()),
                 upgrades=AllUpgraded(),
+                audit=Audit(self.logs.get(node_id, self.log)),
             )
         )
         others = list(self.members.items())
@@ -252,7 +270,7 @@ class Cluster:
         """Simulate a crash: peers see EOF immediately, then refused connections."""
         member = self.members.pop(node_id)
         member.driver.stop()
-        member.scavenger.stop()
+        member.tasks.scavenger.stop()
         for other in self.members.values():
             other.lost(node_id)
             other.refused(node_id)

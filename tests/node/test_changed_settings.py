@@ -75,6 +75,7 @@ ANSWERS = {
     "replication_factor": Procedure(BY_MAP, "No replica is removed until the file is applied.", FOUNDERS),
     "heartbeat_interval": Harmless("Each node uses the shortest of its peers.", UNSTORED, 20, 10_000),
     "suspicion_timeout": Harmless("A failover waits for a quorum's timeouts.", UNSTORED, 1000, 60_000),
+    "reassign_after": Harmless("The longest time counts.", UNSTORED, 1000, DAY_MS),
     "durability": Harmless("The weaker guarantee holds.", "Synced events stay.", "os", "fsync"),
     "limits.event_bytes_max": Harmless(ENTRY, SIZE, KIB, MIB),
     "limits.append_bytes_max": Harmless(ENTRY, SIZE, 2 * KIB, 8 * MIB),
@@ -100,6 +101,7 @@ ANSWERS = {
     "storage.block_cache_bytes": Harmless(OWN, UNSTORED, MIB, 128 * MIB),
     "storage.background_jobs": Harmless(OWN, UNSTORED, 1, 4),
     "storage.scrub_bytes_per_s": Harmless(OWN, "Corruption is found later.", 0, GIB),
+    "storage.copy_bytes_min": Harmless(OWN, "Smaller partitions arrive as tables.", 0, 1024 * GIB),
     "storage.catch_up_bytes_per_s": Harmless(
         "The leader's value applies.", "The status reports a replica that cannot catch up.", MIB, GIB
     ),
@@ -160,6 +162,7 @@ def extreme(settings, end):
     return changed(settings, {key: getattr(answer, end) for key, answer in of_kind(Harmless).items()})
 
 
+@pytest.mark.completeness
 def test_every_setting_has_its_answers():
     keys = [*dict(all_settings()), *(f"nodes.{key}" for key in fields_of(NodeSettings))]
     assert sorted(ANSWERS) == sorted(keys)

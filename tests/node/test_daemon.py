@@ -241,7 +241,7 @@ async def test_a_config_file_with_more_nodes_does_not_change_an_existing_cluster
     node = await start_node(settings_in(tmp_path, 2), "n1", structlog.get_logger())
     member = node.parts.participation.member
     assert member is not None, "it waits for nobody"
-    assert [one.id for one in member.reconciler.map.members] == ["n1"]
+    assert [one.id for one in member.placement.reconciler.map.members] == ["n1"]
     await node.stop()
 
 
@@ -263,7 +263,7 @@ async def test_a_late_founder_starts_with_the_same_voters_as_the_others(
     await nodes.shows("n1", lambda view: view["map_version"] == 1)
     first = nodes.running["n1"].parts.participation.member
     assert first is not None
-    await first.controller.change(partial(apply, wanted=members_of(more), replication_factor=3))
+    await first.placement.controller.change(partial(apply, wanted=members_of(more), replication_factor=3))
     await nodes.shows("n2", lambda view: len(view["nodes"]) == 4)
 
     await nodes.stop("n3")

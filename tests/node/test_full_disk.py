@@ -138,7 +138,7 @@ async def accepted(cluster: Cluster, request: AppendRequest) -> bool:
 
 async def map_changes(cluster: Cluster) -> bool:
     try:
-        await cluster.members["n1"].controller.change(partial(changes.leave, node="n3"))
+        await cluster.members["n1"].placement.controller.change(partial(changes.leave, node="n3"))
     except DiskFull:
         return False
     return True

@@ -19,12 +19,11 @@ from allsource.node.native.handler import NativeHandler
 from allsource.node.participation import Participation
 from allsource.node.replica.member import ServingNode
 from allsource.node.requests.queue import LockFreeEventQueue
-from allsource.node.status import NodeStatus
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.errors import NoOwner
 from tests.node.appends import append, events
 from tests.node.maps import founded_by
-from tests.node.members import settings_for
+from tests.node.members import node_status, settings_for
 
 pytestmark = pytest.mark.pure
 
@@ -67,7 +66,7 @@ class Case:
         self.storage = storage or MemoryStorage(cluster_id="test", node_id="n1", partition_count=8)
         self.bootstrap = Bootstrap(self.storage, "n1", "r1", founded_by("n1", "n2", "n3"), incarnation=1)
         self.asked = 0
-        view = NodeStatus(
+        view = node_status(
             settings_for(3),
             "n1",
             self.storage,

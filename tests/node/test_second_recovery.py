@@ -38,9 +38,7 @@ async def test_a_node_serves_nothing_of_the_replica_that_it_has_replaced(tmp_pat
 
     try:
         await nodes.start()
-        await nodes.ready()
-        for node_id in nodes.running:
-            await nodes.shows(node_id, lambda view: view["map_version"] == 1)
+        await nodes.settled()
         await nodes.stop("n1")
         async with nodes.client("n2") as client:
             for number in range(8):
@@ -51,7 +49,9 @@ async def test_a_node_serves_nothing_of_the_replica_that_it_has_replaced(tmp_pat
         await nodes.start("n2", "n3")
         await nodes.ready("n1")
         member = nodes.running["n1"].parts.participation.member
-        member.pages.committed(0, 1, member.core.groups[0].commit)  # fills the cache, as readers do
+        member.requests.pages.committed(
+            0, 1, member.core.groups[0].commit
+        )  # fills the cache, as readers do
         await nodes.stop("n2", "n3")
         await recover("n2")
         await nodes.start("n3")
@@ -61,6 +61,6 @@ async def test_a_node_serves_nothing_of_the_replica_that_it_has_replaced(tmp_pat
         await nodes.shows("n1", lambda view: view["partitions"][0]["owner"] == "n1")
         _, page = await nodes.http("n1", STREAM)
         assert [event["data"] for event in page["events"]] == list(range(8))
-        assert nodes.running["n1"].parts.participation.member.damage.found == {}
+        assert nodes.running["n1"].parts.participation.member.placement.damage.found == {}
     finally:
         await nodes.stop()

@@ -17,7 +17,7 @@ from allsource.node import group_states
 from allsource.node import status as module
 from allsource.node.compiled import loading
 from allsource.node.reconcile.local_replicas import DamagedPartitions
-from allsource.node.status import STATUS_CACHE_US, NodeStatus, shared
+from allsource.node.status import STATUS_CACHE_US, shared
 from allsource.storage.interface import Refusal
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.appends.priority import Priority
@@ -37,8 +37,9 @@ from allsource.storage.model.stream_names.groups import (
     stream_of_group,
 )
 from tests.node.appends import append, events, marks_alone
-from tests.node.members import DEADLINE_S, Cluster, Link, streams_in, until
+from tests.node.members import DEADLINE_S, Cluster, Link, node_status, streams_in, until
 from tests.node.observe.exposition import sampled
+from tests.support.background import until_settled
 
 
 async def test_a_pending_replica_is_shown() -> None:
@@ -47,23 +48,25 @@ async def test_a_pending_replica_is_shown() -> None:
         newest = apply(founding_map(cluster.settings), [*members_of(cluster.settings), newcomer], 3)
         n1 = cluster.members["n1"]
         await until(lambda: n1.core.is_leader(0))
-        n1.core.adopt([one.id for one in newest.members], newest.replicas, 99, 0)
+        n1.placement.reconciler.apply_map(newest)
         storage = MemoryStorage(cluster_id="test", node_id="n1", partition_count=8)
-        view = NodeStatus(cluster.settings, "n1", storage, cluster.queues["n1"], lambda: n1, lambda: newest)
+        view = node_status(
+            cluster.settings, "n1", storage, cluster.queues["n1"], lambda: n1, lambda: newest
+        )
         moves = view.describe()["moves"]
         assert moves
         assert all("n4" in move["wanted"] and "n4" not in move["voters"] for move in moves)
         assert all(move["catching_up"] == ({"node": "n4", "missing_entries": None},) for move in moves)
         assert all("n4" in move["waiting"] for move in moves)
         assert sampled(view, "map_version") == 1
-        assert sampled(view, "moves") == len(moves)
+        assert sampled(view, "moves") == len(moves) <= sampled(view, "moves_blocked")
         assert [sampled(view, "members", state) for state in ("joining", "member", "leaving")] == [1, 3, 0]
 
 
 async def test_each_node_is_shown_as_compiled_pure_or_unknown() -> None:
     async with Cluster(3) as cluster:
         storage = MemoryStorage(cluster_id="test", node_id="n1", partition_count=8)
-        view = NodeStatus(
+        view = node_status(
             cluster.settings, "n1", storage, cluster.queues["n1"], lambda: None, lambda: cluster.map
         )
 
@@ -113,7 +116,7 @@ async def test_the_status_of_an_older_or_a_newer_node_can_be_read() -> None:
 async def test_storage_size_is_measured_once_a_second(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(1) as cluster:
         storage = MemoryStorage(cluster_id="test", node_id="n1", partition_count=8)
-        view = NodeStatus(
+        view = node_status(
             cluster.settings, "n1", storage, cluster.queues["n1"], lambda: None, lambda: cluster.map
         )
         sizes, times = iter([7, 9]), iter([10.0, 10.9, 11.0])
@@ -200,7 +203,7 @@ async def test_the_status_includes_the_commit_of_every_acknowledged_event() -> N
         member = cluster.members[owner]
         newest = founding_map(cluster.settings)
         storage = MemoryStorage(cluster_id="test", node_id=owner, partition_count=8)
-        view = NodeStatus(
+        view = node_status(
             cluster.settings, owner, storage, cluster.queues[owner], lambda: member, lambda: newest
         )
         picture = shared(view.describe, view.stamp, lambda: 0)
@@ -258,12 +261,36 @@ async def test_a_peer_that_keeps_lacking_one_entry_has_not_caught_up(monkeypatch
         await until(lambda: not view.stop_waits_for())
 
 
+async def test_a_reason_not_to_stop_does_not_count_the_cluster_map_as_a_partition() -> None:
+    async with Cluster(3, partitions=2) as cluster:
+        await cluster.settled()
+        await until(lambda: all(2 in member.core.groups for member in cluster.members.values()))
+        cluster.kill("n3")
+        reason = (
+            "2 partitions and the cluster map need this node for a quorum until n3 is up and has caught up"
+        )
+        await until(lambda: cluster.views["n1"].stop_waits_for() == [reason])
+
+
+async def test_no_quorum_needs_a_replica_without_a_vote(monkeypatch) -> None:
+    """A replica that is being copied has an old configuration, whose voters may be gone."""
+    async with Cluster(3, partitions=1) as cluster:
+        await cluster.settled()
+        log = cluster.members["n1"].core.groups[0].log
+        old = log.configuration._replace(voters=("n1@7", "n2", "n3@7"))
+        await until(lambda: not cluster.views["n1"].stop_waits_for())
+        with monkeypatch.context() as patch:
+            patch.setattr(log, "configuration", old)
+            patch.setattr(type(log), "configurations_from", lambda *_: [old])
+            assert not cluster.views["n1"].stop_waits_for()
+
+
 async def test_a_leaving_node_is_not_ready() -> None:
     """It rejects every request, so it should receive no more traffic."""
     async with Cluster(1) as cluster:
         view = cluster.views["n1"]
         await until(lambda: view.is_ready)
-        cluster.members["n1"].service.stop_accepting()
+        cluster.members["n1"].requests.service.stop_accepting()
         assert view.waits_for() == view.waits_for_in_part() == ["this node is shutting down"]
 
 
@@ -335,9 +362,11 @@ def fill_disk(monkeypatch, storage: MemoryStorage) -> None:
     monkeypatch.setattr(storage, "write", write)
 
 
+@pytest.mark.no_background_work
 async def test_a_node_with_a_full_disk_is_shown_as_full_and_keeps_its_peers_running(monkeypatch) -> None:
     async with Cluster(3) as cluster:
         await until(lambda: not cluster.views["n1"].stop_waits_for())
+        await until_settled(cluster.members.values(), stores_map=False)
         with monkeypatch.context() as patch:
             fill_disk(patch, cluster.storages["n3"])
             await cluster.ask("n1", append((streams_in(0, 1)[0], events())))  # an idle node writes nothing
@@ -439,7 +468,7 @@ async def test_corruption_that_the_scrub_cannot_repair_makes_the_node_unready() 
     async with Cluster(1) as cluster:
         view = cluster.views["n1"]
         await until(lambda: view.is_ready)
-        cluster.members["n1"].scrub.unrepairable = "a bad block of votes"
+        cluster.members["n1"].tasks.scrub.unrepairable = "a bad block of votes"
         assert ["a bad block of votes" in reason for reason in view.waits_for()] == [True]
 
 

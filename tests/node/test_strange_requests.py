@@ -164,7 +164,7 @@ async def test_a_bug_during_a_read_fails_only_that_read(monkeypatch: pytest.Monk
             raise RuntimeError("a bug of ours")
 
         with monkeypatch.context() as broken:
-            broken.setattr(leader.service._reads._pages, "read_stream", bug)
+            broken.setattr(leader.requests.service._reads._pages, "read_stream", bug)
             for node in cluster.members:
                 error = await cluster.ask(node, ReadStream(stream))
                 assert (error.code, error.definite) == ("internal", False)

@@ -44,6 +44,7 @@ def leaves(command: click.Command, name: str = "") -> Iterator[tuple[str, click.
         yield from leaves(found, f"{name} {word}".strip())
 
 
+@pytest.mark.completeness
 def test_there_is_a_row_for_every_command() -> None:
     known = dict(leaves(cli))
     alone = {name for name in known if name.partition(" ")[0] in WITH_FILES_ALONE} | WITH_FILES_ALONE

@@ -43,7 +43,17 @@ PROBES = {"GET /health/live", "GET /health/ready", "GET /health/stoppable"}
 OF_OPERATORS = (
     *(
         f"/v1/cluster/{change}"
-        for change in ("apply", "remove", "replace", "cordon", "uncordon", "join", "found")
+        for change in (
+            "apply",
+            "remove",
+            "replace",
+            "cancel",
+            "rate",
+            "cordon",
+            "uncordon",
+            "join",
+            "found",
+        )
     ),
     *("/v1/backup", "/v1/cut", "/v1/checkpoints", "/v1/scavenge", "/metrics", "/v1/cluster/top"),
 )
@@ -55,6 +65,7 @@ NEED_NODES = ("/v1/cluster/", "/v1/backup", "/v1/cut", "/v1/checkpoints", "/v1/s
 # -- the matrix is complete
 
 
+@pytest.mark.completeness
 def test_there_is_a_row_for_every_kind_of_request() -> None:
     kinds = set(get_args(Request))
     assert len(kinds) > 10
@@ -62,6 +73,7 @@ def test_there_is_a_row_for_every_kind_of_request() -> None:
     assert CHECKS.keys() == kinds
 
 
+@pytest.mark.completeness
 def test_there_is_a_row_for_every_route(tmp_path: Path) -> None:
     routes = {
         f"{route.method} {route.resource.canonical}"

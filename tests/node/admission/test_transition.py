@@ -70,7 +70,7 @@ class Running:
             return response.status, "" if response.ok else json.loads(text)["error"]
 
     def calls(self, figure: str) -> dict[str, int]:
-        found: Any = self.node.parts.participation.view.insecure_callers.metrics()
+        found: Any = self.node.parts.ports.insecure_callers.metrics()
         return {one["kind"]: one[figure] for one in found if one[figure]}
 
 

@@ -51,6 +51,7 @@ def _shape(line: str) -> tuple[int, list[str]]:
     return len(columns), list(json.loads(columns[-1]))
 
 
+@pytest.mark.completeness
 def test_the_table_lists_every_record_type() -> None:
     assert re.findall(r"^\| `(\w+)`", PAGE, re.MULTILINE) == list(KINDS)
 

@@ -190,7 +190,7 @@ async def test_without_a_majority_records_wait_and_are_then_stored_once() -> Non
     async with Cluster(3) as cluster:
         trail = AuditTrail(
             "n1",
-            lambda: cluster.members["n1"].service.submit,
+            lambda: cluster.members["n1"].requests.service.submit,
             cluster.log,
             steady_us=lambda: 0,
             wall_us=lambda: 0,

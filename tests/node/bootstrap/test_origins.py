@@ -140,7 +140,9 @@ async def test_a_wiped_single_founder_is_refused_until_it_is_replaced(grown):
     await grown.boot("n2")
     await grown.boot("n3")
     await grown.ready("n2", "n3")
-    await grown.member("n2").controller.change(lambda now: changes.replace(now, "n1", ["n2", "n3"]))
+    await grown.member("n2").placement.controller.change(
+        lambda now: changes.replace(now, "n1", ["n2", "n3"])
+    )
     await grown.settled("n1", "n2", "n3")
     assert grown.founding_id("n1") == original
     assert len((await grown.http("n1", "/v1/streams/a/events"))[1]["events"]) == 1
@@ -250,12 +252,14 @@ async def test_a_wiped_founder_does_not_stop_the_real_cluster(grown):
     await grown.wipe("n1")
     await grown.ready("n2", "n3")
     await grown.shows("n2", lambda view: view["nodes"][0]["state"] == "down")
-    await grown.member("n2").controller.change(lambda now: changes.replace(now, "n1", ["n2", "n3"]))
+    await grown.member("n2").placement.controller.change(
+        lambda now: changes.replace(now, "n1", ["n2", "n3"])
+    )
     await grown.shows("n3", lambda view: view["nodes"][0]["membership"] == "joining")
     await grown.stop()
     await grown.found("n1")
     wanted = changes.members_of(grown.file("n1", "n2", "n3"))
-    await grown.member("n1").controller.change(lambda now: changes.apply(now, wanted, 3))
+    await grown.member("n1").placement.controller.change(lambda now: changes.apply(now, wanted, 3))
     await grown.boot("n2")
     await refused_as_another_cluster(grown, "n1", "n2")
     assert "n2" not in grown.refusals
@@ -344,7 +348,7 @@ async def test_a_restored_directory_does_not_join_a_running_cluster(site):
     site.put_meta("n2", {RESTORED: b"one"})
     await site.boot("n2", site.file("n1", "n2"))
     await until(lambda: "n2" in site.refusals)
-    assert [one.id for one in site.member("n1").controller.map.members] == ["n1"]
+    assert [one.id for one in site.member("n1").placement.controller.map.members] == ["n1"]
 
 
 # -- clients and commands

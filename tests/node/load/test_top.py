@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import io
 import json
+from collections import defaultdict
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
@@ -186,3 +187,17 @@ def test_a_terminal_is_refreshed_through_an_outage_until_the_token_is_revoked(
     frames = screen.getvalue().split("Updated at")[1:4]
     shown = [("STALE" in frame, "news" in frame, frame.count("user-")) for frame in frames]
     assert shown == [(False, False, 3), (True, False, 3), (False, True, 2)]
+
+
+@pytest.mark.parametrize(("count", "findings"), [(5, 3), (64, 3), (5, 30)])
+def test_a_small_terminal_has_every_table(report: dict[str, Any], count: int, findings: int) -> None:
+    lists = ("users", "clients", "streams", "partitions")
+    report |= dict.fromkeys(lists, report["users"]) | {"findings": ["long " * 20] * findings}
+    report["nodes"] = [
+        defaultdict(float, id=f"n{n}", loop_load=n / 100, round_trips_ms={}) for n in range(1, count + 1)
+    ]
+    lines = top.screen_of(report, 5, "Updated", 80, 24)
+    assert len(lines) <= 24
+    assert sum("errors/s" in line for line in lines) == len(lists)
+    assert any(line.startswith(f"n{count} ") for line in lines)
+    assert "--once" in lines[-1]

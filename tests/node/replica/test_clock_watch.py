@@ -60,5 +60,5 @@ async def test_every_node_names_the_wrong_clock_and_no_event_gets_its_time():
         for number in range(32):
             await cluster.ask("n2", append((f"s-{number}", events(1))))
         for member in cluster.members.values():
-            member.clock_watch.poll()
-            assert member.clock_watch.metrics.timestamps_ahead_s < 600
+            member.monitors.clock_watch.poll()
+            assert member.monitors.clock_watch.metrics.timestamps_ahead_s < 600

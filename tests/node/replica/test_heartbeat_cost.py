@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import sys
 from collections.abc import Callable
 from functools import partial
@@ -63,19 +64,25 @@ async def test_a_heartbeat_takes_the_same_work_in_the_largest_cluster_as_in_a_sm
 
 async def test_a_heartbeat_has_the_same_size_however_many_peers_are_up(monkeypatch) -> None:
     sizes: list[int] = []
-    cluster = Cluster(NODES_MAX)
+    cluster, sequences = Cluster(NODES_MAX), itertools.count(1)
     cluster.found("n1")
     member = cluster.start("n1")
 
     def send_beat(link: Link, peer: str, beat: Heartbeat) -> None:
-        if peer in beat.hears:
+        if peer in beat.hears and not beat.repair.unheard:
             sizes.append(len(encode_beat(beat)))
+
+    def beat_and_check() -> bool:
+        beat = Heartbeat(next(sequences), [], hears=("n1",), wall_us=wall_us())
+        for peer in cluster.settings.nodes[1:]:
+            member.beat(peer.id, beat)
+        return bool(sizes)
 
     monkeypatch.setattr(Link, "send_beat", send_beat)
     try:
         for peer in cluster.settings.nodes[1:]:
             member.connected(peer.id, 1)
-        await until(lambda: sizes, "the first heartbeats")
+        await until(beat_and_check, "a heartbeat while all peers are heard")
     finally:
         member.stop()
     assert max(sizes) < 2 * NODES_MAX

@@ -87,7 +87,7 @@ async def test_a_busy_leader_with_a_hung_disk_gives_up_its_partition(
         leader, (stream,) = cluster.leader(0), streams_in(0, 1)
         HungSync(leader)
         while leader.replica.is_leader(0):
-            assert not leader.hung_disks.hangs(leader.core.node_id), "it still leads"
+            assert not leader.monitors.hung_disks.hangs(leader.core.node_id), "it still leads"
             request = append((stream, events()))
             leader.submit(request, timeout_ms=5000, forwarded=False, reply=lambda _: None)
             await asyncio.sleep(0.003)
@@ -126,7 +126,7 @@ async def test_a_pause_of_the_process_is_not_a_hung_disk(monkeypatch: pytest.Mon
         member = cluster.members["n1"]
         resumed = HungSync(member).began + 60_000_000
         monkeypatch.setattr(member.replica, "_clock", lambda: resumed)
-        member.hung_disks.poll()
+        member.monitors.hung_disks.poll()
         assert cluster.views["n1"].is_ready
 
 

@@ -165,7 +165,7 @@ async def test_a_clock_that_jumps_ahead_gives_no_event_a_future_timestamp() -> N
     async with cluster:
         owner, stream = cluster.leader(0), streams_in(0, 1)[0]
         node = owner.core.node_id
-        await until(lambda: len(owner._cluster_clock._peers) == 2, "beats of both peers")
+        await until(lambda: len(owner.monitors.cluster_clock._peers) == 2, "beats of both peers")
         before = wall_us()
         cluster.ahead_us[node] = YEAR_US
         assert isinstance(await cluster.ask(node, append((stream, events()))), AppendResult)

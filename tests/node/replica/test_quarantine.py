@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import pytest
@@ -20,17 +22,21 @@ from allsource.cluster.consensus.messages import (
     VoteReply,
 )
 from allsource.cluster.protocol.requests import AppendResult, ReadPartition, ReadStream, StreamPage
-from allsource.node.reconcile.reconciler import Reconciler
+from allsource.node.reconcile.local_replicas import recorded_damage
 from allsource.node.replica import exit as ending
+from allsource.node.replica import scrub
 from allsource.storage.files.directory import claim_existing
 from allsource.storage.model.entry import Entry
 from allsource.storage.model.errors import Corrupt
+from allsource.storage.model.events import NewEvent
 from allsource.storage.model.log import PartitionWrite
 from allsource.storage.rocksdb import keys
+from allsource.storage.rocksdb.small_files import table_names
 from allsource.storage.rocksdb.storage import RocksStorage
 from tests.node.appends import append, events
 from tests.node.members import Cluster, ServingNode, streams_in, until
 from tests.support.nodes import Nodes, settings_in
+from tests.support.rocksdb import flip
 
 P = 0
 """The partition that these tests corrupt."""
@@ -48,7 +54,7 @@ def exits(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[int]]:
 def damage(cluster: Cluster, node_id: str, partition: int = P) -> None:
     """Make every record of the partition unreadable on this node, with none left in a cache."""
     storage = cluster.storages[node_id]
-    cluster.members[node_id].pages._entries._recent.clear()
+    cluster.members[node_id].requests.pages._entries._recent.clear()
     real_at, real = storage.entries_at, storage.entries
 
     def entries_at(wanted: int, indexes: Sequence[int], bytes_max: int = 0) -> list[Entry]:
@@ -105,7 +111,7 @@ async def test_the_quarantine_is_reported_everywhere() -> None:
         ]
         assert view.describe()["partitions"][P]["damaged"] == "log record fails its CRC"
         assert cluster.metrics[leader_id].counter("errors") == 0
-        assert cluster.members[leader_id].damage.corruptions.total == 1
+        assert cluster.members[leader_id].placement.damage.corruptions.total == 1
 
         def told(node: str) -> list[tuple[int, ...]]:
             return [one["damaged"] for one in cluster.views[node].describe()["nodes"] if one["damaged"]]
@@ -203,7 +209,7 @@ async def test_the_quarantine_survives_restarts_until_the_partition_verifies() -
         assert not member.replica.hosts(P)
         assert isinstance(await cluster.ask(leader_id, ReadStream(stream)), StreamPage)
         cluster.kill(leader_id)
-        assert member.damage.verify_again() == [P]
+        assert member.placement.damage.verify_again() == [P]
         member = cluster.start(leader_id)
         assert member.replica.hosts(P)
         await cluster.settled()
@@ -236,7 +242,7 @@ async def test_a_quarantined_replica_neither_votes_nor_acknowledges_nor_confirms
         follower.driver.stop()  # from here on, only its core runs
         core = follower.core
         group = core.groups[P]
-        now = follower._clock()
+        now = follower.monitors.steady_us()
         leader = group.leader
         assert leader is not None
         term, last = group.term, group.log.last_index
@@ -261,7 +267,7 @@ async def test_a_leader_names_its_successor_before_it_goes_silent() -> None:
         _, leader, _ = await cluster_with_an_event(cluster)
         leader.driver.stop()
         core = leader.core
-        core.quarantine(P, "record 1", leader._clock())
+        core.quarantine(P, "record 1", leader.monitors.steady_us())
         ready = core.ready()
         assert ready is not None
         told = [one for messages in ready.send.values() for one in messages]
@@ -273,8 +279,8 @@ async def test_a_leader_names_its_successor_before_it_goes_silent() -> None:
 
 
 @pytest.mark.long
-async def test_a_corrupt_record_on_disk(tmp_path: Path, capsys, monkeypatch) -> None:
-    monkeypatch.setattr(Reconciler, "unused", lambda _: {})  # or the node would replace the replica
+@pytest.mark.no_background_work  # or the node would replace the replica
+async def test_a_corrupt_record_on_disk(tmp_path: Path, capsys) -> None:
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     nodes = Nodes(settings_in(tmp_path, 3))
     stream = streams_in(P, 1)[0]
@@ -306,6 +312,49 @@ async def test_a_corrupt_record_on_disk(tmp_path: Path, capsys, monkeypatch) -> 
     assert f"a chunk of {stream!r} fails its CRC" in told
     found = f"log record {P}/{index}: a chunk fails its CRC"
     assert f"partition {P}: quarantined by its node: {found}" in told
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("family", [keys.TAGS, keys.EVENTS])
+async def test_a_single_node_serves_again_only_if_it_can_repair_the_block(tmp_path, monkeypatch, family):
+    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
+    monkeypatch.setattr(scrub, "AGAIN_S", 0.02)
+    settings = settings_in(tmp_path, 1, durability="os")
+    nodes = Nodes(replace(settings, storage=replace(settings.storage, scrub_bytes_per_s=0)))
+    stream, count = streams_in(P, 1)[0], 20
+
+    async def restart() -> ServingNode:
+        await nodes.stop()
+        await nodes.start()
+        await nodes.ready()
+        return nodes.running["n1"].parts.participation.member
+
+    try:
+        await restart()
+        async with nodes.client() as client:
+            for number in range(count):
+                await client.append(
+                    stream, NewEvent.json("T", Random(number).randbytes(1000).hex()), labels=["a"]
+                )
+        member = await restart()
+        storage = nodes.running["n1"].parts.storage
+        table = storage.path / "db" / min(table_names(storage._database.families[family]))
+        flip(table, table.stat().st_size // 2 if family == keys.EVENTS else 10)
+        finding = asyncio.create_task(nodes.http("n1", "/v1/events?label=a"))
+        await until(lambda: member.placement.damage.corruptions.total)
+        finding.cancel()
+        if family == keys.EVENTS:
+            await until(lambda: any("waiting" in one.message for one in member.tasks.scrub.warnings("n1")))
+            assert not member.replica.hosts(P)
+            return
+        await until(lambda: not member.placement.damage.found)
+        assert len((await nodes.http("n1", "/v1/events?label=a"))[1]["events"]) == count
+        async with nodes.client() as client:
+            await client.append(stream, NewEvent.json("T", count), expected_version=count)
+        await nodes.ready()
+        assert (recorded_damage(storage, P), list(storage.verify(P))) == ("", [])
+    finally:
+        await nodes.stop()
 
 
 def flip_a_bit(data_dir: Path, stream: str) -> int:

@@ -50,7 +50,7 @@ async def test_a_wrong_clock_of_the_leader_fires_nothing_early(ahead_s):
     cluster = Cluster(3)
     cluster.ahead_us["n1"] = ahead_s * 1_000_000
     async with cluster:
-        await until(lambda: len(cluster.members["n1"]._cluster_clock.peer_differences(0, 0)) == 2)
+        await until(lambda: len(cluster.members["n1"].monitors.cluster_clock.peer_differences(0, 0)) == 2)
         began_us, delay = wall_us(), timedelta(milliseconds=300)
         await append(cluster, STREAMS[0], timers=[timer("at a time", as_datetime(began_us) + delay)])
         await append(cluster, STREAMS[1], timers=[timer("after a delay", delay)])
@@ -69,12 +69,14 @@ async def test_a_machine_has_one_clock_however_many_nodes_it_runs():
     async with cluster:
         for member in cluster.members.values():
             await until(lambda member=member: len(member.core.registry.healthy_nodes()) == 5)
-            await until(lambda member=member: member.clock_watch.warnings())
+            await until(lambda member=member: member.monitors.clock_watch.warnings())
         streams = [streams_in(partition, 1)[0] for partition in range(cluster.settings.partitions)]
         for stream in streams:
             result = await append(cluster, stream, [event()])
             assert result.timestamp_us <= wall_us()
-        assert all("node n3 " in warning for warning in cluster.members["n1"].clock_watch.warnings())
+        assert all(
+            "node n3 " in warning for warning in cluster.members["n1"].monitors.clock_watch.warnings()
+        )
 
 
 async def test_timestamps_that_a_writer_has_pushed_ahead_fire_nothing_early():
@@ -102,7 +104,7 @@ async def test_a_new_leader_continues_where_the_queue_was_stored(monkeypatch):
         await asyncio.gather(
             *[append(cluster, stream, timers=[timer("t", soon)]) for stream in STREAMS[20:]]
         )
-        cluster.members["n1"].timers.stop()
+        cluster.members["n1"].tasks.timers.stop()
         cluster.kill("n1")
         await until(lambda: cluster.views["n2"].describe()["timers"]["pending"] == 0)
         await until(lambda: all(cluster.storages["n2"].head(0, stream) for stream in STREAMS))
@@ -114,7 +116,7 @@ async def test_a_full_disk_postpones_timers_and_every_node_reports_them(monkeypa
     async with Cluster(3) as cluster:
         with monkeypatch.context() as patch:  # nothing fires before the disk is full
             for member in cluster.members.values():
-                patch.setattr(member.timers, "_earliest_us", lambda: 0)
+                patch.setattr(member.tasks.timers, "_earliest_us", lambda: 0)
             timers = [timer("a", timedelta(seconds=1)), timer("b"), timer("c")]
             await append(cluster, STREAMS[0], timers=timers)
         with monkeypatch.context() as patch:
@@ -130,13 +132,13 @@ async def test_a_full_disk_postpones_timers_and_every_node_reports_them(monkeypa
             await until(lambda: DiskFull.code in cluster.views["n1"].describe()["timers"]["waiting"])
         done = {"pending": 1, "overdue": 0, "late_ms": 0, "waiting": ""}
         await until(lambda: all(view.describe()["timers"] == done for view in cluster.views.values()))
-        assert sum(member.timers.fired for member in cluster.members.values()) == 1
+        assert sum(member.tasks.timers.fired for member in cluster.members.values()) == 1
 
 
 async def test_a_leader_that_knows_no_other_clock_says_why_timers_wait(monkeypatch):
     cluster, log = Cluster(1), mock.Mock()
     async with cluster:
-        timers = cluster.members["n1"].timers
+        timers = cluster.members["n1"].tasks.timers
         with monkeypatch.context() as patch:
             patch.setattr(timers, "_log", log)
             patch.setattr(timers, "_earliest_us", lambda: 0)
@@ -151,8 +153,8 @@ async def test_a_leader_that_knows_no_other_clock_says_why_timers_wait(monkeypat
 
 async def test_a_replica_without_a_leader_says_why_timers_wait():
     async with Cluster(3) as cluster:
-        timers = cluster.members["n2"].timers
-        cluster.members["n1"].timers._earliest_us = lambda: 0  # n1 must not fire the timer
+        timers = cluster.members["n2"].tasks.timers
+        cluster.members["n1"].tasks.timers._earliest_us = lambda: 0  # n1 must not fire the timer
         await append(cluster, STREAMS[0], timers=[timer("t", NOW)])
         await until(lambda: timers.counts().overdue)
         for node in ("n3", "n1"):

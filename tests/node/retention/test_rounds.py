@@ -78,7 +78,7 @@ async def begin_at(cluster, streams, version):
 
 async def apply_now(cluster):
     for member in cluster.members.values():
-        await member.retention.apply_now()
+        await member.tasks.retention.apply_now()
 
 
 @pytest.mark.parametrize("replication_factor", [1, 3])
@@ -98,7 +98,7 @@ async def test_every_leader_applies_the_policies(replication_factor):
 async def test_new_leaders_continue_and_a_removed_policy_deletes_nothing():
     async with Cluster(3) as cluster:
         await set_policy(cluster, max_count=3)
-        cluster.members["n1"].retention.stop()
+        cluster.members["n1"].tasks.retention.stop()
         cluster.kill("n1")
         for stream in STREAMS:
             await append(cluster, stream, 10)
@@ -116,7 +116,7 @@ async def test_one_wrong_clock_deletes_nothing_early():
             await append(cluster, stream)
         await set_policy(cluster, max_age="1h")
         cluster.ahead_us["n1"] = 2 * HOUR_US
-        await until(lambda: cluster.members["n2"].clock_watch.warnings())
+        await until(lambda: cluster.members["n2"].monitors.clock_watch.warnings())
         await apply_now(cluster)
         assert await first_versions(cluster, STREAMS) == {1}
         cluster.ahead_us["n2"] = 2 * HOUR_US
@@ -129,7 +129,9 @@ async def test_one_wrong_clock_deletes_nothing_early_with_a_node_down(monkeypatc
     async with Cluster(3) as cluster:
         for node in cluster.members:  # so that a slow clock is not before the newest timestamps
             cluster.ahead_us[node] = 48 * HOUR_US + (ahead_us if node == "n2" else 0)
-        await until(lambda: any("n2" in one for one in cluster.members["n1"].clock_watch.warnings()))
+        await until(
+            lambda: any("n2" in one for one in cluster.members["n1"].monitors.clock_watch.warnings())
+        )
         cluster.kill("n3")
         await asyncio.sleep(2 * clocks.FRESH_US / 1e6)
         for stream in STREAMS:
@@ -137,7 +139,9 @@ async def test_one_wrong_clock_deletes_nothing_early_with_a_node_down(monkeypatc
         await set_policy(cluster, max_age="12h")
         await apply_now(cluster)
         cluster.ahead_us["n2"] = 48 * HOUR_US
-        await until(lambda: not any("n2" in one for one in cluster.members["n1"].clock_watch.warnings()))
+        await until(
+            lambda: not any("n2" in one for one in cluster.members["n1"].monitors.clock_watch.warnings())
+        )
         await apply_now(cluster)
         assert await first_versions(cluster, STREAMS) == {1}
 
@@ -174,7 +178,7 @@ async def test_a_group_holds_retention_back_and_every_node_names_it():
         await move(start + 3, 1, "m")
         await settles_at(5)
         members = cluster.members.values()
-        await until(lambda: all(one.retention.holds == [Hold("billing", "m", 5)] for one in members))
+        await until(lambda: all(one.tasks.retention.holds == [Hold("billing", "m", 5)] for one in members))
         assert list(cluster.views["n1"].describe()["retention_holds"]) == [
             {"group": "billing", "prefix": "m", "events": 5, "by_parked": 0}
         ]
@@ -185,7 +189,7 @@ async def test_a_group_holds_retention_back_and_every_node_names_it():
         await settles_at(10)
         await append(cluster, "$group/billing", kind=DELETED)
         await settles_at(15)
-        await until(lambda: not any(one.retention.holds for one in members))
+        await until(lambda: not any(one.tasks.retention.holds for one in members))
 
 
 async def test_a_group_with_several_prefixes_holds_back_only_their_streams():
@@ -225,7 +229,7 @@ async def test_parked_events_and_those_after_them_stay_until_they_are_replayed()
     async def settles_at(version, held):
         await begin_at(cluster, [stream], version)
         holds = [Hold("billing", "m", held, held)] if held else []
-        await until(lambda: all(one.retention.holds == holds for one in cluster.members.values()))
+        await until(lambda: all(one.tasks.retention.holds == holds for one in cluster.members.values()))
         assert await first_versions(cluster, [stream]) == {version}
 
     async with Cluster(3) as cluster:
@@ -235,7 +239,7 @@ async def test_parked_events_and_those_after_them_stay_until_they_are_replayed()
         for kind, version in ((PARKED, 1), (DELETED, 0), (PARKED, 6), (PARKED, 3), (PARKED, 8)):
             await link(kind, version)
         await move_group(cluster, 1000, 1)
-        preview = await cluster.members["n1"].retention.preview(
+        preview = await cluster.members["n1"].tasks.retention.preview(
             (RetentionPolicy("m", max_count=1),), ("m",)
         )
         assert preview[2] == [Effect("m", streams=2, events=11, held=7, held_by_parked=7)]
@@ -251,8 +255,8 @@ async def test_parked_events_and_those_after_them_stay_until_they_are_replayed()
 
 
 @pytest.mark.parametrize("change", ["reset", "wider prefix", "new group"])
+@pytest.mark.no_background_work
 async def test_a_group_that_changes_after_the_plan_loses_nothing(monkeypatch, change):
-    monkeypatch.setattr(service.Retention, "poll", lambda self: None)
     truncate = service.Retention._truncate
 
     async def after_the_change(self, *arguments):
@@ -282,10 +286,10 @@ async def test_a_preview_leaves_out_a_replica_that_lags(monkeypatch):
         await append(cluster, STREAMS[2], 10)
         with monkeypatch.context() as patch:
             lagging = SimpleNamespace(commit_index=lambda one: before if one == 2 else commit_index(one))
-            patch.setattr(node.retention, "_replica", lagging)
-            assert 2 not in await node.retention.preview(policies, ("m",))
+            patch.setattr(node.tasks.retention, "_replica", lagging)
+            assert 2 not in await node.tasks.retention.preview(policies, ("m",))
         monkeypatch.setattr(service, "CATCH_UP_US", 60_000_000)
-        assert (await node.retention.preview(policies, ("m",)))[2] == [Effect("m", 1, 9)]
+        assert (await node.tasks.retention.preview(policies, ("m",)))[2] == [Effect("m", 1, 9)]
 
 
 async def test_a_policy_is_refused_until_all_members_support_deletion(monkeypatch):
@@ -297,8 +301,8 @@ async def test_a_policy_is_refused_until_all_members_support_deletion(monkeypatc
 
 
 @pytest.mark.long
+@pytest.mark.no_background_work
 async def test_the_log_stops_growing_under_max_age(monkeypatch):
-    monkeypatch.setattr(service.Retention, "poll", lambda self: None)  # its records depend on timing
     async with Cluster(1) as cluster:
         storage, sizes = cluster.storages["n1"], []
         await set_policy(cluster, max_age="150m")
@@ -356,8 +360,8 @@ def count_rows(monkeypatch, storage):
 
 
 @pytest.mark.parametrize("limit", [{"max_age": "3h"}, {"max_count": 2}, {"max_bytes": "1GiB"}], ids=str)
+@pytest.mark.no_background_work
 async def test_a_round_costs_the_same_in_a_larger_store(monkeypatch, limit):
-    monkeypatch.setattr(service.Retention, "poll", lambda self: None)
     monkeypatch.setattr(retention_cache, "SAVE_AFTER", 1)
 
     async def costs(streams):
@@ -383,7 +387,7 @@ async def test_a_round_costs_the_same_in_a_larger_store(monkeypatch, limit):
             await append(cluster, "m{a}0", 2)
             cluster.ahead_us["n1"] = 4 * HOUR_US
             changed = await of_a_round()
-            assert node.retention.deleted_events == (0 if "max_bytes" in limit else 1)
+            assert node.tasks.retention.deleted_events == (0 if "max_bytes" in limit else 1)
             return idle, restarted, changed
 
     small, large = await costs(200), await costs(2000)

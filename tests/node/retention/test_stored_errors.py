@@ -70,16 +70,16 @@ async def records(cluster, stream):
 
 async def remove_now(cluster):
     for member in cluster.members.values():
-        await member.retention.apply_now()
+        await member.tasks.retention.apply_now()
     for member in cluster.members.values():
-        await member.stored_errors.remove_now()
+        await member.tasks.stored_errors.remove_now()
 
 
 def scavenged_logs(cluster):
     """The bytes of all logs, after each leader has scavenged its own."""
     content = b""
     for member in cluster.members.values():
-        storage = member.stored_errors._storage
+        storage = member.tasks.stored_errors._storage
         for partition in member.replica.core.groups.keys() & range(PARTITIONS):
             bound = member.replica.commit_index(partition)
             member.driver.save_commits()
@@ -145,7 +145,7 @@ async def test_the_errors_go_in_the_background(monkeypatch):
 
 async def test_a_link_is_served_without_its_error_while_an_old_member_prevents_the_removal(monkeypatch):
     async with Cluster(1) as cluster:
-        sweeper = cluster.members["n1"].stored_errors
+        sweeper = cluster.members["n1"].tasks.stored_errors
         monkeypatch.setattr(sweeper, "_refusal", lambda: UpgradeRequired("too old", nodes=["n2"]))
         await append(cluster, STREAM, "T", 1, 2)
         await store_errors(cluster)
