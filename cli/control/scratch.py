@@ -78,9 +78,12 @@ class Scratch:
         return [node_target(settings.storage.dsn, node.id) for node in settings.nodes]
 
 
-def copy_config(source: Path, directory: Path, backend: str | None = None) -> Path:
+def copy_config(
+    source: Path, directory: Path, backend: str | None = None, *, nodes: int = 0, **changed: str
+) -> Path:
     """Copy the config file `source`, with free loopback ports and the data in `directory` or in new
-    PostgreSQL schemas. Raises `ClusterFault` if an environment variable would override that."""
+    PostgreSQL schemas. Raises `ClusterFault` if an environment variable would override that.
+    `nodes` replaces the file's machines with that many single nodes, and `changed` replaces settings."""
     settings = load_settings(source)
     require_driver(settings, backend)
     faults: list[Fault] = []
@@ -114,6 +117,9 @@ def copy_config(source: Path, directory: Path, backend: str | None = None) -> Pa
         {"listen": LOOPBACK, "http_listen": LOOPBACK} if settings.listen or settings.http_listen else None
     )
     counts = {entry.id: entry.processes and process_count(settings, entry) for entry in settings.machines}
+    if nodes:
+        counts = {f"n{number}": 0 for number in range(1, nodes + 1)}
+    keys |= changed
     return write_config(directory, list(counts), each_node=each_node, processes=counts, **keys)
 
 

@@ -1,6 +1,7 @@
 """Drills: inject faults into a real cluster under load, then compare its data with its acknowledgements.
 
 - `command` runs a drill, and `rounds` injects each fault and waits for recovery.
+- `repairs` has the rounds in which nodes stay away, and the cluster replaces their replicas.
 - `writers` append events and record the results in a `history`.
 - `readback` reads every replica, `checks` finds violations (pure), and `report` prints them.
 - For `--report`, `timeline` records the faults and the leaders, and `page/` renders everything as HTML.

@@ -20,10 +20,11 @@ from allsource.cli.atomic_file import NewFile, put
 from allsource.cli.config_file import CONFIG_HELP, EXISTING_FILE
 from allsource.cli.control.adopted import AdoptedNode
 from allsource.cli.control.cluster import ClusterFault, ClusterProcess, local_settings
-from allsource.cli.control.scratch import Scratch
+from allsource.cli.control.scratch import Scratch, copy_config
 from allsource.cli.drill.checks import judge
 from allsource.cli.drill.page.document import render
 from allsource.cli.drill.readback import read_back
+from allsource.cli.drill.repairs import LOSE, bring_back, lose_machine
 from allsource.cli.drill.report import INTERRUPTED, Report, report_json, round_line, verdict_lines
 from allsource.cli.drill.rounds import KILL, KILL_MACHINE, PAUSE, STOP, InjectedFault, run_round
 from allsource.cli.drill.timeline import DrillTimeline, watch_leaders
@@ -39,12 +40,17 @@ from allsource.config.backends import BACKENDS
 from allsource.config.durability import losses_survived
 from allsource.config.load import load_settings
 from allsource.config.machines import process_count, reserved_nodes, with_nodes
-from allsource.config.schema import Settings
+from allsource.config.schema import NODES_MAX, Settings
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.printable import pluralize
 
 _WRITE_PAUSE_S = 0.04
 """The pause between one writer's appends, which gives about 90 writes per second per partition."""
+_REPAIR_WRITE_PAUSE_S = 0.2
+"""The same for `lose-nodes`, which runs for longer, and with more nodes on one machine."""
+_NODES_TO_LOSE_FROM = 8
+_REASSIGN_AFTER_S = 5
+_REASSIGN_VARIABLE = "ALLSOURCE__REASSIGN_AFTER"
 _STEADY_S = 0.5
 """With --report, the time around each round in which the charts show the normal latency and leaders."""
 
@@ -72,7 +78,7 @@ def drill() -> None:
     """Inject faults under load and check for lost writes."""
 
 
-_OPTIONS = (
+_ROUND_OPTIONS = (
     click.option("--config", type=EXISTING_FILE, help=f"{CONFIG_HELP} Without one, three local nodes."),
     click.option(
         "--backend",
@@ -97,6 +103,8 @@ _OPTIONS = (
         help="Use the cluster already running from this config file on this machine, instead of a"
         " temporary one on free ports.",
     ),
+)
+_COMMON_OPTIONS = (
     click.option("--seed", type=int, help="Seed for choosing the nodes; every drill prints its seed."),
     click.option(
         "--within",
@@ -117,7 +125,14 @@ _OPTIONS = (
 
 
 def _options(command: Callable[..., int]) -> Callable[..., int]:
-    for option in reversed(_OPTIONS):
+    command = _common_options(command)
+    for option in reversed(_ROUND_OPTIONS):
+        command = option(command)
+    return command
+
+
+def _common_options(command: Callable[..., int]) -> Callable[..., int]:
+    for option in reversed(_COMMON_OPTIONS):
         command = option(command)
     return command
 
@@ -164,6 +179,58 @@ def pause_node(**options: Any) -> int:
     replicas with the acknowledged writes.
     """
     return _drill(PAUSE, **options)
+
+
+@drill.command("lose-nodes")
+@click.option("--config", type=EXISTING_FILE, help=f"{CONFIG_HELP} Without one, the default settings.")
+@click.option(
+    "--nodes",
+    type=click.IntRange(4, NODES_MAX),
+    help="How many nodes to begin with. Default: the config file's machines if it has more of them than"
+    f" replicas, otherwise {_NODES_TO_LOSE_FROM}.",
+)
+@_common_options
+def lose_nodes(config: Path | None, nodes: int | None, **options: Any) -> int:
+    """Kill nodes for good, and time each repair.
+
+    A temporary cluster with a short `reassign_after` loses one machine after the other, until it has as
+    many machines as replicas. Then they all return, and must get their share again. At the end, the drill
+    compares all replicas with the acknowledged writes.
+
+    It fails if a repair takes ten minutes, or a partition accepts no writes for 30 seconds. The times
+    without writes include the writers' pauses of about 0.2 s. The cluster has no zones. On a busy machine,
+    use a config file with a longer `heartbeat_interval` and `suspicion_timeout`.
+    """
+    if _REASSIGN_VARIABLE in os.environ:
+        raise click.UsageError(f"unset {_REASSIGN_VARIABLE}: the drill needs its own value")
+    with (
+        found_or_temporary_config(config, running=False) as source,
+        tempfile.TemporaryDirectory(prefix="allsource-config-") as directory,
+    ):
+        if options["page"] is not None:
+            require_writable(options["page"], source)
+        settings = load_settings(source)
+        factor, machines = settings.replication_factor, len(settings.machines)
+        nodes = nodes or (0 if machines > factor else _NODES_TO_LOSE_FROM)
+        if (rounds := (nodes or machines) - factor) < 1:
+            raise click.UsageError(f"{factor} replicas leave no node to lose: set --nodes above {factor}")
+        delay = f"{_REASSIGN_AFTER_S}s"
+        file = copy_config(
+            source, Path(directory), nodes=nodes, reassign_after=delay, replication_factor=str(factor)
+        )
+        remark = f"each repair and the return include a `reassign_after` of {delay}"
+        if not settings.storage.traits.survives_restart:
+            remark = f"each repair includes a `reassign_after` of {delay}; nodes in memory cannot return"
+        return _drill(
+            LOSE,
+            config=file,
+            backend=None,
+            rounds=rounds,
+            victims=1,
+            running=False,
+            remark=remark,
+            **options,
+        )
 
 
 def _drill(
@@ -275,7 +342,8 @@ def _feasible(plan: _DrillOptions) -> _DrillOptions:
             f" {units}, which survives the loss of {spared},"
             f" not of {plan.victims}"
         )
-    if not plan.fault.ends or BACKENDS[plan.backend or settings.storage.backend].survives_restart:
+    restarts = plan.fault.ends and plan.fault.heal is not None
+    if not restarts or BACKENDS[plan.backend or settings.storage.backend].survives_restart:
         return plan
     if plan.running:
         raise click.UsageError(
@@ -308,7 +376,7 @@ async def _perform(plan: _DrillOptions, config: Path, report: Report, timeline: 
                 run=secrets.token_hex(4),
                 seed=plan.seed,
                 clock=Clock(),
-                pause_s=_WRITE_PAUSE_S,
+                pause_s=_REPAIR_WRITE_PAUSE_S if plan.fault is LOSE else _WRITE_PAUSE_S,
             )
             await _rounds(plan, cluster, writers, report, timeline)
         if not report.stopped:
@@ -335,9 +403,17 @@ async def _rounds(
         await writers.all_accept(writers.now(), timeout_s=10.0)
         for number in range(1, plan.rounds + 1):
             await asyncio.sleep(_STEADY_S if plan.page else 0)
-            round_ = await run_round(number, fault, cluster, writers, random, plan.victims)
+            if plan.fault is LOSE:
+                round_ = await lose_machine(number, fault, cluster, writers, random)
+            else:
+                round_ = await run_round(number, fault, cluster, writers, random, plan.victims)
             report.rounds.append(round_)
             note(round_line(round_, plan.rounds, fault.past))
+        if plan.fault is LOSE and cluster.settings.storage.traits.survives_restart:
+            note("starting the lost nodes again")
+            for injection in timeline.injections:
+                injection.healed = writers.now()
+            report.returned = await bring_back(cluster, writers)
         await asyncio.sleep(_STEADY_S if plan.page else 0)
     except (ClusterFault, AllsourceError) as error:
         report.stopped = str(error)

@@ -9,7 +9,8 @@ from typing import Any
 
 from allsource.cli.drill.checks import KINDS, Fault
 from allsource.cli.drill.history import ACKNOWLEDGED, CONFLICT, REJECTED, UNKNOWN, History
-from allsource.cli.drill.rounds import Round
+from allsource.cli.drill.repairs import Return
+from allsource.cli.drill.rounds import Repair, Round
 from allsource.cli.numbers import percentile, show_ms
 from allsource.storage.model.printable import pluralize
 
@@ -42,6 +43,7 @@ class Report:
     """Why the drill differs from the requested one, if it does."""
     stopped: str = ""
     """Why the drill was aborted, if it was."""
+    returned: Return | None = None
 
     def count(self, history: History) -> None:
         """Count the attempts by outcome."""
@@ -78,15 +80,41 @@ def round_line(round_: Round, rounds: int, past: str) -> str:
         f" {pluralize(len(round_.owned), 'partition')} without writes for"
         f" {show_ms(percentile(outages, 50))} ms"
         f" (median), {show_ms(max(outages, default=0.0))} ms (longest);"
-        + (" not started again" if round_.back_s is None else f" healed in {round_.back_s:.1f} s")
+        f" {outcome_of(round_)}"
     )
+
+
+def outcome_of(round_: Round) -> str:
+    """How a round ended."""
+    if round_.repair is not None:
+        return f"{pluralize(round_.repair.replicas, 'replica')} replaced in {round_.repair.took_s:.1f} s"
+    return "not started again" if round_.back_s is None else f"healed in {round_.back_s:.1f} s"
+
+
+def repair_lines(report: Report) -> list[str]:
+    """The repairs and the return of lost nodes, if the drill had any."""
+    lines = []
+    if repairs := [round_.repair for round_ in report.rounds if round_.repair]:
+        lines.append(
+            f"repairs: {', '.join(f'{repair.took_s:.1f} s' for repair in repairs)};"
+            f" at most {show_ms(max(repair.longest_outage_s for repair in repairs))} ms without writes"
+        )
+    if back := report.returned:
+        lines.append(
+            f"return of {', '.join(back.nodes)}: balanced in {back.balanced_s:.1f} s;"
+            f" at most {show_ms(back.longest_outage_s)} ms without writes"
+        )
+        lines.append(f"partitions led: {', '.join(f'{n} by {node}' for node, n in back.leads.items())}")
+    return lines
 
 
 def verdict_lines(report: Report) -> list[str]:
     """The report as text."""
     lines = [_outage_line("time without writes, leader failed", report.takeovers())]
-    lines.append(_outage_line("time without writes, leader returned", report.returns()))
+    if not (repairs := repair_lines(report)):
+        lines.append(_outage_line("time without writes, leader returned", report.returns()))
     lines.append(_outage_line("time without writes, other partitions", report.other_outages()))
+    lines += repairs
     outcomes = ", ".join(f"{number:,} {name}" for name, number in report.attempts.items())
     lines.append(f"writes: {outcomes}")
     copies = pluralize(report.replicas, "copy", "copies")
@@ -129,6 +157,7 @@ def report_json(report: Report) -> dict[str, Any]:
         "remark": report.remark or None,
         "seed": report.seed,
         "rounds": [_round_json(round_) for round_ in report.rounds],
+        **({"return": _return_json(report.returned)} if report.returned else {}),
         "without_writes_ms": {
             "owner_hurt": _summary(report.takeovers()),
             "given_back": _summary(report.returns()),
@@ -151,6 +180,24 @@ def _round_json(round_: Round) -> dict[str, Any]:
         "without_writes_ms": _summary([round_.takeover[p] for p in round_.owned]),
         "accept_ms": round(round_.accept_s * 1000, 3),
         "back_ms": None if round_.back_s is None else round(round_.back_s * 1000, 3),
+        **({"repair": _repair_json(round_.repair)} if round_.repair else {}),
+    }
+
+
+def _repair_json(repair: Repair) -> dict[str, Any]:
+    return {
+        "replicas": repair.replicas,
+        "took_ms": round(repair.took_s * 1000, 3),
+        "without_writes_max_ms": round(repair.longest_outage_s * 1000, 3),
+    }
+
+
+def _return_json(back: Return) -> dict[str, Any]:
+    return {
+        "nodes": back.nodes,
+        "took_ms": round(back.balanced_s * 1000, 3),
+        "without_writes_max_ms": round(back.longest_outage_s * 1000, 3),
+        "leads": back.leads,
     }
 
 

@@ -38,8 +38,8 @@ class InjectedFault:
     """Whether a victim is a machine with all its nodes."""
 
     def permanent(self) -> InjectedFault:
-        """The permanent form of this fault, for in-memory storage: a restarted node has lost its Raft votes
-        and is rejected."""
+        """The permanent form of this fault. In-memory storage needs it, because a restarted node has lost
+        its Raft votes and is rejected."""
 
         def inject(cluster: ClusterProcess, victims: Sequence[str]) -> None:
             self.inject(cluster, victims)
@@ -78,6 +78,16 @@ PAUSE = InjectedFault("pause-node", "paused", _pause, _resume, ends=False)
 
 
 @dataclass(frozen=True, slots=True)
+class Repair:
+    """How the cluster replaced the replicas of nodes that did not return."""
+
+    replicas: int
+    took_s: float
+    """From the fault until every partition had all its replicas, including `reassign_after`."""
+    longest_outage_s: float
+
+
+@dataclass(frozen=True, slots=True)
 class Round:
     """The measurements of one round, in seconds. Outages are by partition."""
 
@@ -93,9 +103,10 @@ class Round:
     """From the fault until every partition had acknowledged a write that began after it."""
     back_s: float | None
     """From the healing until the victims had caught up and led again; None without healing."""
+    repair: Repair | None = None
 
 
-async def run_round(
+async def fail_over(
     number: int,
     fault: InjectedFault,
     cluster: ClusterProcess,
@@ -103,7 +114,7 @@ async def run_round(
     random: Random,
     victims: int,
 ) -> Round:
-    """One round. Raises `ClusterFault` if the cluster does not come back."""
+    """Inject the fault, and wait until every partition accepts writes. Raises `ClusterFault`."""
     units: dict[str, list[str]] = {}
     for node_id in cluster.present:
         unit = cluster.settings.node(node_id).machine_id if fault.hits_machines else node_id
@@ -115,13 +126,27 @@ async def run_round(
     fault.inject(cluster, chosen)
     if fault.ends:
         await cluster.ended(*chosen)
-    await _accepting(writers, injected, f"{', '.join(chosen)} {fault.past}")
-    healed = writers.now()
-    takeover = _outages(writers.history, cluster.settings.partitions, injected, healed)
+    await require_writes(writers, injected, f"{', '.join(chosen)} {fault.past}")
+    accepted = writers.now()
+    takeover = outages(writers.history, cluster.settings.partitions, injected, accepted)
+    return Round(number, chosen, owned, takeover, {}, accepted - injected, None)
+
+
+async def run_round(
+    number: int,
+    fault: InjectedFault,
+    cluster: ClusterProcess,
+    writers: Writers,
+    random: Random,
+    victims: int,
+) -> Round:
+    """One round. Raises `ClusterFault` if the cluster does not come back."""
+    round_ = await fail_over(number, fault, cluster, writers, random, victims)
+    chosen, healed = round_.victims, writers.now()
     if fault.heal is None:
         await cluster.settled()
-        await _accepting(writers, writers.now(), f"{', '.join(chosen)} gone")
-        return Round(number, chosen, owned, takeover, {}, healed - injected, None)
+        await require_writes(writers, writers.now(), f"{', '.join(chosen)} gone")
+        return round_
     if cluster.is_adopted:  # a restart waits for the node's supervisor, and the writers must keep writing
         await asyncio.to_thread(fault.heal, cluster, chosen)
     else:
@@ -131,16 +156,9 @@ async def run_round(
         await cluster.caught_up(victim)
     await cluster.settled()
     back = writers.now()
-    await _accepting(writers, back, f"{', '.join(chosen)} back")
-    return Round(
-        number,
-        chosen,
-        owned,
-        takeover,
-        _outages(writers.history, cluster.settings.partitions, healed, writers.now()),
-        healed - injected,
-        back - healed,
-    )
+    await require_writes(writers, back, f"{', '.join(chosen)} back")
+    return_ = outages(writers.history, cluster.settings.partitions, healed, writers.now())
+    return replace(round_, return_=return_, back_s=back - healed)
 
 
 def choose_victims(
@@ -162,14 +180,16 @@ async def _status(cluster: ClusterProcess) -> ClusterStatus:
     return status
 
 
-async def _accepting(writers: Writers, since: float, after: str) -> None:
+async def require_writes(writers: Writers, since: float, after: str) -> None:
+    """Raise `ClusterFault` unless every partition soon accepts a write that begins after `since`."""
     if silent := await writers.all_accept(since, ACCEPT_TIMEOUT_S):
         raise ClusterFault(
             f"with {after}, partitions {ranges(silent)} took no writes for {ACCEPT_TIMEOUT_S:g} s"
         )
 
 
-def _outages(history: History, partitions: int, start: float, end: float) -> dict[int, float]:
+def outages(history: History, partitions: int, start: float, end: float) -> dict[int, float]:
+    """Each partition's longest time without an acknowledgement."""
     return {
         partition: longest_outage(history.since(partition, start), start, end)
         for partition in range(partitions)

@@ -22,7 +22,7 @@ from allsource.cli.drill.page.charts import (
     nodes_chart,
     tag,
 )
-from allsource.cli.drill.report import INTERRUPTED, Report
+from allsource.cli.drill.report import INTERRUPTED, Report, outcome_of, repair_lines
 from allsource.cli.drill.rounds import InjectedFault, Round
 from allsource.cli.drill.timeline import DrillTimeline, Injection, Interval
 from allsource.cli.numbers import percentile, ranges, show_ms
@@ -186,6 +186,7 @@ def render(
             "",
             tag("h1", "", word),
             tag("p", "", reason),
+            *(tag("p", "", f"{line[0].upper()}{line[1:]}.") for line in repair_lines(report)),
             tag("pre", "", _cut(report.stopped)) if report.stopped not in ("", INTERRUPTED) else None,
             tag("p", "muted", f"Note: {report.remark}.") if report.remark else None,
         ),
@@ -251,7 +252,7 @@ def _charts(report: Report, timeline: DrillTimeline, fault: InjectedFault) -> It
     lines = [_key("slowest", "slowest append"), _key("median", "median"), _key("injected", "fault")]
     lines.append(_key("failed", "rejected, or outcome unknown"))
     actions = [tag("li", "", tag("b", "bad", "✕"), f"node {fault.past}")]
-    if fault.heal is not None:
+    if fault.heal is not None or report.returned:
         actions.append(tag("li", "", tag("b", "", "►"), "restarted" if fault.ends else "resumed"))
         actions.append(_key("catching-up", "catching up, until leadership is balanced"))
     remark = f" The chart shows {len(rows)} of the partitions." if len(rows) < timeline.partitions else ""
@@ -304,7 +305,7 @@ def _round(report: Report, timeline: DrillTimeline, number: int, past: str, gap_
         text = (
             f"{pluralize(len(owned), 'partition')} without writes for {_ms(percentile(takeovers, 50))}"
             f" (median), {_ms(max(takeovers, default=0.0))} (longest). "
-        ) + ("Not restarted." if round_.back_s is None else f"Healed in {round_.back_s:.1f} s.")
+        ) + f"{outcome_of(round_).capitalize()}."
     else:
         owned, length = _led_by(timeline, injection), timeline.end - injection.injected
         text = f"This round did not finish. Partitions of the failed leader: {ranges(owned)}."
