@@ -51,7 +51,7 @@ def __getattr__(name: str) -> Any:
         return [exported for exporter in _EXPORTERS for exported in import_module(exporter).__all__]
     if name in _BUILDING_BLOCKS:
         return getattr(import_module(_BUILDING_BLOCKS[name]), name)
-    if name[:1].isupper() or name in ("context", "open_repository", "tls_context"):
+    if name[:1].isupper() or name in ("context", "handler_time_left_s", "open_repository", "tls_context"):
         for exporter in map(import_module, _EXPORTERS):
             if name in exporter.__all__:
                 return getattr(exporter, name)

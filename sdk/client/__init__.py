@@ -45,6 +45,7 @@ from allsource.client.consuming.group import (
     UnavailablePartition,
 )
 from allsource.client.consuming.options import Backoff, Context
+from allsource.client.consuming.running_calls import handler_time_left_s
 from allsource.client.errors import (
     ClientClosed,
     ConnectionRefused,
@@ -194,5 +195,6 @@ __all__ = [
     "WrongExpectedTag",
     "WrongExpectedVersion",
     "context",
+    "handler_time_left_s",
     "tls_context",
 ]

@@ -21,7 +21,7 @@ from allsource.client import arguments
 from allsource.client.client import Client
 from allsource.client.consuming.consumer import Consumer
 from allsource.client.consuming.group import ConsumerGroup
-from allsource.client.consuming.running_calls import CallThreads
+from allsource.client.consuming.running_calls import BLOCKING_DEADLINE, CallThreads
 from allsource.client.read_models.blocking_tables import TableThreads
 from allsource.client.read_models.threads import START_GREENLET
 from allsource.client.schedules import Schedule
@@ -130,7 +130,7 @@ class BlockingSubscription:
 
 
 def _in_a_thread(
-    handler: Callable[..., Any], threads: TableThreads, *, is_read_model: bool
+    handler: Callable[..., Any], threads: TableThreads, timeout_s: float | None, *, is_read_model: bool
 ) -> Callable[..., Any]:
     """Wrap a plain function as a coroutine function. Raises `InvalidRequest` for an `async def`. A read
     model's whole transaction runs in a thread (`EventCalls`), so its coroutine blocks."""
@@ -146,12 +146,14 @@ def _in_a_thread(
     def call(*arguments: Any) -> None:
         own = current_call()
         assert own is not None
-        running[own] = threading.get_ident(), time.monotonic()
+        running[own] = threading.get_ident(), (began := time.monotonic())
+        token = BLOCKING_DEADLINE.set(None if timeout_s is None else began + timeout_s)
         try:
             handler(*arguments)
         except _NOT_HANDED_ON as error:
             raise RuntimeError(f"the handler raised {error!r}") from None
         finally:
+            BLOCKING_DEADLINE.reset(token)
             del running[own]
 
     @wraps(handler)
@@ -471,7 +473,8 @@ class BlockingClient(Blocking):
         make = method(*arguments, **{**options, "table": threads.table})
 
         def declare(handler: _H) -> BlockingConsumer[_H]:
-            member = make(_in_a_thread(handler, threads, is_read_model=is_read_model))
+            timeout_s = options.get("handler_timeout_s")
+            member = make(_in_a_thread(handler, threads, timeout_s, is_read_model=is_read_model))
             consumer = BlockingConsumer(self, member, handler, threads)
             consumer._declared = arguments, options
             return consumer

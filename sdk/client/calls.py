@@ -48,7 +48,7 @@ from allsource.cluster.protocol.requests import (
     TagPage,
     TimersPage,
 )
-from allsource.storage.model.appends.append_results import is_permanent, settles
+from allsource.storage.model.appends.append_results import advice_in_doubt, is_permanent, settles
 from allsource.storage.model.backoff import backoff_s
 from allsource.storage.model.clock import after_rejection
 from allsource.storage.model.errors import (
@@ -242,8 +242,8 @@ def error_at_deadline(call: Call, unreachable: str = "") -> AllsourceError:
     why = f" ({unreachable})" if unreachable else ""
     if call.may_have_happened or (call.writes and call.sent_at):
         return OutcomeUnknown(
-            f"no answer in time{why}: the append may or may not have happened; "
-            "append the same events (with the same ids) again to find out"
+            f"no answer in time{why}: the write may or may not have happened; "
+            f"{advice_in_doubt(call.request)}"
         )
     error = call.last_error
     if isinstance(error, Rejected) and not isinstance(error, NotOwner):
@@ -252,6 +252,6 @@ def error_at_deadline(call: Call, unreachable: str = "") -> AllsourceError:
         details = {"reason": "no_response"} if call.sent_at and not unreachable else {}
         return Unavailable(f"no node answered in time{why}; nothing was changed", **details)
     return NoOwner(
-        f"no leader of partition {call.partition} could be reached in time{why}; nothing was appended",
+        f"no leader of partition {call.partition} could be reached in time{why}; nothing was changed",
         partition=call.partition,
     )

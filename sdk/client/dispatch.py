@@ -220,7 +220,7 @@ class Dispatcher(CallTracker):
             case RetryAction.SETTLE:
                 self._settle(call, error)
             case RetryAction.UNKNOWN:
-                self._settle(call, unknown_because(error))
+                self._settle(call, unknown_because(error, call.request))
             case RetryAction.LATER:
                 if (wait_s := asked_to_wait_s(error)) == 0:
                     self._monitor.refresh_soon()

@@ -11,6 +11,15 @@ from allsource.storage.model.arguments import text
 from allsource.storage.model.errors import InvalidRequest
 
 _TIME_BYTES = 6
+_SHORTHANDS = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+}
 
 
 class DueTimes:
@@ -20,14 +29,16 @@ class DueTimes:
         from cronsim import CronSim, CronSimError  # only programs with a schedule load it
 
         self._zone, self._simulate = _zone_of(text("zone", zone)), CronSim
+        cron = _SHORTHANDS.get(text("cron", cron).strip().lower(), cron)
         # cronsim adjusts only five fields to daylight saving time, so `after` adds the seconds itself.
-        self._minutes = " ".join(text("cron", cron).split()[-5:])
+        self._minutes = " ".join(cron.split()[-5:])
         try:
             parsed = CronSim(cron, datetime(2000, 1, 1, tzinfo=UTC))
         except (CronSimError, ValueError) as error:
             raise InvalidRequest(
                 f"{cron!r} is no cron expression: {str(error).lower()}. Give the minute, the hour, the day"
-                " of the month, the month and the day of the week, as in '30 2 * * *'"
+                " of the month, the month and the day of the week, as in '30 2 * * *', or one of "
+                + ", ".join(_SHORTHANDS)
             ) from None
         if next(parsed, None) is None:
             raise InvalidRequest(f"the cron expression {cron!r} matches no date")

@@ -25,7 +25,7 @@ from allsource.storage.model import queries
 from allsource.storage.model.appends.append import append_part
 from allsource.storage.model.arguments import describe_value, is_async, text
 from allsource.storage.model.backoff import backoff_s
-from allsource.storage.model.clock import with_after
+from allsource.storage.model.clock import AHEAD_MAX_US, with_after
 from allsource.storage.model.errors import (
     AllsourceError,
     EventIdConflict,
@@ -47,6 +47,7 @@ throughout still owes them, and retries within `MOST_S`."""
 _IDS_KNOWN_S = 86_400
 """The default deduplication window. An import can date a whole truncated stream like an older event of its
 partition. Only the remembered ids then prevent a repeat, so older due times count as done."""
+_RENAME = "To continue at once, give the schedule a new name; deleting its stream does not help"
 _LOG_INTERVAL_S = 60.0
 _PAGE_EVENTS = 16
 _SECOND_US = 1_000_000
@@ -83,6 +84,8 @@ class Schedule:
         self._poll_s, self._grace_s = POLL_S, GRACE_S
         self._stop = asyncio.Event()
         self._is_running = self._has_started = False
+        self._series: Series | None = None
+        """The run in progress."""
 
     def stop(self) -> None:
         """Let `run` return, even if it has not started yet."""
@@ -98,10 +101,10 @@ class Schedule:
             await unless_given_up(self._append_forever(), self._stop)
         finally:
             self._is_running = self._has_started = False
-            self._stop, self.last_error = asyncio.Event(), None
+            self._stop, self.last_error, self._series = asyncio.Event(), None, None
 
     async def _append_forever(self) -> None:
-        series = Series(self)
+        series = self._series = Series(self)
         await self._persist(partial(series.start, self._grace_s))
         self._has_started = True
         while True:
@@ -140,6 +143,10 @@ class Series:
         """No due time up to this one needs an event."""
         self._version = 0
         """The version of the stream that `_done_s` accounts for."""
+        self.next_due_s = self._times.after(int(time.time()))
+        """The first due time without an event. Until the store has responded, it is an estimate."""
+        self.is_ahead = False
+        """Whether a future due time already counts as done, because the store's clock was ahead."""
 
     async def start(self, grace_s: float = 0.0) -> None:
         """Pass over the past: all of it for a new schedule, and otherwise all but the newest due time."""
@@ -147,11 +154,6 @@ class Series:
         now_s = await self._now_us() // _SECOND_US
         last_s = self._done_s = self._done_s or now_s
         first_s, newest_s = self._times.after(last_s), self._times.newest(last_s, now_s)
-        if last_s > now_s + POLL_S:
-            _log.warning(
-                "schedule %r has an event of %s, and waits until then. Check the store's clocks",
-                *(self._name, self._times.local(last_s)),
-            )
         if first_s < newest_s:
             await asyncio.sleep(grace_s)
             await self._read()
@@ -166,11 +168,25 @@ class Series:
         """Append what is due and missing. Returns the microseconds until the next due time."""
         while True:
             expected = await self._read()
-            due_s = self._times.after(self._done_s)
-            if (wait_us := due_s * _SECOND_US - await self._now_us()) > 0:
+            due_s = self.next_due_s = self._times.after(self._done_s)
+            now_us = await self._now_us()
+            if (wait_us := due_s * _SECOND_US - now_us) > 0:
+                self._check_clock(now_us)
                 return wait_us
             with suppress(WrongExpectedVersion):  # another writer was faster
                 await self._append(due_s, expected)
+
+    def _check_clock(self, now_us: int) -> None:
+        """Update `is_ahead`, and warn when it begins. Nodes' clocks may differ by `AHEAD_MAX_US`."""
+        coming_s = self._times.after((now_us + AHEAD_MAX_US) // _SECOND_US)
+        was_ahead, self.is_ahead = self.is_ahead, coming_s < self.next_due_s
+        if self.is_ahead and not was_ahead:
+            _log.warning(
+                "schedule %r appends nothing until %s, because the store's clock has gone back to %s, and"
+                " no due time is repeated. Check the store's clocks. %s",
+                *(self._name, self._times.local(self.next_due_s)),
+                *(self._times.local(now_us // _SECOND_US), _RENAME),
+            )
 
     async def _append(self, due_s: int, expected: int) -> None:
         event = self._event(self._times.local(due_s))
@@ -184,7 +200,13 @@ class Series:
         request = with_after(queries.append_of((part,), None, ()), due_s * _SECOND_US)
         with suppress(EventIdConflict):  # another declaration has appended this due time
             result = await self._client._append_reserved(request, None)
-            self._version = result.streams[0].first_version
+            if (version := result.streams[0].first_version) <= self._version:
+                _log.warning(
+                    "schedule %r appends no event for %s, because that event was appended while the store's"
+                    " clock was ahead, and then deleted. %s",
+                    *(self._name, self._times.local(due_s), _RENAME),
+                )
+            self._version = max(self._version, version)
         self._done_s = due_s
 
     async def _read(self) -> int:

@@ -18,7 +18,7 @@ from allsource.database.tails import EVENTS_MAX, TailEvent, read_tails, tail_pag
 from allsource.storage.model.backoff import BUSY_POLL_S
 from allsource.storage.model.errors import AllsourceError, Rejected
 from allsource.storage.model.partition import DELETIONS
-from allsource.storage.model.reads.pages import PageRead, PartitionPage, ReadPartition
+from allsource.storage.model.reads.pages import PageRead, PartitionPage, ReadPartition, start_of
 from allsource.storage.reading.filters import Filter
 
 PASSED_OVER_S = 1.0
@@ -33,7 +33,7 @@ class _Waiter:
         self.read, self.partition, self.history = read, partition, history
         self.position = position
         """Up to here, the partition has nothing for the read."""
-        self._can_share = position + 1 == max(read[1], 1) and read.history in (None, history)
+        self._can_share = position + 1 == max(start_of(read), 1) and read.history in (None, history)
         self._loop = asyncio.get_running_loop()
         self.outcome: asyncio.Future[PartitionPage | Exception | bool] = self._loop.create_future()
         self._at_timeout: PartitionPage | bool = False

@@ -30,7 +30,7 @@ from allsource.storage.model.appends.append_results import unknown_because
 from allsource.storage.model.clock import newest_timestamp
 from allsource.storage.model.errors import AllsourceError, Overloaded, StorageFault, Unavailable
 from allsource.storage.model.partition import GROUPS, POLICY_STREAM
-from allsource.storage.model.reads.pages import Page, newest_of
+from allsource.storage.model.reads.pages import Page, newest_of, start_of
 
 Outcome = Result | AllsourceError
 
@@ -144,7 +144,7 @@ class Service:
                 if action is RetryAction.SETTLE:
                     return error
                 if action is RetryAction.UNKNOWN:
-                    return unknown_because(error)
+                    return unknown_because(error, call.request)
                 call.attempts += 1
                 self._move(deadline, start_by)
                 await asyncio.sleep(max(asked_to_wait_s(error), call.backoff_s(random.random())))
@@ -187,7 +187,7 @@ class Service:
 
     async def _page(self, read: PageRead, call: Call) -> Page:
         now = asyncio.get_running_loop().time()
-        until, first = now + _POLL_SHARE * (call.deadline - now), max(read[1], 1)
+        until, first = now + _POLL_SHARE * (call.deadline - now), max(start_of(read), 1)
         if until - now > 2 * _POLL_STEP_S:
             until -= until % _POLL_STEP_S
         page, end = await self._empty_page(read) or await self._fetch_page(read, call)

@@ -101,15 +101,17 @@ class AdjustableClock:
             if only_to_next:
                 delta_us = min(delta_us, max(0, self._next_due(queues, member) - self.now_us()))
             goal_us, moved_at = self._ahead_us + delta_us, time.monotonic()
-            fired, end_us = member.timers.fired, self.now_us() + delta_us
+            fired, end_us = member.tasks.timers.fired, self.now_us() + delta_us
             while (due_us := self._next_due(queues, member)) <= end_us:
                 early_us = due_us - self.now_us()
                 self._ahead_us = min(goal_us, self._ahead_us + max(0, early_us))
-                if early_us > 0 or member.timers.fired != fired:
-                    fired, moved_at = member.timers.fired, time.monotonic()
+                if early_us > 0 or member.tasks.timers.fired != fired:
+                    fired, moved_at = member.tasks.timers.fired, time.monotonic()
                 elif time.monotonic() - moved_at > _STUCK_S:
-                    raise Unavailable(f"timers that are due do not fire: {member.timers.counts().waiting}")
-                member.timers.poll()
+                    raise Unavailable(
+                        f"timers that are due do not fire: {member.tasks.timers.counts().waiting}"
+                    )
+                member.tasks.timers.poll()
                 await asyncio.sleep(0)
             self._ahead_us = goal_us
         return delta_us

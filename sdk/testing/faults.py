@@ -88,14 +88,14 @@ class Faults:
             return
         member = self._member
         self._seen = [member.replica.commit_index(partition) for partition in range(partitions)]
-        member.service.long_polls.committed = _ignore_commit  # type: ignore[method-assign]  # until `catch_up`
+        member.requests.service.long_polls.committed = _ignore_commit  # type: ignore[method-assign]  # until `catch_up`
 
     def catch_up(self) -> None:
         """End a `lag`. Nested lags end with the last one."""
         self._lags -= 1
         if self._lags:
             return
-        long_polls, seen, held = self._member.service.long_polls, self._seen or (), self._held
+        long_polls, seen, held = self._member.requests.service.long_polls, self._seen or (), self._held
         self._seen, self._held = None, []
         del long_polls.committed
         for partition in range(len(seen)):
@@ -182,7 +182,7 @@ class Faults:
             if unstamped(parse_token(request.token, partition))[0] > seen[partition]:
                 raise Unavailable("this replica has not received the token's entry", reason="behind")
             assert not isinstance(request, GroupHeartbeat), "only the owner answers it"
-            answer = self._member.pages.answer(request, partition, seen[partition])
+            answer = self._member.requests.pages.answer(request, partition, seen[partition])
         except AllsourceError as error:
             answer = error
         reply(answer)

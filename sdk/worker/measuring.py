@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from allsource.client import Client, ConsumerGroup, GroupState
 from allsource.client.arguments import DescribeTimers
-from allsource.client.blocking import BlockingConsumer
+from allsource.client.blocking import BlockingConsumer, BlockingSchedule
 from allsource.client.client import uses_database
 from allsource.client.group_names import group_names
 from allsource.cluster.protocol.requests import ClusterView
@@ -50,9 +50,20 @@ def measures_of(jobs: list[Job]) -> list[Measure]:
         if isinstance(relay, Relay):
             measures.append(partial(_outbox_samples, relay))
             stores.setdefault(relay._client, _Store(relay._client, job))
-        elif job.consumer is not None and isinstance(client := job.consumer._access.store, Client):
-            stores.setdefault(client, _Store(client, job)).own_groups.add(job.name)
+        elif isinstance(client := job.store, Client):
+            store = stores.setdefault(client, _Store(client, job))
+            if job.consumer is not None:
+                store.own_groups.add(job.name)
     return [partial(_or_nothing, each) for each in (*measures, *(s.measure for s in stores.values()))]
+
+
+def schedule_samples(jobs: list[Job]) -> Iterator[Sample]:
+    """The state of the running schedules. It needs no request, so an outage shows as a late schedule."""
+    for job in jobs:
+        if job.schedule is not None and (series := job.schedule._series) is not None:
+            labels = {"schedule": job.schedule.name}
+            yield Sample("schedule_next_due_timestamp_seconds", labels, series.next_due_s)
+            yield Sample("schedule_ahead", labels, series.is_ahead)
 
 
 async def _or_nothing(measure: Measure) -> list[Sample]:
@@ -69,9 +80,8 @@ class _Store:
     def __init__(self, client: Client, job: Job) -> None:
         self.own_groups: set[str] = set()
         self._client = client
-        self._thread = (
-            job.value._client._thread.connected() if isinstance(job.value, BlockingConsumer) else None
-        )
+        is_blocking = isinstance(job.value, BlockingConsumer | BlockingSchedule)
+        self._thread = job.value._client._thread.connected() if is_blocking else None
         self._groups: dict[str, ConsumerGroup] = {}
         """Each remembers the parked events that it has counted."""
 

@@ -17,7 +17,7 @@ from prometheus_client.metrics_core import CounterMetricFamily, HistogramMetricF
 from prometheus_client.registry import Collector
 
 from allsource.client.consuming.consumer import time_calls
-from allsource.worker.measuring import Measure, Sample, measures_of
+from allsource.worker.measuring import Measure, Sample, measures_of, schedule_samples
 from allsource.worker.targets import Job
 
 REFRESH_S = 10.0
@@ -55,6 +55,8 @@ GAUGES = {
     "outbox_rows": "With a relay: the rows in the outbox.",
     "outbox_held_rows": "With a relay: the rows that the store has rejected.",
     "outbox_oldest_age_seconds": "With a relay: the age of the oldest row, or 0.",
+    "schedule_next_due_timestamp_seconds": "The schedule's first due time without an event, in Unix time.",
+    "schedule_ahead": "1 while the schedule waits because the store's clock was ahead.",
 }
 
 
@@ -78,6 +80,7 @@ class WorkerMetrics(Collector):
 
     def __init__(self) -> None:
         self._calls: dict[str, list[_Calls]] = defaultdict(list)
+        self._jobs: list[Job] = []
         self._measures: list[Measure] = []
         self._samples: list[Sample] = []
         self._task: asyncio.Task[None] | None = None
@@ -85,7 +88,7 @@ class WorkerMetrics(Collector):
 
     def watch(self, jobs: list[Job]) -> None:
         """Call this before the jobs run."""
-        self._measures = measures_of(jobs)
+        self._jobs, self._measures = jobs, measures_of(jobs)
         for job in jobs:
             if job.consumer is not None:
                 self._calls[job.name].append(calls := _Calls())
@@ -122,8 +125,9 @@ class WorkerMetrics(Collector):
     def families(self) -> Iterator[Metric]:
         """All metric families."""
         gauges = {name: Metric(f"allsource_{name}", text, "gauge") for name, text in GAUGES.items()}
+        samples = chain(self._samples, schedule_samples(self._jobs))
         # Two clients can have the same store.
-        distinct = {(each.name, *each.labels.values()): each for each in self._samples}
+        distinct = {(each.name, *each.labels.values()): each for each in samples}
         for name, labels, value in distinct.values():
             gauges[name].add_sample(gauges[name].name, labels, value)
         yield from gauges.values()

@@ -452,6 +452,7 @@ async def test_an_invalid_argument_is_rejected_by_name_and_nothing_is_sent(
     assert not any(node.refusals for node in cluster.nodes.values())
 
 
+@pytest.mark.completeness
 def test_the_table_covers_every_argument_of_every_call() -> None:
     """Fails if a new argument is missing from the table."""
     written = {
@@ -602,6 +603,7 @@ def test_invalid_options(argument: str, values: list[Any]) -> None:
 # -- two faces of one client
 
 
+@pytest.mark.completeness
 def test_the_blocking_client_has_the_same_calls_and_arguments() -> None:
     """Each argument has a type annotation, so that mypy catches typos."""
     calls, blocking = public(Client), public(BlockingClient)

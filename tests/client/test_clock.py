@@ -7,17 +7,16 @@ import time
 from collections.abc import AsyncIterator, Iterator
 from functools import partial
 from typing import Any
-from unittest.mock import patch
 
 import aiohttp
 import pytest
 
 from allsource.client import AppendResult, Client, NewEvent, TimestampAhead
-from allsource.node.replica.clock_marks import ClockMarks
 from allsource.repository import BlockingRepository
 from allsource.storage.model.clock import AHEAD_MAX_US
 from allsource.storage.model.times import rfc3339
 from allsource.testing.node import MemoryNode
+from tests.support.background import without_background_work
 
 HEADER = "X-Allsource-Clock"
 CAUSE, EFFECT = "cause{a}", "effect{b}"
@@ -38,8 +37,8 @@ class Clock:
 @pytest.fixture(scope="module")
 def shared() -> Iterator[tuple[MemoryNode, Clock]]:
     """A node without clock marks, which would take timestamps between those that the tests compare."""
-    with patch.object(ClockMarks, "poll", lambda _: None), MemoryNode(partitions=4) as node:
-        clock = node._node.parts.participation.member.service._batcher._clock.wall_us = Clock()
+    with without_background_work(), MemoryNode(partitions=4) as node:
+        clock = node._node.parts.participation.member.requests.service._batcher._clock.wall_us = Clock()
         yield node, clock
 
 

@@ -41,6 +41,22 @@ def test_the_due_times_do_not_depend_on_the_time_of_asking(day, cron, count):
         assert times.newest(start, now) == max(due for due in dues if due <= now)
 
 
+@pytest.mark.parametrize(
+    ("cron", "due"),
+    [
+        ("@hourly", "2025-01-15T11"),
+        ("@daily", "2025-01-16T00"),
+        (" @Midnight\n", "2025-01-16T00"),
+        ("@weekly", "2025-01-19T00"),
+        ("@monthly", "2025-02-01T00"),
+        ("@yearly", "2026-01-01T00"),
+        ("@annually", "2026-01-01T00"),
+    ],
+)
+def test_the_shorthands_of_cron_apply_in_the_zone(cron, due):
+    assert DueTimes(cron, "Europe/Berlin").after(at("2025-01-15T10:20+01:00")) == at(f"{due}:00+01:00")
+
+
 def test_a_system_needs_no_time_zone_database():
     zoneinfo.reset_tzpath([])
     try:
@@ -63,6 +79,7 @@ def test_an_id_is_the_same_in_every_release():
         *({"zone": each} for each in ("", "Europe", "Berlin", "../UTC", None)),
         *({"name": each} for each in ("", "n" * 2000, 7)),
         *({"type": each} for each in ("", None, dict)),
+        {"cron": "@reboot"},
         {"event": print},
         {"type": None, "event": "Due"},
     ],

@@ -324,7 +324,7 @@ async def test_a_call_without_a_response_has_an_unknown_outcome(
 ) -> None:
     held: list[Any] = []
     cluster.owner_of(partition_of("s")).service.meet = swallow(held)
-    with pytest.raises(OutcomeUnknown, match="same ids") as caught:
+    with pytest.raises(OutcomeUnknown, match="same event ids") as caught:
         await ready.append("s", event(), timeout_s=0.1)
     assert not caught.value.definite
     assert ready._inflight.calls == 0

@@ -12,6 +12,9 @@ from allsource.client.cluster_map import LeaderCache
 from allsource.client.inflight import InflightLimit
 from allsource.cluster.protocol.requests import AppendPart, AppendRequest, ReadStream, Request
 from allsource.storage.model import errors
+from allsource.storage.model.appends.append import deletion_request, policy_request
+from allsource.storage.model.appends.append_results import unknown_because
+from allsource.storage.model.deletion.deletions import truncation
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import AllsourceError, QueueFull
 
@@ -100,6 +103,22 @@ def test_the_error_raised_at_the_deadline(
     if told is not None:
         judge(call, told, "n1")
     assert type(error_at_deadline(call)) is answer
+
+
+@pytest.mark.parametrize(
+    ("request_", "advice"),
+    [
+        (APPEND, "event ids"),
+        (deletion_request(truncation("s", 2), bytes(16), 4), "deletion"),
+        (policy_request((), bytes(16), 0), "policies"),
+    ],
+)
+def test_the_advice_after_an_unknown_outcome_fits_the_request(request_: Request, advice: str) -> None:
+    call = call_of(request_)
+    call.sent_at = 1.0
+    for error in (error_at_deadline(call), unknown_because(errors.QueueFull("m"), request_)):
+        assert advice in error.message
+        assert ("ids" in error.message) == (request_ is APPEND)
 
 
 def test_an_append_in_flight_at_the_deadline_has_an_unknown_outcome() -> None:

@@ -26,10 +26,13 @@ from allsource.storage.model.times import as_microseconds
 from allsource.storage.postgres import repository
 from allsource.testing.node import MemoryNode
 from allsource.typed import EventTypes
+from allsource.worker.metrics import WorkerMetrics
+from allsource.worker.targets import Job
 from tests.node.users import grant, listed, token_of, write_users
 from tests.seeds import draw_seed
 from tests.support.nodes import Nodes, _quiet, settings_in  # noqa: F401
 from tests.support.stores import new_store, on_a_node  # noqa: F401
+from tests.support.worker_metrics import SCHEDULE_GAUGES
 
 STREAM, HOURLY, BERLIN = "schedule-job", "0 * * * *", "Europe/Berlin"
 START = datetime(2100, 3, 26, tzinfo=UTC)
@@ -256,6 +259,48 @@ async def test_6_a_workers_clock_does_not_matter(client, clock, time_machine):
     clock.hours = 2
     await worker(client)
     assert await hours(client) == [1, 2]
+
+
+@pytest.fixture
+def _reversible_clock(clock, monkeypatch):
+    """The clock of a `MemoryNode` never goes back, unlike that of a machine."""
+    monkeypatch.setattr(Series, "_now_us", lambda _: asyncio.sleep(0, clock.now_us()))
+
+
+@pytest.mark.usefixtures("_reversible_clock")
+async def test_a_worker_reports_the_next_due_time_and_a_clock_that_was_ahead(client, clock, caplog):
+    job, metrics = client.schedule("job", HOURLY, type="Due"), WorkerMetrics()
+    metrics.watch([Job("job", job)])
+
+    def shows(hour, *, ahead):
+        samples = [each for family in metrics.collect() for each in family.samples]
+        assert {each.name: set(each.labels) for each in samples} == SCHEDULE_GAUGES
+        return [each.value for each in samples] == [START.timestamp() + 3600 * hour, ahead]
+
+    async with running(job):
+        clock.hours = 3.5
+        await until(lambda: shows(4, ahead=False))
+        assert "new name" not in caplog.text
+        clock.hours = 0.5
+        await until(lambda: shows(4, ahead=True))
+        clock.hours = 4
+        await until(lambda: shows(5, ahead=False))
+    assert caplog.text.count("new name") == 1
+    assert await hours(client) == [1, 2, 3, 4]
+
+
+@pytest.mark.usefixtures("_reversible_clock")
+async def test_a_due_time_whose_early_event_was_deleted_is_reported(client, clock, caplog):
+    early = await worker(client)
+    clock.hours = 2
+    await early()
+    clock.hours = 0.5
+    await client.delete(STREAM)
+    restarted = await worker(client)
+    clock.hours = 3
+    await restarted()
+    assert caplog.text.count("new name") == 2
+    assert await hours(client) == [3]
 
 
 async def test_a_blocking_schedule_runs_on_the_real_clock(new_store):  # noqa: F811

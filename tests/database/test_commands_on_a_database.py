@@ -112,6 +112,7 @@ def on_database(cli, url):
 
 
 @pytest.mark.parametrize("name", root.list_commands(click.Context(root)))
+@pytest.mark.completeness
 def test_every_command_works_on_a_database_or_names_the_alternative(cli, name):
     works = name in TESTED_APART or any(line.split()[0] == name for line, _ in SESSION)
     assert works != (name in NEED_NODES), "add the command to SESSION or to NEED_NODES"

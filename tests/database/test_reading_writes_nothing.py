@@ -130,6 +130,7 @@ async def add_to_outbox(url, stream):
         await Outbox().append_async(connection, stream, NewEvent.json("Noted"))
 
 
+@pytest.mark.completeness
 def test_the_lists_are_complete():
     assert all(any(line.startswith(name) for line in COMMANDS) for name in ONLY_READ)
     assert {name for name in vars(ClientReads) if name[0] != "_"} <= {*CALLS, "subscribe"}

@@ -70,6 +70,7 @@ async def locked(url, stream):
         await connection.close()
 
 
+@pytest.mark.completeness
 def test_every_kind_of_read_is_served():
     own_paths = {*get_args(requests.PageRead), requests.ReadMark, requests.GroupHeartbeat}
     assert {*service.READS, *own_paths} >= {*get_args(requests.ReadRequest), requests.DescribeCluster}

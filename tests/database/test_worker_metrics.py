@@ -101,6 +101,13 @@ async def test_on_a_database_any_process_reports_all_groups_until_it_cannot_read
     assert "worker_info" not in values_in((await exported.page()).decode())
 
 
+async def test_a_worker_with_only_a_schedule_reports_itself():
+    with MemoryNode(partitions=1) as node, node.blocking_client(timeout_s=60) as client:
+        exported = metrics.WorkerMetrics()
+        exported.watch([Job("job", client.schedule("job", "@daily", type="Due"))])
+        assert values_in((await exported.page()).decode()) == {"worker_info": 1}
+
+
 def test_the_probe_names_a_database_as_such():
     async def handle(event, context):
         pass
@@ -108,6 +115,7 @@ def test_the_probe_names_a_database_as_such():
     assert "database" in waits_for(Client("postgresql:///unused?host=/nonexistent").consumer("g")(handle))
 
 
+@pytest.mark.completeness
 def test_the_reference_lists_every_metric():
     rows = [
         f"| `{each.name}{'_total' * (each.type == 'counter')}` | {each.documentation} |"

@@ -209,6 +209,8 @@ class Attempts:
             self._to_isolate -= 1
             if not self._parking.holds_up(events[0]):
                 return await self._handle_suspect(events[0])
+        if events and not self._parking.by_stream:  # the usual case
+            return await self._handle_free(list(events))
         free: list[Event] = []
         for event in events:
             if free and self._parking.holds_up(event):

@@ -7,6 +7,7 @@ decides what each cause costs.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from enum import Enum, auto
 
@@ -22,6 +23,7 @@ from allsource.storage.model.errors import (
 LOCK_NOT_AVAILABLE = "55P03"
 _CONFLICT_STATES = ("40001", "40P01", LOCK_NOT_AVAILABLE)
 """The SQLSTATEs of a serialization failure, a deadlock and a lock timeout."""
+_ROW_WAIT = re.compile(r'while .* in relation "(.+)"')
 _LOST_STATES = ("08", "57P")
 """The SQLSTATE classes of a broken connection, and of a server that shuts down or starts."""
 _READ_ONLY, _DISK_FULL = "25006", "53100"
@@ -149,6 +151,19 @@ def _own_state(error: BaseException) -> str:
 def sqlstate_of(error: BaseException) -> str:
     """PostgreSQL's code of an error, which SQLAlchemy or Django may have wrapped; empty if it has none."""
     return next(filter(None, map(_own_state, error_chain(error))), "")
+
+
+def locked_relation_of(error: BaseException) -> str:
+    """The table or index in which a failed statement waited for a row. It is empty for other kinds of
+    locks, and if the server's messages are not in English."""
+    matches = (_ROW_WAIT.match(_own_context(each)) for each in error_chain(error) if _own_state(each))
+    return next((match[1] for match in matches if match), "")
+
+
+def _own_context(error: BaseException) -> str:
+    if error.args and isinstance(error.args[0], dict):  # pg8000
+        return str(error.args[0].get("W", ""))
+    return str(getattr(getattr(error, "diag", error), "context", None) or "")
 
 
 def is_timeout(error: BaseException) -> bool:

@@ -17,6 +17,7 @@ import traceback
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar, copy_context
+from math import inf
 from types import FrameType
 from typing import Any
 
@@ -51,25 +52,43 @@ class CallTimer:
         self._loop, self._expire = asyncio.get_running_loop(), expire
         self._task = asyncio.current_task()
         self._handle: asyncio.TimerHandle | None = None
+        self._stopped_at = inf
         self.start(timeout_s)
 
     def start(self, left_s: float) -> None:
         """Let it expire after this time."""
-        self._due_at = self._loop.time() + left_s
+        self._due_at, self._stopped_at = self._loop.time() + left_s, inf
         self._handle = self._loop.call_later(left_s, self._fire)
 
+    def left_s(self) -> float:
+        """The time until it expires; negative afterwards. Any thread may ask."""
+        return self._due_at - min(self._loop.time(), self._stopped_at)
+
     def _fire(self) -> None:
-        self._handle = None
+        self._handle, self._due_at = None, -inf
         self._expire()
 
     def stop(self) -> None:
         """Keep it from expiring."""
         if self._handle is not None:
             self._handle.cancel()
-            self._handle = None
+            self._handle, self._stopped_at = None, self._loop.time()
 
 
 _TIMER: ContextVar[CallTimer | None] = ContextVar("allsource.call_timer", default=None)
+BLOCKING_DEADLINE: ContextVar[float | None] = ContextVar("allsource.blocking_deadline", default=None)
+"""When the call of a blocking handler is overdue, by `time.monotonic`. Such a call has no timer."""
+
+
+def handler_time_left_s() -> float | None:
+    """The seconds until the running handler exceeds its `handler_timeout_s`, or 0.0 if it has. Pass them as
+    the timeout of the handler's own calls. Returns None outside a handler, and if it has no timeout.
+
+    It also works in the handler's tasks and in `asyncio.to_thread`. For another thread, pass the value.
+    """
+    if (deadline := BLOCKING_DEADLINE.get()) is not None:
+        return max(0.0, deadline - time.monotonic())
+    return None if (timer := _TIMER.get()) is None else max(0.0, timer.left_s())
 
 
 def own_timer() -> CallTimer | None:
@@ -84,12 +103,11 @@ def untimed() -> Iterator[None]:
     if (timer := own_timer()) is None or timer._handle is None:
         yield
         return
-    left_s = timer._due_at - timer._loop.time()
     timer.stop()
     try:
         yield
     finally:
-        timer.start(left_s)
+        timer.start(timer.left_s())
 
 
 class RunningCalls:

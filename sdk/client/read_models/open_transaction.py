@@ -76,7 +76,7 @@ class OpenTransaction(NamedTuple):
         try:
             await self.invoke(handler, event, self.connection)
         except Exception as error:
-            if any(map(_is_refusal, error_chain(error))):
+            if any(map(is_refusal, error_chain(error))):
                 raise ended_by_handler() from error
             raise
         if not (self.is_usable() and _is_in_transaction(self.driver)):
@@ -134,7 +134,8 @@ def _deny_transactions(action: int, *_: object) -> int:
     return _SQLITE_DENY if action == _SQLITE_TRANSACTION else 0
 
 
-def _is_refusal(error: BaseException) -> bool:
+def is_refusal(error: BaseException) -> bool:
+    """Whether this error of a driver says that the database has refused to end the transaction."""
     if getattr(error, "sqlite_errorcode", None) == _SQLITE_AUTH:
         return True
     return sqlstate_of(error) == "22P02" and _REFUSAL in str(error)

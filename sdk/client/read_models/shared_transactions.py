@@ -9,6 +9,11 @@ Events get a transaction each while sharing one would harm: at a retry or a repl
 single call has raised, and for a while after a conflict. Long transactions of two members can deadlock on
 rows that each event alone would lock in a safe order.
 
+A transaction that gives way (`transaction`) has usually met an ordinary wait. The next one commits the
+events before the wait. The event that waited then begins a transaction, where it may wait longer. The error
+does not tell such a wait from a deadlock, in which the application has waited too. So it is a conflict if
+no slow writer explains several waits in a row, or if few events commit between the waits.
+
 An event that has timed out on a lock as the first of its transaction is *blocked*. It gets its own
 transactions, and while there is such an event, all transactions wait only briefly, so that it does not hold
 back the other partitions.
@@ -19,12 +24,19 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
 
 from allsource.client.consuming.attempts import PartlyHandled
-from allsource.client.consuming.database_errors import LOCK_NOT_AVAILABLE, Cause, cause_of, sqlstate_of
+from allsource.client.consuming.database_errors import (
+    LOCK_NOT_AVAILABLE,
+    Cause,
+    cause_of,
+    locked_relation_of,
+    sqlstate_of,
+)
 from allsource.client.consuming.options import Context, ReplayContext
 from allsource.client.consuming.positions import EventCalls
 from allsource.client.consuming.retry import RetryAbandoned
@@ -32,7 +44,7 @@ from allsource.client.read_models.declared_clear import check_clear
 from allsource.client.read_models.last_commit import LastCommit
 from allsource.client.read_models.open_transaction import CannotShare, OpenTransaction, run_blocking
 from allsource.client.read_models.tables import TableRows, standard_rows
-from allsource.client.read_models.transaction import Share, Transaction
+from allsource.client.read_models.transaction import HAS_SLOW_WRITER, Share, Transaction
 from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.backoff import backoff_s
 from allsource.storage.model.errors import InvalidRequest
@@ -46,6 +58,12 @@ CALLS_MAX = 64
 """Each takes an advisory lock, of which the server has few."""
 APART_FIRST_S, APART_MOST_S = 1.0, 60.0
 """How long events share no transaction after a conflict. It doubles while conflicts recur."""
+GIVE_WAY_COST, CREDIT_MAX = 100, 200
+"""Giving way takes about as long as this many commits. Each event that shares a transaction saves one."""
+GIVE_WAY_RECURS_S = 5.0
+"""Within this time after it shares again, a member that runs out of credit has met the same conflict."""
+UNEXPLAINED_MAX = 3
+"""So many waits in a row are no conflict yet, since a slow writer can end just before the member looks."""
 BLOCKED_S = 10.0
 """How long an event counts as blocked. The member repeats it much sooner."""
 _IN_FAILED_TRANSACTION = "25P02"
@@ -95,6 +113,14 @@ class SharedTransactions:
         self._singles = 0
         """How many of the next transactions have one event."""
         self._conflicts, self._apart_until = 0, -inf
+        self._credit = CREDIT_MAX
+        """The commits that sharing has saved recently, less the cost of giving way; never negative."""
+        self._unexplained = 0
+        """How often it has given way since it last found a slow writer."""
+        self._before_wait = 0
+        """The events that the last transaction had handled, if it gave way. The next has only those."""
+        self._waited_at: dict[int, int] = {}
+        """By partition, the position of an event that gave way, until it begins a transaction."""
         self._blocked: dict[tuple[int, int], float] = {}
         """By the partition and the position of an event, the time until which it is blocked."""
 
@@ -130,6 +156,9 @@ class SharedTransactions:
                 self._current = None
             if (error := _error_of(running)) is None:
                 self._committed(taken, transaction)
+            elif (event := transaction.gave_way_at(error)) is not None:
+                is_ordinary = await self._has_slow_writer(locked_relation_of(error))
+                self._gave_way(event, sum(transaction.counts), is_ordinary=is_ordinary)
             elif not transaction.is_abandoned:
                 self._failed(taken, transaction, error)
             self._waiting.extendleft(call for call in reversed(calls) if not call.ended.is_set())
@@ -140,7 +169,9 @@ class SharedTransactions:
         self._blocked = {place: until for place, until in self._blocked.items() if now < until}
         is_apart = self._singles > 0 or now < self._apart_until
         taken: dict[_Call, Share] = {}
-        room = 1 if is_apart else EVENTS_MAX
+        room = 1 if is_apart else self._before_wait or EVENTS_MAX
+        if self._waited_at and not self._before_wait:
+            self._put_waiter_first()
         while self._waiting and room and len(taken) < CALLS_MAX:
             call = self._waiting[0]
             if not call.ended.is_set() and self._calls.is_releasing(call.context.partition):
@@ -154,8 +185,16 @@ class SharedTransactions:
                 taken[call] = Share(events, call.context, self._last_commit(call).place)
                 room = 0 if is_alone else room - len(events)
             self._waiting.popleft()
-        self._singles = max(0, self._singles - 1)
+        self._singles, self._before_wait = max(0, self._singles - 1), 0
         return taken
+
+    def _put_waiter_first(self) -> None:
+        for call in self._waiting:
+            if _place_of(call.events[0]) in self._waited_at.items():
+                del self._waited_at[call.events[0].partition]
+                self._waiting.remove(call)
+                self._waiting.appendleft(call)
+                return
 
     def _last_commit(self, call: _Call) -> LastCommit:
         context = call.context
@@ -171,6 +210,7 @@ class SharedTransactions:
         await self._calls.call(partial(opened.call, self._calls.handler), event, context)
 
     def _committed(self, taken: dict[_Call, Share], transaction: Transaction) -> None:
+        self._credit = min(CREDIT_MAX, self._credit + sum(transaction.counts) - 1)
         for (call, share), count in zip(taken.items(), transaction.counts, strict=True):
             if count:
                 context = share.context_after(count)
@@ -179,12 +219,27 @@ class SharedTransactions:
                 is_whole = count == len(call.events)
                 call.end(None if is_whole else PartlyHandled(call.events, count, context, error))
 
+    async def _has_slow_writer(self, relation: str) -> bool:
+        with suppress(Exception):  # the role may not look, or the next transaction reports the failure
+            return bool(await self._table.driver.value(HAS_SLOW_WRITER, relation))
+        return False
+
+    def _gave_way(self, event: Event, handled: int, *, is_ordinary: bool) -> None:
+        """No event has failed, so all calls wait again."""
+        self._waited_at[event.partition], self._before_wait = event.position, handled
+        self._unexplained = 0 if is_ordinary else self._unexplained + 1
+        if self._credit < GIVE_WAY_COST:
+            self._keep_apart(recurs_within_s=GIVE_WAY_RECURS_S)
+        elif self._unexplained > UNEXPLAINED_MAX:
+            self._keep_apart(recurs_within_s=APART_FIRST_S)
+        self._credit = max(0, self._credit - GIVE_WAY_COST)
+
     def _failed(self, taken: dict[_Call, Share], transaction: Transaction, error: BaseException) -> None:
         """Decide whose failure it is. The calls that do not end wait again."""
         calls, size = list(taken), sum(len(share.events) for share in taken.values())
         is_conflict, at = cause_of(error) is Cause.CONFLICT, 0 if size == 1 else transaction.calling
         is_lock_timeout = sqlstate_of(error) == LOCK_NOT_AVAILABLE
-        if is_lock_timeout and transaction.gives_way:  # it may have been an ordinary wait
+        if is_lock_timeout and transaction.gives_way:  # at the commit, so for an unknown event
             self._keep_apart(recurs_within_s=APART_FIRST_S)
         elif is_lock_timeout and at is not None:
             self._blocked[_place_of(calls[at].events[0])] = time.monotonic() + BLOCKED_S

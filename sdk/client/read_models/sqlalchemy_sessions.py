@@ -1,32 +1,71 @@
 """The sessions of a read model on SQLAlchemy. Each event gets one, as if from `with sessions.begin()`.
 
-A session joins the read model's transaction, and commits in two steps. The first belongs to the handler's
-call: it runs `before_commit`, releases open savepoints, and flushes until the session is clean. The second
-follows the real commit, and runs `after_commit`. SQLAlchemy has no public way to separate the steps, so
-this module uses `_prepare_impl` and `_connections` of a `SessionTransaction`. It also wraps a session's
-`_autobegin_t`, because adding a listener would cost a tenth of a short call.
+A session joins the read model's transaction. When the handler returns, the session's own `commit` runs its
+hooks and flushes, and leaves the transaction open. If the session has hooks for the end of a transaction,
+our `after_commit` listener, which precedes them, interrupts that `commit`. The session is then *suspended*
+until the real commit or rollback, which dispatches those hooks. Its objects are detached meanwhile, because
+the sessions of later events may use them. The application's hooks do not see that.
+
+Our listeners are on each session, however the application has built it. `event.listen` would put them after
+those of its class, and would cost a tenth of a short call, so `_Preceded` wraps the collection instead.
 
 A session can also choose another engine, such as a replica. That connection would miss the uncommitted rows
 of earlier events, so such an event gets its own transaction. The other connection commits first: a crash
 can repeat its writes, and never loses them.
 
 A *variant* of the table's engine differs only in its `schema_translate_map`, so it uses the transaction's
-connection. A connection has one map. Once an event has needed two, variants count as other engines.
+connection. A connection has one map. Once a handler has needed two, variants count as other engines for
+handlers. A rebuild's `clear` changes the map for each statement instead, because it may use more schemas
+than the pool has connections, and several connections could wait for each other's locks.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import sys
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from contextvars import Context, copy_context
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any
 
 from allsource.client.consuming.log import LOG
 from allsource.client.read_models.hooks import run_hook
-from allsource.client.read_models.open_transaction import CannotShare, Handler, ended_by_handler
+from allsource.client.read_models.open_transaction import CannotShare, Handler, ended_by_handler, is_refusal
 from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event
+
+_EVENTS = "after_begin", "after_flush", "before_commit", "after_commit", "after_transaction_end"
+"""The events of a session for which `_JoinedSession` has a method."""
+_ATTACH_EVENTS = "before_attach", "after_attach", "detached_to_persistent", "transient_to_pending"
+
+
+class _Suspend(Exception):
+    """Interrupts a session's `commit` before the application's `after_commit` hooks."""
+
+
+class _Preceded:
+    """Stands for a session's listeners of one event, and calls ours before them."""
+
+    __slots__ = ("_first", "others")
+
+    def __init__(self, first: Callable[..., None], others: Any) -> None:
+        self._first, self.others = first, others
+
+    def __call__(self, *arguments: Any) -> None:
+        self._first(*arguments)
+        self.others(*arguments)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.others, name)
+
+    def for_modify(self, dispatch: Any) -> Any:
+        """`event.listen` adds to the result."""
+        setattr(dispatch, self.others.name, self.others)
+        self.others = self.others.for_modify(dispatch)
+        setattr(dispatch, self.others.name, self)
+        return self.others
 
 
 class SessionFactory:
@@ -43,8 +82,7 @@ class SessionFactory:
             )
         self._maker, self._engine = maker() if given is True else given, engine
         self.is_awaited = is_awaited
-        self._has_warned = False
-        self.joins_variants = True
+        self._has_warned = self.separates_variants = False
 
     def session_on(self, connection: Any) -> Any:
         """A session whose objects stay readable after its end."""
@@ -79,20 +117,21 @@ class SessionFactory:
         if not self._has_warned:
             self._has_warned = True
             LOG.get().warning(
-                "the session of a read model uses %r, which is not its table's engine. Such events get a"
+                "the session of a read model uses %r, which is not its table's engine. Such calls get a"
                 " transaction each, and a failure can repeat their writes to that engine",
                 other.engine,
             )
 
 
 class Sessions:
-    """The sessions of one transaction. For an `AsyncEngine`, `end` needs `run_sync`."""
+    """The sessions of one transaction. For an `AsyncEngine`, `end_failed` and `end` need `run_sync`."""
 
     def __init__(self, factory: SessionFactory, connection: Any) -> None:
         """`connection` is the blocking one."""
         self._factory, self._connection = factory, connection
-        self._open: list[tuple[_JoinedSession, Context]] = []
-        self._calls, self._must_repeat = 0, False
+        self._failed: list[tuple[Context, _JoinedSession]] = []
+        self._suspended: list[tuple[Context, _JoinedSession]] = []
+        self._calls, self._must_repeat, self._is_clear = 0, False, False
         self._schemas: list[Any] = []
         """The schemas of the first bind that the current call has chosen, if any."""
         self.can_share = True
@@ -102,43 +141,58 @@ class Sessions:
         self._usual_schemas = _schemas_of(connection)
 
     async def call(self, handler: Handler, event: Event, connection: Any) -> None:
-        """The first step of the commit belongs to the call, so that its error counts against this event."""
+        """The session's commit belongs to the call, so that its error counts against this event."""
         self._calls += 1
+        self._is_clear = event is None
         self._schemas.clear()
         session, is_awaited = self._factory.session_on(connection), self._factory.is_awaited
-        joined = _JoinedSession(
-            session.sync_session if is_awaited else session, self._connection, self._route, self._note_other
-        )
+        joined = _JoinedSession(session.sync_session if is_awaited else session, self)
         try:
+            if is_awaited and session.sync_session.dispatch.after_transaction_create:  # it may run SQL
+                await session.run_sync(lambda _: joined.begin())
+            else:
+                joined.begin()
             await handler(event, session)
             self._check_sharing()
             if is_awaited:
-                await session.run_sync(lambda _: joined.prepare())
+                await session.run_sync(lambda _: joined.commit())
             else:
-                joined.prepare()
-        except Exception:
-            self._check_sharing()  # the handler may have wrapped that error
+                joined.commit()
+        except BaseException as error:
+            self._failed.append((copy_context(), joined))
+            if isinstance(error, Exception):
+                self._check_sharing()  # the handler may have wrapped that error
+                if hidden := joined.hidden_flush_error(error):
+                    raise hidden from hidden.__cause__
             raise
-        finally:
-            if not joined.is_closed:
-                self._open.append((joined, copy_context()))
+        if joined.is_suspended:
+            self._suspended.append((copy_context(), joined))
 
     def end(self, *, is_committed: bool) -> None:
-        """Tell the sessions how the transaction has ended, and close them."""
-        for joined, context in self._open:
-            run_hook(context, joined.commit if is_committed else joined.roll_back)
+        """Tell the open sessions how the transaction has ended, and close them."""
+        for context, joined in self._failed:
+            run_hook(context, joined.roll_back)
+        for context, joined in self._suspended:
+            run_hook(context, joined.finish_commit if is_committed else joined.roll_back)
+        self._failed.clear()
+        self._suspended.clear()
 
-    def _route(self, bind: Any) -> Any:
+    def end_failed(self) -> None:
+        """Let the session of a failed call roll back its connections. SQLite refuses that in the call."""
+        for context, joined in self._failed:
+            run_hook(context, joined.roll_back_connections)
+
+    def route(self, bind: Any) -> Any:
         """What a session uses in place of the bind that it has chosen."""
         connection = self._connection
         if bind is connection:
             return self._connection_with(self._usual_schemas)
         schemas = _schemas_of(bind)
         if _is_variant(bind, connection.engine) and (
-            self._factory.joins_variants or schemas == self._usual_schemas
+            self._is_clear or not self._factory.separates_variants or schemas == self._usual_schemas
         ):
             return self._connection_with(schemas)
-        self._note_other(bind)
+        self.note_use(bind)
         return self._engine_copy if bind is connection.engine else bind
 
     @cached_property
@@ -147,19 +201,23 @@ class Sessions:
         return self._connection.engine.execution_options()
 
     def _connection_with(self, schemas: Any) -> Any:
-        if not self._schemas:
+        if self._is_clear:
+            self._connection.execution_options(schema_translate_map=schemas)
+        elif not self._schemas:
             self._schemas.append(schemas)
             if schemas != self._usual_schemas:
                 self._connection.execution_options(schema_translate_map=schemas)
         elif schemas not in self._schemas:
-            self._factory.joins_variants, self._must_repeat = False, True
+            self._factory.separates_variants = self._must_repeat = True
             raise CannotShare
         return self._connection
 
-    def _note_other(self, bind: Any) -> None:
-        self.can_share = False
-        self._factory.warn_of(bind)
-        self._check_sharing()
+    def note_use(self, bind: Any) -> None:
+        """Raises `CannotShare` for another bind than the transaction's, after an earlier call."""
+        if bind is not self._connection:
+            self.can_share = False
+            self._factory.warn_of(bind)
+            self._check_sharing()
 
     def _check_sharing(self) -> None:
         if self._must_repeat or (self._calls > 1 and not self.can_share):
@@ -167,81 +225,227 @@ class Sessions:
 
 
 class _JoinedSession:
-    """The blocking session of one event. It joins at its first statement, because the handler may first
-    set what `after_begin` reads."""
+    """The blocking session of one event. It takes the connection at its first statement, because the
+    handler may first set what `after_begin` reads."""
 
-    def __init__(
-        self, session: Any, connection: Any, route: Callable[[Any], Any], note_other: Callable[[Any], None]
-    ) -> None:
-        self._session, self._connection, self._note_other = session, connection, note_other
+    def __init__(self, session: Any, sessions: Sessions) -> None:
+        self._session, self._sessions = session, sessions
         self._root: Any = None
-        """The session's first transaction."""
-        self.is_closed = False
-        choose_bind = session.get_bind
-        session.get_bind = lambda *arguments, **options: route(choose_bind(*arguments, **options))
-        self._close_fully, session.close = session.close, self._close
-        self._autobegin, session._autobegin_t = session._autobegin_t, self._transaction
+        self._own_begin = session.begin
+        self._has_connected = self._has_returned = self.is_suspended = False
+        self._detached: list[weakref.ref[Any]] = []
+        """The objects of a suspended session. Like the session, this keeps none of them alive."""
+        self._inserted: list[weakref.ref[Any]] = []
+        self._updated: list[tuple[weakref.ref[Any], set[str]]] = []
+        """Each with the attributes that its flush has not changed."""
+        self._inserted_values: list[tuple[Any, dict[str, Any]]] = []
+        """As of the suspension. The session of a later event can change or expire them."""
+        self._can_roll_back = True
+        """Whether the session's own `rollback` would still run its hooks."""
+        self._rolled_back: Any = None
+        """The transaction whose `after_soft_rollback` hooks have yet to run."""
+        self._flush_error: BaseException | None = None
+        self._overrides = {
+            "get_bind": partial(self._get_bind, session.get_bind),
+            "begin": self._begin,
+            "rollback": partial(self._unless_unused, session.rollback),
+            "close": partial(self._close, session.close),
+            "reset": partial(self._close, session.reset),
+        }
+        vars(session).update(self._overrides)
+        dispatch = session.dispatch
+        for name in _EVENTS:
+            setattr(dispatch, name, _Preceded(getattr(self, name), getattr(dispatch, name)))
 
-    def _close(self) -> None:
-        """A handler's `with session` keeps the transaction. If it discards changes, `prepare` raises."""
-        session = self._session
-        if (
-            self.is_closed
-            or session.new
-            or session.dirty
-            or session.deleted
-            or session.in_nested_transaction()
-        ):
-            self._close_fully()
+    def begin(self) -> None:
+        """Begin the session, unless its constructor has."""
+        self._root = self._session.get_transaction() or self._own_begin()
+
+    def _get_bind(self, choose: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
+        return self._sessions.route(choose(*arguments, **options))
+
+    def _begin(self, nested: bool = False) -> Any:
+        """A handler may begin the session itself."""
+        return self._own_begin(nested=True) if nested else self._root
+
+    def _unless_unused(self, roll_back: Callable[[], None]) -> None:
+        if self._has_connected or self._has_changes():
+            roll_back()
+
+    def _close(self, close: Callable[[], None]) -> None:
+        """A handler's `with session` keeps the transaction. If it discards changes, `commit` raises."""
+        if self._has_changes():
+            close()
         else:
-            session.expunge_all()
+            self._session.expunge_all()
 
-    def _transaction(self, begin: bool = False) -> Any:
-        """The session's current transaction. Every outermost one begins here."""
-        transaction = self._autobegin(begin)
-        if transaction is not self._root and transaction.parent is None and not self.is_closed:
-            self._root = self._root or transaction
-            transaction.commit = _refuse_commit
-        return transaction
+    def _has_changes(self) -> bool:
+        session = self._session
+        return bool(session.new or session.dirty or session.deleted or session.in_nested_transaction())
 
-    def prepare(self) -> None:
-        """The first step of the commit. Closes a session that has nothing to do in the second."""
-        session, hooks = self._session, self._session.dispatch
-        root = self._root or self._transaction(begin=True)
-        if session.get_transaction() is not root or not session.is_active:
+    def after_begin(self, _session: object, _transaction: object, connection: Any) -> None:
+        """A statement can name its bind, without `get_bind`."""
+        self._has_connected = True
+        self._sessions.note_use(connection)
+
+    def after_transaction_end(self, _: object, transaction: Any) -> None:
+        """A flush has a transaction of its own, which ends while its error is being handled."""
+        if self._root and transaction.parent is self._root and not self._root.is_active:
+            self._flush_error = sys.exception()
+
+    def after_flush(self, session: Any, _: object) -> None:
+        """The session still lists what it has flushed."""
+        from sqlalchemy.orm.attributes import instance_state
+
+        self._inserted += map(weakref.ref, session.new)
+        self._updated += [(weakref.ref(each), instance_state(each).unmodified) for each in session.dirty]
+
+    def before_commit(self, _: object) -> None:
+        """The handler may commit only savepoints."""
+        if not (self._has_returned or self._session.in_nested_transaction()):
             raise ended_by_handler()
-        root._prepare_impl()
-        others = {each for each, *_ in root._connections.values()} - {self._connection}
-        for other in others:
-            self._note_other(other)
-            other.connection.commit()
-        del root.commit
-        ends = hooks.after_commit, hooks.after_rollback, hooks.after_soft_rollback
-        if not (others or any(ends) or hooks.after_transaction_end):
-            self.commit()
+
+    def after_commit(self, session: Any) -> None:
+        """The session has flushed, and has committed its other connections."""
+        self.before_commit(session)  # an open savepoint has hidden the handler's commit
+        if session.in_nested_transaction():
+            return
+        self._can_roll_back, hooks = False, session.dispatch
+        if (
+            hooks.after_commit.others
+            or hooks.after_rollback
+            or hooks.after_soft_rollback
+            or hooks.after_transaction_end.others
+        ):
+            raise _Suspend
 
     def commit(self) -> None:
-        """The second step."""
-        self._close_after(self._root.commit)
+        """Commit the session after the handler has returned, and close or suspend it."""
+        if self._session.get_transaction() is not self._root or not self._session.is_active:
+            raise ended_by_handler()
+        self._has_returned = True
+        try:
+            self._root.commit()
+        except _Suspend:
+            self.is_suspended = True
+            self._detached = [weakref.ref(each) for each in self._session]
+            self._inserted_values = [(each, dict(vars(each))) for each in _alive(self._inserted)]
+            with _without_hooks(self._session, "persistent_to_detached"):
+                self._session.expunge_all()
+        else:
+            self._remove_overrides()
+            run_hook(copy_context(), self._session.close)
+
+    def finish_commit(self) -> None:
+        """Run the hooks of a suspended session after the real commit, and close it."""
+        self._remove_overrides()
+        with self._session as session:
+            self._attach_objects()
+            session.dispatch.after_commit(session)
+            self._root.close()
+
+    def _attach_objects(self) -> None:
+        from sqlalchemy.exc import InvalidRequestError
+        from sqlalchemy.orm import Session
+
+        with _without_hooks(self._session, *_ATTACH_EVENTS):
+            for each in _alive(self._detached):
+                with suppress(InvalidRequestError):  # it was deleted since, or another session has it
+                    Session.add(self._session, each)  # a subclass may record the calls of its `add`
+
+    def hidden_flush_error(self, error: Exception) -> BaseException | None:
+        """A flush that fails rolls back. SQLite refuses that, and its error replaces that of the flush."""
+        if self._flush_error is None or not is_refusal(error.__cause__ or error):
+            return None
+        self._can_roll_back = False
+        return self._flush_error
+
+    def roll_back_connections(self) -> None:
+        """Precedes `roll_back` after a failed call. A session without a connection waits for that, or its
+        hooks would meet the locks of earlier events. So do the hooks that may use the session again."""
+        from sqlalchemy.exc import DBAPIError
+
+        self._remove_overrides()
+        if self._has_connected and self._can_roll_back and (transaction := self._session.get_transaction()):
+            try:
+                with _without_hooks(self._session, "after_soft_rollback"):
+                    transaction.rollback()
+                self._rolled_back = transaction
+            except DBAPIError:  # the connection or a savepoint is gone
+                self._can_roll_back = False
 
     def roll_back(self) -> None:
-        """The connection has rolled back already, and SQLAlchemy would warn of a second time."""
-        if (root := self._session.get_transaction()) is None:
-            self._close_after(self._session.rollback)
-            return
-        for bind, (connection, *_) in list(root._connections.items()):
-            if connection is self._connection:
-                del root._connections[bind]
-        self._close_after(root.rollback)
+        """Run the session's remaining hooks after the real rollback, and close it."""
+        self._remove_overrides()
+        with self._session as session:
+            if self._rolled_back is not None:
+                session.dispatch.after_soft_rollback(session, self._rolled_back)
+                return
+            if self._can_roll_back:
+                (session.get_transaction() or session).rollback()
+                return
+            # The transaction has rolled back without the session, so take the steps of its `rollback`.
+            self._attach_objects()
+            try:
+                session.dispatch.after_rollback(session)
+            finally:
+                self._restore_objects()
+            self._root.close()
+            session.dispatch.after_soft_rollback(session, self._root)
 
-    def _close_after(self, end: Callable[[], None]) -> None:
-        self.is_closed = True
-        with self._session:
-            end()
-        # Reference cycles would cost garbage collections.
-        del self._session.get_bind, self._session.close, self._session._autobegin_t
-        del self._close_fully, self._autobegin
-        self._session = self._root = None
+    def _restore_objects(self) -> None:
+        """Inserted objects become new again, and updated ones expire. The rest stays, because a handler
+        that has not failed may have remembered the objects."""
+        from sqlalchemy import inspect
+        from sqlalchemy.orm import attributes, make_transient, object_mapper
+
+        session = self._session
+        for each, values in self._inserted_values:
+            with _without_hooks(session, "persistent_to_detached"):
+                make_transient(each)
+            for name in values.keys() & object_mapper(each).column_attrs.keys():
+                attributes.set_committed_value(each, name, values[name])
+            session.dispatch.persistent_to_transient(session, inspect(each))
+        for reference, unmodified in self._updated:
+            each = reference()
+            is_persistent = each is not None and each in session and inspect(each).persistent
+            if is_persistent and (names := _outdated(object_mapper(each), unmodified)):
+                session.expire(each, names)
+
+    def _remove_overrides(self) -> None:
+        """Their reference cycles would also cost garbage collections."""
+        if self._overrides:
+            dispatch = self._session.dispatch
+            for name in _EVENTS:
+                setattr(dispatch, name, getattr(dispatch, name).others)
+        while self._overrides:
+            delattr(self._session, self._overrides.popitem()[0])
+
+
+@contextmanager
+def _without_hooks(session: Any, *events: str) -> Iterator[None]:
+    """Skip the listeners of these events, in this session only."""
+    dispatch = session.dispatch
+    skipped = {name: listeners for name in events if (listeners := getattr(dispatch, name))}
+    for name in skipped:
+        setattr(dispatch, name, lambda *_: None)
+    try:
+        yield
+    finally:
+        for name, listeners in skipped.items():
+            setattr(dispatch, name, listeners)
+
+
+def _outdated(mapper: Any, unmodified: set[str]) -> set[str]:
+    """The attributes to expire after a rollback. An update can also change columns such as a version."""
+    names = set(mapper.attrs.keys())
+    if unmodified.issuperset(mapper.column_attrs.keys()):
+        return names - unmodified
+    return names - (unmodified & {mapper.get_property_by_column(each).key for each in mapper.primary_key})
+
+
+def _alive(references: list[weakref.ref[Any]]) -> list[Any]:
+    return [each for reference in references if (each := reference()) is not None]
 
 
 def _schemas_of(bind: Any) -> Any:
@@ -256,7 +460,3 @@ def _is_variant(bind: Any, engine: Any) -> bool:
         {**each.get_execution_options(), "schema_translate_map": None} for each in (engine, bind)
     )
     return bind.engine.pool is engine.pool and ours == theirs
-
-
-def _refuse_commit(**_: object) -> None:
-    raise ended_by_handler()

@@ -111,14 +111,19 @@ class _SqlAlchemyDriver(BlockingDriver):
             async with connection.begin() if self.is_awaited else _begin(connection):
                 await run(_check_transaction)
                 transaction = blocking.get_transaction()
-                yield OpenTransaction(
-                    connection,
-                    blocking.connection.driver_connection,
-                    partial(run, self.send),
-                    is_usable=lambda: transaction.is_active,
-                    invoke=partial(_call, blocking, sessions),
-                    can_share=lambda: sessions is None or sessions.can_share,
-                )
+                try:
+                    yield OpenTransaction(
+                        connection,
+                        blocking.connection.driver_connection,
+                        partial(run, self.send),
+                        is_usable=lambda: transaction.is_active,
+                        invoke=partial(_call, blocking, sessions),
+                        can_share=lambda: sessions is None or sessions.can_share,
+                    )
+                except BaseException:
+                    if sessions:  # SQLAlchemy warns if a session rolls back after its connection
+                        await run(lambda _: sessions.end_failed())
+                    raise
             is_committed = True
 
     async def replace_connections(self) -> None:

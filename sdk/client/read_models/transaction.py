@@ -18,6 +18,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple
 
+from allsource.client.consuming.database_errors import LOCK_NOT_AVAILABLE, sqlstate_of
 from allsource.client.consuming.options import BatchContext, Context, parts_of
 from allsource.client.errors import PartitionLost
 from allsource.client.read_models.open_transaction import OpenTransaction, ended_by_handler
@@ -48,6 +49,19 @@ _GIVE_WAY = f"""
 SELECT CAST(deadlock AS integer),
 set_config('lock_timeout', CAST(CAST(least(nullif(own, 0), ceil(deadlock / 5)) AS integer) AS text), true)
 FROM (VALUES ({_MS.format("deadlock_timeout")}, {_MS.format("lock_timeout")})) AS ms (deadlock, own)"""
+HAS_SLOW_WRITER = """
+SELECT count(*) > 0 FROM pg_stat_activity
+WHERE datname = current_database() AND backend_type = 'client backend' AND backend_xid IS NOT NULL
+AND wait_event_type IS DISTINCT FROM 'Lock'
+AND state_change < clock_timestamp() - CAST(current_setting('deadlock_timeout') AS interval) / 10
+AND (
+    WITH awaited AS (SELECT oid FROM pg_class WHERE relname = CAST($1 AS name) AND relkind = 'r')
+    SELECT NOT EXISTS (SELECT FROM awaited)
+    OR pid IN (SELECT pid FROM pg_locks JOIN awaited ON relation = oid WHERE mode <> 'AccessShareLock')
+)"""
+"""Whether a transaction that holds rows has been idle, or in one statement, for half of the wait before
+giving way. The other side of a deadlock has just continued instead. Other roles' sessions may be hidden.
+If the argument names a table, only the writers of that table count."""
 _RESET = "SELECT pg_catalog.set_config('role', $1, true), pg_catalog.set_config('search_path', $2, true)"
 """A handler may change both for its tenant. `_MOVE` would then fail, or find another table."""
 _MOVE = f"""
@@ -130,6 +144,12 @@ class Transaction:
             has_moved = True
         if not has_moved:  # the library has swallowed the exception, as psycopg does with its `Rollback`
             raise ended_by_handler()
+
+    def gave_way_at(self, error: BaseException) -> Event | None:
+        """The event whose shortened wait for a lock has caused this error of `run`, if any."""
+        if self.gives_way and self.calling is not None and sqlstate_of(error) == LOCK_NOT_AVAILABLE:
+            return self._shares[self.calling].events[self.counts[self.calling]]
+        return None
 
     async def _lock(self, opened: OpenTransaction) -> None:
         table, context = self._table, self._shares[0].context

@@ -11,7 +11,15 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 import psycopg
 import pytest
 
-from allsource import Backoff, BlockingClient, Client, HandlerFailed, NewEvent, SqliteTable
+from allsource import (
+    Backoff,
+    BlockingClient,
+    Client,
+    HandlerFailed,
+    NewEvent,
+    SqliteTable,
+    handler_time_left_s,
+)
 from allsource.cli.consumers.stuck_work import stuck_in
 from allsource.client.consuming import consumer, outages, retry_reports, running_calls, shared_state
 from allsource.cluster.consumer_groups import coordinator
@@ -235,7 +243,7 @@ async def test_the_timeout_pauses_while_another_sqlite_transaction_holds_the_cal
         if not others:
             others.append(asyncio.create_task(table._sql_driver.in_turn(other_call(), writes=False)))
             await asyncio.sleep(0)
-            steps.append("continued")
+            steps.append("continued" if handler_time_left_s() else "expired")
         await hang()
 
     with pytest.raises(HandlerFailed, match="HandlerTimeout"):
@@ -437,3 +445,58 @@ async def test_the_warning_names_the_event_and_the_line(
     async with running(InThread(member) if blocks else member):
         with set_afterwards(may_end):
             await until(lambda: any(all(part in line for part in parts) for line in caplog.messages))
+
+
+# 5. A thread of a cancelled call continues.
+
+
+@on_a_node
+async def test_a_thread_overlaps_the_next_attempt_and_has_no_time_left(client):
+    left, has_begun, is_retried = [], threading.Event(), threading.Event()
+
+    def send():
+        has_begun.set()
+        assert is_retried.wait(DEADLINE_S)
+        left.append(handler_time_left_s())
+
+    @client.consumer("g", retry=Backoff(100, 0.01, 0.01), handler_timeout_s=TIMEOUT_S)
+    async def handle(event, context):
+        if has_begun.is_set():
+            is_retried.set()
+        else:
+            await asyncio.to_thread(send)
+
+    async with running(handle):
+        await until(lambda: left)
+    assert set(left) == {0.0}
+
+
+# 6. A handler can ask how much of its time is left.
+
+
+@on_a_node
+@pytest.mark.parametrize("timeout_s", [None, 600])
+@pytest.mark.parametrize("kind", ["consumer", "read_model"])
+@pytest.mark.parametrize("blocks", [False, True], ids=["async", "blocking"])
+async def test_each_call_knows_its_time_left(client, blocking, blocks, kind, timeout_s):
+    def note(*_):
+        before, end = handler_time_left_s(), time.monotonic() + DEADLINE_S
+        while before and handler_time_left_s() == before and time.monotonic() < end:
+            time.sleep(0.01)  # the clock of the tests' event loop stands still during a wait
+        left.extend((before, handler_time_left_s()))
+
+    async def note_in_thread(*_):
+        await asyncio.to_thread(note)
+
+    with closing(sqlite3.connect(":memory:", check_same_thread=False)) as db:
+        left, table = [], SqliteTable(db) if kind == "read_model" else None
+        declare = getattr(blocking if blocks else client, kind)(
+            "g", table=table, handler_timeout_s=timeout_s
+        )
+        async with running(InThread(declare(note)) if blocks else declare(note_in_thread)):
+            await caught_up(client)
+    assert (len(left), handler_time_left_s()) == (4, None)
+    for before, after in (left[:2], left[2:]):
+        assert (
+            timeout_s - DEADLINE_S < after < before <= timeout_s if timeout_s else before is after is None
+        )

@@ -94,6 +94,10 @@ def transactions_in(view):
     return [count for (count,) in view.query("SELECT count(*) FROM applied GROUP BY xmin::text")]
 
 
+def has_any_slow_writer(view):
+    return view.query(transaction.HAS_SLOW_WRITER.replace("$1", "''"))[0][0]
+
+
 @on_every_kind
 async def test_events_take_effect_once_through_parking_replay_and_rebuild(view, clients):
     def fail(number, connection):
@@ -241,6 +245,88 @@ async def test_a_shared_transaction_gives_way_to_the_application(
             await application.execute("SELECT pg_advisory_xact_lock(0); COMMIT")
             await caught_up(clients)
     assert (timeouts[:3], view.applied) == ([(0, alone), (1, shared), (0, alone)], [0, 1])
+
+
+@on_asyncpg
+@in_both_orders
+async def test_an_ordinary_wait_for_a_lock_does_not_end_the_sharing(view, clients, monkeypatch, ordered):
+    monkeypatch.setattr(transaction, "CALLS_S", DEADLINE_S)
+    monkeypatch.setattr(transaction, "YIELDS_TO_CLAIMS", transaction.BOUNDS_WAITS)
+    monkeypatch.setattr(shared_transactions, "APART_FIRST_S", DEADLINE_S)
+
+    async def lock(number, connection):
+        if number == 4:
+            timeouts.append(await connection.fetchval("SHOW lock_timeout"))
+            if len(timeouts) == 2:
+                application.execute("SELECT pg_advisory_unlock(0)")
+            await connection.execute("SELECT pg_advisory_xact_lock(0)")
+
+    timeouts = []
+    await clients[0].append("s", [NewEvent.json("T", number) for number in range(10)])
+    with closing(view.admin()) as application:
+        application.execute("SELECT pg_advisory_lock(0)")
+        async with running(view.read_model(*clients, lock, ordered=ordered)):
+            await caught_up(clients)
+    assert (timeouts, sorted(transactions_in(view))) == (["200ms", "3s"], [4, 6])
+    assert view.applied == list(range(10))
+
+
+@on_asyncpg
+@pytest.mark.parametrize("has_slow_writer", [False, True])
+async def test_a_member_that_keeps_giving_way_stops_sharing(view, clients, monkeypatch, has_slow_writer):
+    monkeypatch.setattr(shared_transactions, "UNEXPLAINED_MAX", 1)
+    monkeypatch.setattr(transaction, "CALLS_S", DEADLINE_S)
+    monkeypatch.setattr(shared_transactions, "APART_FIRST_S", DEADLINE_S)
+
+    async def time_out_if_shared(number, connection):
+        if number > len(view.applied):
+            timeouts.append(number)
+            await connection.execute("DO $$ BEGIN RAISE lock_not_available; END $$")
+
+    timeouts, credited = [], shared_transactions.CREDIT_MAX // shared_transactions.GIVE_WAY_COST
+    await clients[0].append("s", [NewEvent.json("T", number) for number in range(2 * credited)])
+    with closing(view.admin()) as application:
+        if has_slow_writer:
+            application.execute("BEGIN; SELECT txid_current()")
+        await until(lambda: has_any_slow_writer(view) == has_slow_writer)
+        async with running(view.read_model(*clients, time_out_if_shared)):
+            await caught_up(clients)
+    tolerated = credited if has_slow_writer else 1
+    assert (len(timeouts), view.applied) == (tolerated + 1, list(range(2 * credited)))
+
+
+@pytest.mark.postgres
+@pytest.mark.parametrize(
+    "view", ["asyncpg", "async-asyncpg", "django-postgres", "sqlalchemy-pg8000"], indirect=True
+)
+@pytest.mark.parametrize(("written", "sizes"), [("totals", [1, 3]), ("other", [1, 1, 1, 1])])
+async def test_only_a_slow_writer_of_the_same_table_explains_a_wait(
+    view, clients, monkeypatch, written, sizes
+):
+    monkeypatch.setattr(shared_transactions, "UNEXPLAINED_MAX", 0)
+    monkeypatch.setattr(transaction, "CALLS_S", DEADLINE_S)
+    monkeypatch.setattr(shared_transactions, "APART_FIRST_S", DEADLINE_S)
+    look = shared_transactions.SharedTransactions._has_slow_writer
+
+    def look_after_the_holder_has_continued(*arguments):
+        holder.execute("COMMIT")
+        return look(*arguments)
+
+    def update(number, connection):
+        return view.run(connection, f"UPDATE totals SET n = n WHERE n = {number}")
+
+    monkeypatch.setattr(
+        shared_transactions.SharedTransactions, "_has_slow_writer", look_after_the_holder_has_continued
+    )
+    view.query("DROP TABLE IF EXISTS totals, other")
+    view.query("CREATE TABLE totals AS SELECT 1 AS n; CREATE TABLE other (n integer)")
+    await clients[0].append("s", [NewEvent.json("T", number) for number in range(4)])
+    with closing(view.admin()) as writer, closing(view.admin()) as holder:
+        writer.execute(f"BEGIN; SELECT FROM totals; INSERT INTO {written} VALUES (9)")
+        holder.execute("BEGIN; SELECT FROM totals FOR UPDATE")
+        async with running(view.read_model(*clients, update)):
+            await caught_up(clients)
+    assert sorted(transactions_in(view)) == sizes
 
 
 @on_asyncpg

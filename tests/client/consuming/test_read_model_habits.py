@@ -15,7 +15,7 @@ from django.db import DatabaseError, connections
 from django.db import transaction as django
 from sqlalchemy import orm
 from sqlalchemy.event import listen
-from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
+from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 
 from allsource.client import Backoff, EventNotHandled, NewEvent, SqlAlchemyTable
 from allsource.client.consuming import consumer
@@ -37,6 +37,15 @@ INSERT = "INSERT INTO applied VALUES ({})".format
 class Row(orm.declarative_base()):
     __tablename__ = "applied"
     number = sqlalchemy.Column(sqlalchemy.Integer, primary_key=True, autoincrement=False)
+
+
+class Plan(orm.declarative_base()):
+    __tablename__ = "plans"
+    id = sqlalchemy.Column(sqlalchemy.Integer, primary_key=True)
+    price = sqlalchemy.Column(sqlalchemy.Integer)
+    cost = orm.synonym("price")
+    parent_id = sqlalchemy.Column(sqlalchemy.ForeignKey("plans.id"))
+    children = orm.relationship("Plan")
 
 
 @pytest.fixture(scope="module")
@@ -79,11 +88,11 @@ class Application:
         assert cause
         self.notes.append((number, number in self.view.applied, is_in_handler(), cause))
 
-    async def outcome(self, declare, table, handler):
+    async def outcome(self, declare, table, handler, **options):
         """The rows, the notes and the errors of parked events."""
         self.notes, self.has_failed = [], False
         self.view.query("DELETE FROM applied")
-        options = {"table": table, "types": ["T"], "poison": "park", "retry": Backoff(2, 0.001)}
+        options |= {"table": table, "types": ["T"], "poison": "park", "retry": Backoff(2, 0.001)}
         member = getattr(self.client if self.is_async else self.blocking, declare)(declare, **options)(
             handler
         )
@@ -188,6 +197,69 @@ def hooks(app):
     return add
 
 
+def hook_of_a_flush(app):
+    def register(session, _):
+        if session.info["number"] == 1:
+            listen(session, "after_commit", lambda _: app.announce(1))
+
+    listen(app.session_class, "after_flush", register)
+    return add
+
+
+def class_from_a_function(app):
+    handler = hooks(app)
+    app.session_class = partial(app.session_class)
+    return handler
+
+
+def class_from_the_async_class(app):
+    def initialize(session, sync_session_class, **options):
+        AsyncSession.__init__(session, sync_session_class=own, **options)
+
+    handler, own, app.session_class = hooks(app), app.session_class, orm.Session
+    app.session_options["class_"] = type("OwnAsyncSession", (AsyncSession,), {"__init__": initialize})
+    return handler
+
+
+def late_first_hook(app):
+    def announce(session):
+        app.announce(session.info["number"])
+
+    def handler(session, number):
+        if number == 0:
+            if sqlalchemy.event.contains(app.session_class, "after_commit", announce):
+                sqlalchemy.event.remove(app.session_class, "after_commit", announce)
+            listen(app.session_class, "after_commit", announce, insert=True)
+        add(session, number)
+
+    return handler
+
+
+def remembered_object(app):
+    def handler(session, number):
+        if number == 0:
+            app.remembered = Row(number=100)
+        session.add(app.remembered)
+        add(session, number)
+
+    listen(app.session_class, "after_commit", lambda _: None)
+    return handler
+
+
+def hook_of_a_new_transaction(app):
+    def select(session, transaction):
+        if transaction.parent is None:
+            session.execute(sqlalchemy.select(1))
+
+    listen(app.session_class, "after_transaction_create", select)
+    return get_bind(app)
+
+
+def no_autobegin(app):
+    app.session_options["autobegin"] = False
+    return add
+
+
 def replica(app):
     def handler(session, number):
         earlier = session.scalar(sqlalchemy.select(sqlalchemy.func.count(Row.number))) if number % 2 else 0
@@ -274,6 +346,9 @@ ENGINES = "sqlalchemy-postgres", "async-asyncpg", "sqlalchemy-sqlite", "async-ai
     ("kind", "habit"),
     [
         *product(ENGINES, [get_bind, savepoints, hooks]),
+        *product(ENGINES[2:], [hook_of_a_flush, late_first_hook, remembered_object, no_autobegin]),
+        *product(ENGINES[2:], [hook_of_a_new_transaction]),
+        *product(ENGINES[3:], [class_from_a_function, class_from_the_async_class]),
         *product(ENGINES[:2], [replica, tenant_of_binds, tenant_of_get_bind]),
         *product(ENGINES[2:], [second_engine_on_the_file]),
         *product(ENGINES[:1], [second_database, tenant_of_event, tenant_of_engine, tenant_and_shared_rows]),
@@ -281,21 +356,128 @@ ENGINES = "sqlalchemy-postgres", "async-asyncpg", "sqlalchemy-sqlite", "async-ai
 )
 async def test_a_session_writes_the_same_rows(app, habit, caplog):
     await app.compare(*app.with_sessions(habit))
-    assert len(app.notes) == (EVENTS if habit in (hooks, second_database) else 0)
+    with_notes = hooks, late_first_hook, class_from_a_function, class_from_the_async_class, second_database
+    assert len(app.notes) == (EVENTS if habit in with_notes else habit is hook_of_a_flush)
     uses_two_connections = habit in (replica, second_database, tenant_and_shared_rows)
     assert caplog.text.count("not its table's engine") == uses_two_connections
     assert "hook has failed" not in caplog.text
 
 
-@pytest.mark.parametrize("kind", ENGINES[:1])
-async def test_a_session_does_not_pay_for_a_listener_of_its_own(app):
+@pytest.mark.parametrize("kind", ENGINES[:2])
+@pytest.mark.parametrize("habit", [get_bind, hook_of_a_flush, hooks, remembered_object])
+async def test_sessions_share_a_transaction_also_with_hooks_for_its_end(app, habit):
+    table, handler, _ = app.with_sessions(habit)
+    app.fail_once = lambda _: None
+    await app.outcome("read_model", table, app.handlers(handler, None, None)[1])
+    assert app.view.query("SELECT count(DISTINCT xmin::text) FROM applied") == [(1,)]
+
+
+@pytest.mark.parametrize("kind", ENGINES[2:])
+@pytest.mark.parametrize("hook", ["after_commit", "after_transaction_end"])
+async def test_a_hook_finds_the_objects_of_its_session_attached(app, hook):
+    def handler(session, number):
+        session.info["row"] = Row(number=number)
+        session.add_all([shared, session.info["row"]])
+
+    def note(session, ended=None):
+        if (ended is None or ended.parent is None) and session.info["row"].number in app.view.applied:
+            app.notes.append(sorted(each.number for each in session))
+
+    shared = Row(number=100)  # its first insert is rolled back
+    table, habit, _ = app.with_sessions(lambda _: handler)
+    listen(app.session_class, hook, note)
+    rows, notes, errors = await app.outcome("read_model", table, app.handlers(habit, None, None)[1])
+    assert (sorted(rows), errors) == ([*range(EVENTS), 100], [])
+    assert notes == [[number, 100] for number in range(EVENTS)]
+
+
+@pytest.mark.parametrize("kind", ENGINES[2:])
+async def test_the_rollback_of_a_later_event_expires_only_the_objects_that_were_updated(app):
+    def handler(session, number):
+        if not remembered:
+            remembered.extend(session.get(Plan, key) for key in (1, 2))
+            assert remembered[0].children == []
+        read, updated = remembered
+        assert (read.children, updated.id) == ([], 2)
+        if number == 0:
+            session.add(updated)
+            updated.price += 1
+        session.info["row"] = Row(number=read.price + number)
+        session.add(session.info["row"])
+
+    remembered = []
+    app.view.query("CREATE TABLE plans (id int, price int, parent_id int)")
+    app.view.query("INSERT INTO plans VALUES (1, 0, NULL), (2, 0, NULL)")
+    table, habit, _ = app.with_sessions(lambda _: handler)
+    listen(app.session_class, "after_commit", lambda _: None)
+    listen(app.session_class, "persistent_to_transient", lambda _, row: app.notes.append(row.number))
+    outcome = await app.outcome("read_model", table, app.handlers(habit, None, None)[1])
+    assert outcome == (list(range(EVENTS)), list(range(FAILING)), [])
+    assert app.view.query("SELECT price FROM plans ORDER BY id") == [(0,), (1,)]
+
+
+@pytest.mark.parametrize("kind", ENGINES[2:3])
+@pytest.mark.parametrize("method", ["begin", "rollback", "reset"])
+async def test_a_handler_may_begin_or_roll_back_an_unused_session(app, method):
     def handler(event, session):
-        hooks = session.dispatch
-        app.notes += [name for name in hooks._event_names if getattr(hooks, name)]
+        getattr(session, method)()
         add(session, event.json())
 
-    outcome = await app.outcome("read_model", app.with_sessions(get_bind)[0], handler)
+    outcome = await app.outcome("read_model", app.with_sessions(no_autobegin)[0], handler)
     assert outcome == (list(range(EVENTS)), [], [])
+
+
+@pytest.mark.parametrize("kind", ENGINES[:2])
+async def test_a_clear_can_use_several_schemas_and_the_handler_keeps_its_transaction(app):
+    def clear(session):
+        for session.info["number"] in range(2):
+            session.execute(sqlalchemy.text("LOCK public.applied NOWAIT"))  # fails on a second connection
+            session.execute(sqlalchemy.delete(Row))
+
+    async def clear_async(session):
+        await session.run_sync(clear)
+
+    table, habit, _ = app.with_sessions(tenant_of_get_bind)
+    app.view.query("INSERT INTO applied VALUES (7); INSERT INTO tenant.applied VALUES (7)")
+    handler, app.fail_once = app.handlers(habit, None, None)[1], lambda _: None
+    if app.is_async:
+        await app.client.read_model("g", table=table, clear=clear_async)(handler).rebuild()
+    else:
+        await InThread(app.blocking.read_model("g", table=table, clear=clear)(handler)).rebuild()
+    transactions = "SELECT xmin::text FROM applied UNION SELECT xmin::text FROM tenant.applied"
+    assert app.view.query(transactions) == []
+    await app.outcome("read_model", table, handler)
+    assert len(app.view.query(transactions)) == 1
+
+
+@pytest.mark.parametrize(
+    ("kind", "constraint"),
+    [
+        *product(ENGINES, ["CREATE UNIQUE INDEX once ON applied (number)"]),
+        *product(ENGINES[:2], ["ALTER TABLE applied ADD UNIQUE (number) INITIALLY DEFERRED"]),
+    ],
+)
+async def test_a_session_whose_commit_fails_learns_of_the_rollback(app, constraint):
+    table, habit, _ = app.with_sessions(lambda _: lambda session, number: add(session, min(number, 1)))
+    app.view.query(constraint)
+    app.fail_once = lambda _: None
+    for name in ("begin", "commit", "rollback"):
+        listen(app.session_class, f"after_{name}", lambda *_, name=name: app.notes.append(name))
+    rows, notes, (error, *_) = await app.outcome("read_model", table, app.handlers(habit, None, None)[1])
+    assert (rows, "IntegrityError" in error) == ([0, 1], True)
+    assert (notes.count("commit"), notes.count("rollback")) == (2, notes.count("begin") - 2)
+
+
+@pytest.mark.parametrize("kind", ENGINES[3:])
+async def test_a_session_with_hooks_does_not_commit_after_its_timeout(app):
+    async def handler(event, session):
+        add(session, event.json())
+        with suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+
+    table = app.with_sessions(hooks)[0]
+    rows, notes, (error, *_) = await app.outcome("read_model", table, handler, handler_timeout_s=0.05)
+    assert (rows, notes, "HandlerTimeout" in error) == ([], [], True)
 
 
 @pytest.mark.parametrize("kind", ENGINES[:2])
@@ -321,7 +503,7 @@ async def test_a_session_that_its_handler_ends_gives_an_error(app, end):
     assert (rows, notes, "commit or roll back" in error) == ([], [], True)
 
 
-@pytest.mark.parametrize("kind", ENGINES[:2])
+@pytest.mark.parametrize("kind", ENGINES)
 async def test_each_session_learns_how_its_transaction_has_ended(app, caplog):
     def note(name, session):
         app.notes.append((name, session.info["number"]))
@@ -330,10 +512,45 @@ async def test_each_session_learns_how_its_transaction_has_ended(app, caplog):
     table, habit, _ = app.with_sessions(get_bind)
     for name in ("commit", "rollback"):
         listen(app.session_class, f"after_{name}", partial(note, name))
-    ends = [*product(["rollback"], range(FAILING + 1)), *product(["commit"], range(EVENTS))]
+    ends = [*product(["rollback"], [FAILING, *range(FAILING)]), *product(["commit"], range(EVENTS))]
     outcome = await app.outcome("read_model", table, app.handlers(habit, None, None)[1])
     assert outcome == (list(range(EVENTS)), ends, [])
     assert caplog.text.count("hook has failed") == len(ends)
+
+
+@pytest.mark.parametrize("kind", ENGINES)
+@pytest.mark.parametrize("flushes", [False, True])
+async def test_a_hook_can_use_its_session_after_the_real_rollback(app, flushes):
+    def count_rows(session, _):
+        app.notes.append(session.query(Row).count())
+
+    def add(session, number):
+        session.add(Row(number=number))
+        if flushes:
+            session.flush()
+
+    table, handler, begin = app.with_sessions(lambda _: add)
+    listen(app.session_class, "after_soft_rollback", count_rows)
+    _, counts, _ = await app.outcome("read_model", table, app.handlers(handler, begin, None)[1])
+    assert counts == [0] * (FAILING + 1)
+
+
+@pytest.mark.parametrize("kind", ENGINES)
+async def test_a_session_with_hooks_reports_each_object_once(app):
+    def note(name, session, _):
+        session.info.setdefault("calls", []).append(name)
+
+    def add(session, row):
+        note("add", session, row)
+        session.info["row"] = row  # keeps it alive
+        orm.Session.add(session, row)
+
+    arguments = app.with_sessions(lambda _: lambda session, number: session.add(Row(number=number)))
+    app.session_class.add = add
+    for name in ("before_attach", "after_attach", "detached_to_persistent", "persistent_to_detached"):
+        listen(app.session_class, name, partial(note, name))
+    listen(app.session_class, "after_commit", lambda session: app.notes.append(session.info["calls"]))
+    await app.compare(*arguments)
 
 
 # -- connections

@@ -45,7 +45,7 @@ class Mailer:
     async def quotations_after_scavenge(self):
         """The kind of stream of each record that has the address."""
         if isinstance(self.node, MemoryNode):
-            scavenger = self.node._node.parts.participation.member.scavenger
+            scavenger = self.node._node.parts.participation.member.tasks.scavenger
             await asyncio.to_thread(self.node._thread.wait, scavenger.request())
         else:
             async with Store(self.node.address, maintains=False) as store:
