@@ -14,6 +14,8 @@ import click
 
 from allsource.storage.model.printable import printable, printable_lines
 
+LISTED_MAX = 10
+"""How many lines of one kind a summary shows."""
 _ENDLESS = 1 << 20
 """A line width at which nothing wraps."""
 

@@ -30,7 +30,7 @@ from allsource.cli.options import (
     time_of,
     yes_option,
 )
-from allsource.cli.output import echo_json, echo_table, note, say
+from allsource.cli.output import LISTED_MAX, echo_json, echo_table, note, say
 from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.progress import ProgressLine
 from allsource.storage.model.errors import Corrupt
@@ -146,9 +146,10 @@ def status(target: Target, as_json: bool) -> int:
     if waiting.deletions:
         rows = [
             [printable(each["stream"]), each["operation"], each["deleted_at"], each["until"]]
-            for each in waiting.deletions
+            for each in waiting.deletions[-LISTED_MAX:]
         ]
-        title = f"the newest {len(rows)}" if len(rows) < waiting.total else ""
+        more = f"; --json lists {len(waiting.deletions):,}" if len(rows) < len(waiting.deletions) else ""
+        title = f"the newest {len(rows)}{more}" if len(rows) < waiting.total else ""
         echo_table(title, ("stream", "operation", "deleted at", "kept until"), rows)
     if age_s is not None:  # without backups, no deletion waits
         for node, reason in waiting.failures.items():

@@ -14,7 +14,7 @@ from aiohttp import ClientTimeout
 
 from allsource.cli.admin import AdminClient, AdminError
 from allsource.cli.backup.waiting import Waiting, waiting_deletions
-from allsource.cli.control.status import ClusterStatus
+from allsource.cli.control.status import ClusterStatus, lost_lines
 from allsource.cli.loop import run_loop
 from allsource.cli.numbers import duration
 from allsource.cli.options import (
@@ -141,6 +141,8 @@ class _Node:
     is_starting: bool = False
     most_pending: tuple[int, float] = (0, 0.0)
     """The most pending deletions that `progress` has seen, and when it first did."""
+    advice: list[str] = field(default_factory=list)
+    """What to do if it cannot be asked."""
 
     @property
     def is_finished(self) -> bool:
@@ -208,7 +210,7 @@ class _Node:
 
     async def begin(self, admin: AdminClient, *, starts: bool) -> None:
         if not self.problems and (failure := await self.ask(admin, starts=starts)):
-            self.problems = [failure]
+            self.problems = [". ".join([failure, *self.advice])]
 
     async def follow(self, admin: AdminClient) -> None:
         heard_at = time.monotonic()
@@ -248,7 +250,7 @@ async def _run(target: Target, *, starts: bool, waits: bool) -> tuple[list[_Node
 
 
 async def _scavenge(target: Target, status: ClusterStatus, *, starts: bool, waits: bool) -> list[_Node]:
-    nodes = [_Node(node.id, node.http_address) for node in status.nodes]
+    nodes = [_Node(node.id, node.http_address, advice=lost_lines(node)) for node in status.nodes]
     async with AdminClient(target.web, target.timeout_s, status.founding_id) as admin:
         # The probe keeps a hung node from delaying the others. Each leader applies the retention policies
         # at the first request, so only the second one covers the truncations of all leaders.

@@ -9,6 +9,7 @@ Extracting, which changes neither the backups nor the cluster
 
 Between the two commands
     files       the directory and its files
+    report      summarizes what they say about single streams
 
 Importing
     undelete    the command and its steps

@@ -15,6 +15,7 @@ from allsource.cli.backup.manifest import Manifest, Segment
 from allsource.cli.backup.stores import Archived
 from allsource.cli.extract.spool import Recorded, Spool
 from allsource.cli.output import note
+from allsource.cli.transfer.records import DeletionRecord
 from allsource.storage.model.deletion.deletions import DeletionState, record_in
 from allsource.storage.model.entry import Entry
 from allsource.storage.model.errors import Corrupt, InvalidRequest
@@ -22,6 +23,9 @@ from allsource.storage.model.events import JSON, Event
 from allsource.storage.model.partition import DELETIONS
 from allsource.storage.model.recovery.before_deletion import is_by_user
 from allsource.storage.model.timer_state.timer_records import StreamTimers, stream_mark, timers_in
+
+_AFTER_BACKUPS = 1 << 62
+"""Above every log index in a backup."""
 
 
 @dataclass(slots=True)
@@ -66,14 +70,15 @@ class BackedUpLog:
             return iter(())
 
     async def find_deletions(
-        self, states: Mapping[str, DeletionState], since_us: int | None
-    ) -> dict[str, Undo]:
-        """What to undo in the streams that now have these states. Raises `InvalidRequest`."""
+        self, states: Mapping[str, DeletionState], expiries: Iterable[DeletionRecord]
+    ) -> None:
+        """Add the records of the streams that now have these states to the spool. `expiries` are the
+        cluster's records of retention, which continues after a backup. Raises `InvalidRequest`."""
         for segment in self._segments:
             if segment.has_deletion:
                 for entry in await self._read(segment, is_required=segment in self._newest):
                     self._add_records(entry)
-        undos = {}
+        unrecorded = {}
         for stream, state in states.items():
             backed_up = max((each.first_version for each in self._spool.records(stream)), default=1)
             # Only retention may have deleted more since the backup.
@@ -81,14 +86,24 @@ class BackedUpLog:
                 raise InvalidRequest(
                     f"the backups lack the last deletion from stream {stream!r}. Take a backup first"
                 )
-            if undo := _choose(self._spool.records(stream), since_us, state.first_version):
-                undos[stream] = undo
-                undo.timers = dict.fromkeys(
-                    each
-                    for each in self._spool.records(stream)
-                    if each.by_user and each.timer_revision and each.number >= undo.deletion.number
+            unrecorded[stream] = range(backed_up + 1, state.first_version + 1)
+        for each in expiries:
+            if (first := each.state.first_version) in unrecorded.get(each.stream, ()):
+                record = Recorded(
+                    each.version, _AFTER_BACKUPS, each.timestamp_us, first, by_user=False, timer_revision=0
                 )
-        return undos
+                self._spool.add_record(each.stream, record)
+
+    def choose(self, stream: str, end: int, since_us: int | None, *, expired: bool) -> Undo | None:
+        """What to undo in a stream that now begins at version `end`: a user's first deletion since that
+        time, or without a time the newest. With `expired`, those of retention count too."""
+        if undo := _choose(self._spool.records(stream), since_us, end, expired=expired):
+            undo.timers = dict.fromkeys(
+                each
+                for each in self._spool.records(stream)
+                if each.by_user and each.timer_revision and each.number >= undo.deletion.number
+            )
+        return undo
 
     def loses_timers(self, stream: str, undo: Undo | None, since_us: int | None) -> bool:
         """Whether a selected deletion has removed only timers. They do not return, because an erasure
@@ -155,14 +170,12 @@ class BackedUpLog:
                     yield event.with_labels(located.part.labels)
 
 
-def _choose(records: Iterable[Recorded], since_us: int | None, end: int) -> Undo | None:
-    """Undo a user's first deletion since that time, or without a time the newest. The stream now begins
-    at version `end`."""
+def _choose(records: Iterable[Recorded], since_us: int | None, end: int, *, expired: bool) -> Undo | None:
     chosen, first, was_user = None, 1, False
     for record in records:
         if record.first_version > first:
             was_user = record.by_user
-            if was_user and record.timestamp_us >= (since_us or 0):
+            if (was_user or expired) and record.timestamp_us >= (since_us or 0):
                 chosen = Undo(record, range(first, end))
                 if since_us is not None:
                     break

@@ -50,7 +50,9 @@ def state_of(
 class Changes:
     """What has happened to the streams of an extraction."""
 
-    def __init__(self, cluster: Destination, extraction: Extraction) -> None:
+    def __init__(self, cluster: Destination, extraction: Extraction, named_until_us: int) -> None:
+        """The erasures by label up to `named_until_us` count as no change."""
+        self._named_until_us = named_until_us
         self._cluster, self._extraction, self._streams = cluster, extraction, extraction.streams
 
     async def state(self, name: str, timers: Container[str]) -> tuple[State, Head] | None:
@@ -67,7 +69,7 @@ class Changes:
 
     async def erased_by_label(self, has_labels: Callable[[ExtractedStream], bool]) -> set[str]:
         """The streams that an erasure by label since the extraction may concern."""
-        if await Erasures(self._cluster).last_by_label_us() == self._extraction.label_erasure_us:
+        if await Erasures(self._cluster).last_by_label_us() == self._named_until_us:
             return set()
         return {name for name, stream in self._streams.items() if has_labels(stream)}
 

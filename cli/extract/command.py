@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Mapping
 from contextlib import closing
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import click
 
@@ -23,34 +24,58 @@ from allsource.cli.extract.files import (
     new_files,
     with_original_time,
 )
-from allsource.cli.extract.live import LivePartition, check_quota, check_rights
+from allsource.cli.extract.live import LivePartition, check_quota, check_rights, policies_since
+from allsource.cli.extract.report import Report
 from allsource.cli.extract.spool import Spool
 from allsource.cli.extract.timers import returning_timers
+from allsource.cli.extract.undelete import erased_label_option
 from allsource.cli.loop import run_loop
 from allsource.cli.options import PREFIX
 from allsource.cli.output import note, say, to_type
 from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.stream_state.deletions import copy_key
-from allsource.cli.transfer.stream_state.erasures import Erasures
+from allsource.cli.transfer.stream_state.erasures import NONE_NAMED, Erasures, LabelSets, NamedErasures
 from allsource.cli.transfer.temporary import explaining_disk_errors
 from allsource.client import Client, Event, InvalidRequest
 from allsource.client.client import limits_of
 from allsource.storage.concurrency.tasks import for_each
+from allsource.storage.model.deletion.deletions import DeletionState
+from allsource.storage.model.deletion.retention import Policies, policy_for
 from allsource.storage.model.errors import Corrupt
-from allsource.storage.model.events import NewEvent, new_event_id
+from allsource.storage.model.events import JSON, NewEvent, new_event_id
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.partition import check_beginning, check_stream_id, partition_of
-from allsource.storage.model.printable import pluralize, printable
+from allsource.storage.model.printable import pluralize
 from allsource.storage.model.stream_names.snapshots import is_snapshot_stream
 from allsource.storage.model.times import rfc3339
+
+_ONLY_BY_USERS = (
+    " from a user's delete or truncate. For those that a retention policy has deleted, pass --expired and"
+    " --since"
+)
 
 
 class _Request(NamedTuple):
     stream: str | None
     prefix: str | None
     since_us: int | None
+    expired: bool
     unverified: bool
+    label_sets: LabelSets
+
+    def check(self) -> None:
+        if (self.stream is None) == (self.prefix is None) or self.prefix == "":
+            raise click.UsageError("specify either --stream, or a --prefix that is not empty")
+        if self.stream is not None:
+            check_stream_id(self.stream)
+        else:
+            check_beginning(self.prefix, "--prefix")
+        if self.since_us is None and (self.prefix or self.expired):
+            raise click.UsageError(
+                f"{'--prefix' if self.prefix else '--expired'} needs --since with a time just before the"
+                " mistake, so that earlier deletions stay"
+            )
 
     def selects(self, stream: str) -> bool:
         is_named = stream.startswith(self.prefix) if self.prefix else stream == self.stream
@@ -68,52 +93,48 @@ class _Request(NamedTuple):
     "since_us",
     metavar="TIME",
     callback=microseconds_of,
-    help="Undo all deletions since then, instead of the newest.",
+    help="Undo each delete and truncate since then, instead of the newest.",
 )
+@click.option(
+    "--expired", is_flag=True, help="Also undo what retention policies have deleted. Needs --since."
+)
+@erased_label_option("the deletion")
 @click.option(
     "--undelete-unverified", "unverified", is_flag=True, help="Accept events that an erasure may cover."
 )
-def extract(
-    target: Target,
-    directory: Path,
-    source: str,
-    stream: str | None,
-    prefix: str | None,
-    since_us: int | None,
-    unverified: bool,
-) -> int:
+def extract(target: Target, directory: Path, source: str, **options: Any) -> int:
     """Copy deleted events from backups into files to import."""
-    if (stream is None) == (prefix is None) or prefix == "":
-        raise click.UsageError("specify either --stream, or a --prefix that is not empty")
-    if stream is not None:
-        check_stream_id(stream)
-    elif prefix is not None:
-        check_beginning(prefix, "--prefix")
-        if since_us is None:
-            raise click.UsageError(
-                "--prefix needs --since with a time just before the mistake, so that earlier deletions stay"
-            )
-    request = _Request(stream, prefix, since_us, unverified)
+    request = _Request(**options)
+    request.check()
     with showing("read", "positions") as line:
         extraction = _Extraction(Archive(source), request, line.passed)
         try:
             files = run_loop(extraction.run(target, directory))
         except InvalidRequest as error:  # caused by the backups or the cluster, not by the arguments
+            line.end()
+            extraction.report.results.clear()
+            extraction.report.show(None)
             raise click.ClickException(f"{error.message}. Nothing was changed [{error.code}]") from None
     _report(extraction, files, directory)
     return int(extraction.is_incomplete)
 
 
 def _report(extraction: _Extraction, files: Files, directory: Path) -> None:
-    for line in sorted(extraction.streams):
-        say(printable(line))
+    extraction.report.show(directory)
+    for labels, count in extraction.erased.items():
+        named = " and ".join(map(repr, sorted(labels)))
+        if count:
+            say(f"{pluralize(count, 'event')} with {named} will return erased")
+        else:
+            note(f"warning: no deleted event has {named}. If that is misspelled, extract again")
     if extraction.undated:
         note(
             f"warning: the metadata of {pluralize(extraction.undated, 'event')} is too large or no JSON"
             f" object, and gets no {TIME_KEY}. events.jsonl has all times"
         )
     counts = f"{pluralize(files.event_count, 'event')} and {pluralize(files.timer_count, 'timer')}"
-    say(f"Extracted {counts}. To bring them back, keep their writers stopped, and run:")
+    streams = pluralize(len(extraction.report.results), "stream")
+    say(f"Extracted {counts} of {streams}. To bring them back, keep their writers stopped, and run:")
     say(f"  {to_type('undelete', directory)}")
 
 
@@ -138,8 +159,13 @@ class _Extraction:
         self._archive, self._request, self._progress = archive, request, progress
         self._manifests: list[Manifest] = []
         self._seen = Extraction(("", ""))
-        self.streams: list[str] = []
-        """A line of the report for each extracted stream."""
+        self._named = NONE_NAMED
+        self._policies: list[Policies] = []
+        """The retention policies at `--since`, and after each later change."""
+        self.report = Report()
+        """Has one result for each extracted stream."""
+        self.erased = Counter(dict.fromkeys(request.label_sets, 0))
+        """How many events each named erasure covers."""
         self.undated = 0
         self.is_incomplete = False
 
@@ -157,6 +183,10 @@ class _Extraction:
             # So does this. The import's check would take an unreadable erasure for none.
             erased_us = await Erasures(Destination(client, count)).last_by_label_us()
             self._seen = Extraction(identity, erased_us, self._request.unverified)
+            if self._request.label_sets:
+                self._named = NamedErasures(self._request.label_sets, erased_us)
+            if self._request.since_us is not None:
+                self._policies = await policies_since(client, self._request.since_us)
             manifests = await asyncio.to_thread(_manifests, self._archive)
             self._manifests = [each for each in manifests if each.is_of(*identity)]
             if not self._manifests:
@@ -167,8 +197,10 @@ class _Extraction:
                 for partition in [partition_of(stream, count)] if stream else range(count):
                     with closing(Spool()) as spool:
                         await self._extract(client, partition, count, spool, files)
-                if not self.streams:
-                    raise InvalidRequest("found no events to bring back from a user's delete or truncate")
+                if not self._seen.streams:
+                    raise InvalidRequest(
+                        f"found no events to bring back{'' if self._request.expired else _ONLY_BY_USERS}"
+                    )
                 check_quota(view, self._seen.streams)
         return files
 
@@ -176,7 +208,7 @@ class _Extraction:
         self, client: Client, partition: int, count: int, spool: Spool, files: Files
     ) -> None:
         request = self._request
-        live = LivePartition(client, count, unverified=request.unverified)
+        live = LivePartition(client, count, self._named, unverified=request.unverified)
         await live.load(partition)
         names = filter(request.selects, {*live.deletions.states, *live.deletions.emptied})
         states = {name: live.deletions.state_of(name) for name in sorted(names)}
@@ -191,13 +223,11 @@ class _Extraction:
             spool,
             lambda positions: self._progress(positions, None if request.stream else partition / count),
         )
-        undos = await log.find_deletions(states, request.since_us)
-        for name, state in states.items():
-            if not state.forever and log.loses_timers(name, undos.get(name), request.since_us):
-                self._leave_out(name, "the timers of a deletion that removed no event")
-        for name in [name for name in undos if states[name].forever]:
-            self._leave_out(name, "all events, because it is deleted forever")
-            del undos[name]
+        expiries = []
+        if request.since_us is not None and any(each.by_retention for each in states.values()):
+            expiries = await live.expiries(partition, request.since_us)
+        await log.find_deletions(states, expiries)
+        undos = self._choose(log, states)
         await log.find_events(undos)
 
         async def complete(name: str) -> None:
@@ -206,13 +236,64 @@ class _Extraction:
 
         await for_each(undos, complete)
         bytes_max = (await limits_of(client)).event_bytes_max
-        for event in spool.events():
+        for stored in spool.events():
+            # An erasure has found the events that are not deleted, unless they were appended after it.
+            event = (
+                self._after_erasures(stored) if stored.version in undos[stored.stream].versions else stored
+            )
             await live.check_event(event)
             files.add_event(self._dated(event, bytes_max))
             seen = self._seen.streams[event.stream]
             seen.events += 1
             seen.has_labels |= bool(event.labels)
             seen.first_copy_key = seen.first_copy_key or copy_key(event.stream, event.id)
+
+    def _choose(self, log: BackedUpLog, states: Mapping[str, DeletionState]) -> dict[str, Undo]:
+        """What returns of each stream. Warns of the rest."""
+        undos, since_us = {}, self._request.since_us
+        for name, state in states.items():
+            undo = log.choose(name, state.first_version, since_us, expired=self._request.expired)
+            if state.forever:
+                if undo:
+                    self._leave_out(name, "all events, because it is deleted forever")
+                continue
+            if log.loses_timers(name, undo, since_us):
+                self._leave_out(name, "the timers of a deletion that removed no event")
+            if since_us is not None and (
+                whole := log.choose(name, state.first_version, since_us, expired=True)
+            ):
+                end = undo.versions.start if undo else state.first_version
+                self._warn_of_retention(name, range(whole.versions.start, end))
+            if undo:
+                undos[name] = undo
+        return undos
+
+    def _warn_of_retention(self, name: str, left_out: range) -> None:
+        policies = [policy_for(each, name) for each in self._policies]
+        if left_out:
+            # An unchanged policy deletes events all the time, so it does not fail the undo of a mistake.
+            self.is_incomplete |= len(set(policies)) > 1
+            self.report.warn(
+                name,
+                "leaving out versions {}-{}, which retention has deleted. To include them, extract with"
+                " --expired instead",
+                left_out[0],
+                left_out[-1],
+            )
+        elif self._request.expired and (policy := policies[-1]):
+            self.report.warn(
+                name,
+                "the retention policy for {!r} also applies to the events that return. If it is wrong,"
+                " change it before `undelete`",
+                policy.prefix,
+            )
+
+    def _after_erasures(self, event: Event) -> Event:
+        """The event, without its data, metadata and labels if a named erasure covers it."""
+        if not (covering := self._named.covering(event.labels)):
+            return event
+        self.erased.update(covering)
+        return event._replace(data=b"", metadata=b"", encoding=JSON)
 
     async def _complete(
         self, name: str, undo: Undo, live: LivePartition, spool: Spool, files: Files
@@ -224,7 +305,7 @@ class _Extraction:
         head, last = await live.cluster.head(name), spool.last_event(name)
         if head is None or last is None:
             self._leave_out(
-                name, f"all events, because no backup in {self._archive.destination} holds them"
+                name, "all events, because no backup in {} holds them", self._archive.destination
             )
             return False
         async for event in live.cluster.events(name, head.first_version, head.version):
@@ -237,11 +318,14 @@ class _Extraction:
                 " interrupted, or pass a later --since",
             )
             return False
+        originals_until = head.version if spool.has_only_originals(name) else 0
         for low, high in spool.missing(name, undo.versions.start, head.version):
-            self._leave_out(name, f"versions {low}-{high}, which no readable backup holds")
-        live.note_end(last, head.version)
+            self._leave_out(name, "versions {}-{}, which no readable backup holds", low, high)
+            if live.deletions.erased_in(name).blanks(low, high):
+                originals_until = 0
+        live.note_end(last, head.version, originals_until)
         await live.check_event(last)  # reads the stream's marks, so the later checks need no round trip
-        timers = await returning_timers(name, undo, live, page, pending.values(), head.version)
+        timers = await returning_timers(name, undo, live, page, pending.values(), head.version, self.report)
         for timer in timers.listed:  # the stream remembers that the timer with the old id has ended
             renewed = new_tuple(NewEvent, (new_event_id(), *timer.event[1:]))
             files.add_timer(timer._replace(event=renewed), is_uncertain=timer.name in timers.uncertain)
@@ -252,11 +336,12 @@ class _Extraction:
             timers.fired,
             last_copy_key=copy_key(name, last.id),
             has_labelled_timers=any(timer.labels for timer in timers.listed),
+            originals_until=originals_until,
         )
         await check_rights(live.cluster, name, seen)
-        deleted_at = rfc3339(undo.deletion.timestamp_us)
-        self.streams.append(
-            f"{name}: from version {undo.versions.start}, which was deleted at {deleted_at}"
+        how = "was deleted at" if undo.deletion.by_user else "retention had deleted by"
+        self.report.results.append(
+            f"{name}: from version {undo.versions.start}, which {how} {rfc3339(undo.deletion.timestamp_us)}"
         )
         return True
 
@@ -270,6 +355,6 @@ class _Extraction:
         self.undated += dated is None
         return dated or event
 
-    def _leave_out(self, stream: str, what: str) -> None:
+    def _leave_out(self, stream: str, template: str, *values: object) -> None:
         self.is_incomplete = True
-        note(f"warning: stream {stream!r}: leaving out {what}")
+        self.report.warn(stream, f"leaving out {template}", *values)

@@ -4,6 +4,7 @@
     timers.jsonl      the cancelled and the pending timers, one on each line; the user may remove lines
     uncertain.jsonl   the cancelled timers of streams that were written again, which are not imported
     extraction.json   the streams' state at the extraction, and the progress of the import
+    report.txt        every line of both commands about a single stream
 
 The events keep their original versions in the file, by which the import also applies an erasure that
 follows the extraction.
@@ -60,6 +61,8 @@ class ExtractedStream(msgspec.Struct):
     has_labels: bool = False
     """Whether one of the extracted events has labels."""
     has_labelled_timers: bool = False
+    originals_until: int = 0
+    """The version up to which no erased event is a copy of another extracted event."""
 
     @property
     def has_content(self) -> bool:

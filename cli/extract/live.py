@@ -14,15 +14,17 @@ from allsource.cli.extract.files import ExtractedStream
 from allsource.cli.transfer.destination import Destination, StreamMismatch
 from allsource.cli.transfer.export_format.lines import Stored, lines_of
 from allsource.cli.transfer.importer.known_deletions import KnownDeletions
-from allsource.cli.transfer.records import DeletionRecords, read_timer_record
-from allsource.cli.transfer.stream_state.erasures import Erasures
+from allsource.cli.transfer.records import DeletionRecord, DeletionRecords, read_timer_record
+from allsource.cli.transfer.stream_state.erasures import Erasures, NamedErasures
 from allsource.cli.transfer.stream_state.later_lines import LaterLines
 from allsource.client import (
+    AccessDenied,
     Client,
     Event,
     InvalidRequest,
     Mark,
     NewEvent,
+    NotFound,
     PendingTimer,
     StoredBatch,
     StreamDeleted,
@@ -31,8 +33,9 @@ from allsource.client import (
 from allsource.cluster.protocol.requests import TimersPage
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.deletion.deletions import DeletionState
+from allsource.storage.model.deletion.retention import Policies, StoredPolicies
 from allsource.storage.model.expected import NEVER_MET
-from allsource.storage.model.partition import tag_of
+from allsource.storage.model.partition import POLICY_STREAM, tag_of
 
 
 class _AfterDeletion(Destination):
@@ -52,11 +55,11 @@ class LivePartition:
     """One partition of the running cluster. With `unverified`, the user accepts data that an erasure may
     cover. Call `load` first."""
 
-    def __init__(self, client: Client, partitions: int, *, unverified: bool) -> None:
+    def __init__(self, client: Client, partitions: int, named: NamedErasures, *, unverified: bool) -> None:
         self.cluster = _AfterDeletion(client, partitions)
         self._later = LaterLines(notes_events=True)
-        self.deletions = KnownDeletions(self.cluster, self._later, by_version=True)
-        self._erasures = Erasures(self.cluster)
+        self.deletions = KnownDeletions(self.cluster, self._later, named, by_version=True)
+        self._erasures = Erasures(self.cluster, named)
         self._unverified = unverified
         self._emptied: dict[str, DeletionState] = {}
 
@@ -65,8 +68,15 @@ class LivePartition:
         if self.deletions.is_denied:
             raise InvalidRequest("this user may not read the deletion records")
 
-    def note_end(self, last: Event, version: int) -> None:
+    async def expiries(self, partition: int, since_us: int) -> list[DeletionRecord]:
+        """Each stream's last record before that time and its newest, if retention has written them."""
+        before = await self.cluster.records(partition, until_us=since_us - 1)
+        now = await self.cluster.records(partition)
+        return [each for each in (*before.records, *now.records) if each.state.by_retention]
+
+    def note_end(self, last: Event, version: int, originals_until: int) -> None:
         """Note a stream's last extracted event, and the version at which it will be deleted."""
+        self.deletions.originals_until[last.stream] = originals_until
         deque(self._later.noting([Record(lines_of(StoredBatch.of_events([last])), Place(0))]))
         self._emptied[last.stream] = DeletionState(version + 1, deleted_at=version)
 
@@ -77,20 +87,23 @@ class LivePartition:
             state = self._emptied[event.stream]
             await self.deletions.checked_for_erasure(row, state, unverified=self._unverified)
         except StreamMismatch:
-            is_by_label = event.labels and event.version <= await self._erasures.missed_by_label(
-                event.stream
-            )
-            doubt = (
-                "an erasure by label may have missed" if is_by_label else "an erased event may be a copy of"
-            )
+            which = f"version {event.version} of stream {event.stream!r}"
+            if event.labels and event.version <= await self._erasures.missed_by_label(event.stream):
+                raise InvalidRequest(
+                    f"an erasure by label may have missed {which}. Pass --erased-label for each label that"
+                    " was erased since the deletion, and its events return erased. With"
+                    " --undelete-unverified instead, they are readable until you repeat the erasures"
+                ) from None
             raise InvalidRequest(
-                f"{doubt} version {event.version} of stream {event.stream!r}. To bring back all such"
-                " events, pass --undelete-unverified, and repeat your erasures after `undelete`"
+                f"an erased event may be a copy of {which}. To bring back all such events, pass"
+                " --undelete-unverified, and repeat your erasures after `undelete`"
             ) from None
 
     async def may_be_erased(self, timer: PendingTimer, last_deleted: int) -> bool:
         """Whether an erasure would have removed this timer, had a deletion not cancelled it first."""
         if self.deletions.erased_in(timer.stream).blanks_all(1, last_deleted):
+            return True
+        if self._erasures.named.covering(timer.labels):
             return True
         if self._unverified or not timer.labels:
             return False
@@ -100,6 +113,18 @@ class LivePartition:
         """The stream's pending timers, and what it remembers of the others."""
         cluster = self.cluster
         return await cluster.retrying(read_timer_record, cluster.client, stream, cluster.partitions)
+
+
+async def policies_since(client: Client, since_us: int) -> list[Policies]:
+    """The retention policies in effect at that time, and after each later change. A user who may not read
+    them sees none."""
+    history: list[Policies] = [()]
+    with suppress(NotFound, AccessDenied):
+        async for event in client.stream(POLICY_STREAM):
+            if event.timestamp_us < since_us:
+                history.clear()
+            history.append(StoredPolicies.of(event).in_effect)
+    return history
 
 
 def check_quota(view: Mapping[str, Any], streams: Iterable[str]) -> None:

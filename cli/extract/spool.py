@@ -9,14 +9,16 @@ from collections.abc import Iterable, Iterator
 from itertools import starmap
 from typing import NamedTuple
 
-from allsource.cli.transfer.stream_state.deleted_copies import COPY_KEY_BYTES
+from allsource.cli.transfer.stream_state.deleted_copies import COPY_KEY_BYTES, may_be_copy
 from allsource.cli.transfer.stream_state.deletions import copy_key
 from allsource.storage.model.events import Event
 
 _SCHEMA = """
     CREATE TABLE records (stream, number, log_index, timestamp_us, first_version, by_user, timer_revision);
     CREATE INDEX by_number ON records (stream, number);
-    CREATE TABLE events (position INTEGER PRIMARY KEY, stream, version, id_start, copy_key, event);
+    CREATE TABLE events (
+        position INTEGER PRIMARY KEY, stream, version, id_start, copy_key, may_be_copy, event
+    );
     CREATE UNIQUE INDEX by_version ON events (stream, version);
 """
 
@@ -58,7 +60,7 @@ class Spool:
 
     def add_events(self, events: Iterable[Event]) -> int:
         """Add those that are new, and return their number."""
-        statement = "INSERT OR IGNORE INTO events VALUES (?, ?, ?, ?, ?, ?)"
+        statement = "INSERT OR IGNORE INTO events VALUES (?, ?, ?, ?, ?, ?, ?)"
         return self._database.executemany(statement, map(_row_of, events)).rowcount
 
     def events(self) -> Iterator[Event]:
@@ -87,12 +89,19 @@ class Spool:
         """
         return bool(self._database.execute(query, {"stream": stream}).fetchall())
 
+    def has_only_originals(self, stream: str) -> bool:
+        """Whether the stream's events have distinct ids, and none may be an undeleted copy of any event."""
+        query = """
+            SELECT count(*) = count(DISTINCT copy_key) AND NOT max(may_be_copy) FROM events WHERE stream = ?
+        """
+        return bool(self._database.execute(query, (stream,)).fetchone()[0])
+
     def drop(self, stream: str) -> None:
         self._database.execute("DELETE FROM events WHERE stream = ?", (stream,))
 
 
-def _row_of(event: Event) -> tuple[int, str, int, bytes, bytes, bytes]:
-    keys = event.id[:COPY_KEY_BYTES], copy_key(event.stream, event.id)
+def _row_of(event: Event) -> tuple[int, str, int, bytes, bytes, bool, bytes]:
+    keys = event.id[:COPY_KEY_BYTES], copy_key(event.stream, event.id), may_be_copy(event.id, event.version)
     return event.position, event.stream, event.version, *keys, pickle.dumps((tuple(event), event.labels))
 
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from allsource.cli.extract.backed_up import Undo
 from allsource.cli.extract.files import TIMERS, UNCERTAIN
 from allsource.cli.extract.live import LivePartition
-from allsource.cli.output import note
+from allsource.cli.extract.report import Report
 from allsource.client import PendingTimer
 from allsource.cluster.protocol.requests import RememberedTimers, TimersPage
 from allsource.storage.model.timer_state.timer_history import name_key_in
@@ -32,10 +32,11 @@ async def returning_timers(
     now: TimersPage,
     pending: Iterable[PendingTimer],
     version: int,
+    report: Report,
 ) -> Returning:
     """`version` is the stream's current one. Warns of each timer that does not return by default."""
     if None in undo.timers.values():
-        note(f"warning: stream {name!r}: its deletion may have cancelled timers that no backup holds")
+        report.warn(name, "its deletion may have cancelled timers that no backup holds")
     records = {deletion: record for deletion, record in undo.timers.items() if record is not None}
     newest = {
         each.name: (each, by) for by, record in records.items() for each in listed(name, record.pending)
@@ -44,16 +45,18 @@ async def returning_timers(
     revision = max((each.edition.revision for each in now.fired), default=0)
     for timer, deletion in newest.values():
         if await live.may_be_erased(timer, deletion.first_version - 1):
-            note(f"stream {name!r}: leaving out a timer that an erasure may cover")
+            report.warn(name, "leaving out a timer that an erasure may cover")
         elif timer.name in found:
-            note(f"stream {name!r}: leaving out timer {timer.name!r}, which was set again")
+            report.warn(name, "leaving out timer {!r}, which was set again", timer.name)
         else:
             found[timer.name] = timer
             if version >= deletion.first_version or revision > deletion.timer_revision + 1:
                 uncertain.add(timer.name)
-                note(
-                    f"warning: stream {name!r}: an append after the deletion may have ended timer"
-                    f" {timer.name!r}. To set it again, move its line from {UNCERTAIN} to {TIMERS}"
+                report.warn(
+                    name,
+                    "an append after the deletion may have ended timer {!r}. To set it again, move its line"
+                    f" from {UNCERTAIN} to {TIMERS}",
+                    timer.name,
                 )
     fired = _fired([*(RememberedTimers.of(record, 0) for record in records.values()), *now.fired])
     returning = {key_of(each) for each in found.keys() - uncertain}

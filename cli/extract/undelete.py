@@ -11,28 +11,35 @@ Each step can be repeated, and its end is recorded in the directory.
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
+from typing import Any
 
 import click
+import msgspec
 
 from allsource.cli.event_text.records import Record
 from allsource.cli.extract.changes import Changes, State
-from allsource.cli.extract.files import EVENTS, TIMERS, UNCERTAIN, Extraction, read_timers
+from allsource.cli.extract.files import EVENTS, TIMERS, UNCERTAIN, ExtractedStream, Extraction, read_timers
 from allsource.cli.extract.live import check_quota, check_rights
+from allsource.cli.extract.report import Report
 from allsource.cli.file_locks import locked_directory
 from allsource.cli.loop import run_loop
+from allsource.cli.options import LABEL
 from allsource.cli.output import note, say
 from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.destination import CALL_S, Destination
 from allsource.cli.transfer.importer.importing import Import
 from allsource.cli.transfer.progress import ProgressLine
+from allsource.cli.transfer.stream_state.erasures import Erasures, LabelSets, NamedErasures
 from allsource.cli.transfer.stream_state.timers import InputTimers
 from allsource.client import InvalidRequest, PendingTimer, StreamDeleted, WrongExpectedVersion
 from allsource.storage.concurrency.tasks import for_each
 from allsource.storage.model.appends.append import AppendRequest
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.deletion.deletions import deletion
+from allsource.storage.model.labels import labels_of
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.timers import FiredTimers
 
@@ -41,14 +48,47 @@ _ATTEMPTS = 5
 _CHANGED = (
     "an append or an erasure followed `extract`. Stop its writers, take a backup, and extract it again"
 )
+_LABEL_ERASED = (
+    "an erasure by label followed `extract`. Take a backup, and extract it again with --erased-label for"
+    " each label that was erased since the deletion"
+)
 _TOO_BUSY = (
     "its timers fire faster than this command can follow. Take a backup, and extract it again later or"
     " closer to the cluster"
 )
+_UNNAMED_ERASURES = "any that followed the deletion, except those that you have named with --erased-label"
 _OUT_OF_ORDER = (
     "events that were appended during the import precede older ones. Read it, and append corrections if the"
     " order matters"
 )
+
+
+def erased_label_option(since: str) -> Callable[[Any], Any]:
+    """The option that names the erasures by label."""
+    return click.option(
+        "--erased-label",
+        "label_sets",
+        type=LABEL,
+        multiple=True,
+        callback=_label_sets,
+        help=f"A label that was erased since {since}; repeat it to name all. Its events return erased.",
+    )
+
+
+def _label_sets(context: click.Context, option: click.Parameter, values: Sequence[str]) -> LabelSets:
+    """Each value is a label, or a JSON array with the labels of one erasure."""
+    found = []
+    for value in values:
+        labels = [value]
+        if value.startswith("["):
+            try:
+                labels = msgspec.json.decode(value, type=list[str])
+            except ValueError:
+                labels = []
+        if not labels:
+            raise click.BadParameter(f'{value!r} must be a JSON array of labels, such as ["a:1", "b:2"]')
+        found.append(frozenset(labels_of("--erased-label", labels)))
+    return tuple(dict.fromkeys(found))
 
 
 @click.command()
@@ -57,7 +97,8 @@ _OUT_OF_ORDER = (
 @click.option(
     "--undelete-unverified", "unverified", is_flag=True, help="Accept data that an erasure may cover."
 )
-def undelete(target: Target, directory: Path, unverified: bool) -> int:
+@erased_label_option("the extraction")
+def undelete(target: Target, directory: Path, unverified: bool, label_sets: LabelSets) -> int:
     """Import the events and timers that extract has written."""
     try:
         with locked_directory(directory, f"another `undelete` is importing {directory}"):
@@ -67,16 +108,20 @@ def undelete(target: Target, directory: Path, unverified: bool) -> int:
                 for each in read_timers(directory)
                 if each[0].event.id not in extraction.finished_timers
             ]
-            if extraction.next_step == "none" and not timers:
-                note(f"allsource: {directory} was imported earlier. Nothing was changed")
-            else:
-                run_loop(_run(target, directory, extraction, timers, unverified))
+            report = Report()
+            try:
+                if extraction.next_step == "none" and not timers:
+                    note(f"allsource: an earlier run has finished with {directory}. Nothing was changed")
+                else:
+                    run_loop(_run(target, directory, extraction, timers, unverified, label_sets, report))
+            finally:
+                for name, reason in extraction.left_out.items():
+                    report.warn(name, f"left as it is, because {reason}")
+                for name in extraction.out_of_order:
+                    report.warn(name, _OUT_OF_ORDER)
+                report.show(directory)
     except InvalidRequest as error:  # caused by the files or the cluster, not by the arguments
         raise click.ClickException(f"{error.message} [{error.code}]") from None
-    for name, reason in sorted(extraction.left_out.items()):
-        note(f"warning: stream {name!r}: left as it is, because {reason}")
-    for name in sorted(extraction.out_of_order):
-        note(f"warning: stream {name!r}: {_OUT_OF_ORDER}")
     left_out = f", {len(extraction.left_out):,} left out" if extraction.left_out else ""
     say(f"{pluralize(len(extraction.streams), 'stream')} brought back{left_out}")
     return int(bool(extraction.left_out or extraction.out_of_order))
@@ -88,6 +133,8 @@ async def _run(
     extraction: Extraction,
     timers: list[tuple[PendingTimer, Record]],
     unverified: bool,
+    label_sets: LabelSets,
+    report: Report,
 ) -> None:
     if (missing := extraction.timers - len(extraction.finished_timers) - len(timers)) > 0:
         note(
@@ -99,7 +146,9 @@ async def _run(
         if extraction.identity != (view["cluster_id"], view.get("founding_id", "")):
             raise InvalidRequest(f"{directory} is from another cluster, or from before a restore")
         check_quota(view, extraction.streams)
-        steps = _Steps(Destination(client, len(view["partitions"])), extraction, timers, unverified)
+        cluster = Destination(client, len(view["partitions"]))
+        named = await _named_erasures(cluster, extraction, label_sets)
+        steps = _Steps(cluster, extraction, timers, unverified, named, report)
         extraction.runs += 1
         extraction.save(directory)  # a read-only directory must fail before the first deletion
         try:
@@ -107,6 +156,25 @@ async def _run(
         except BaseException:
             note(f"allsource: the import is incomplete. Keep {directory}, and repeat this command")
             raise
+
+
+async def _named_erasures(
+    cluster: Destination, extraction: Extraction, label_sets: LabelSets
+) -> NamedErasures:
+    """The files account for the erasures before the extraction, and `label_sets` for those until now."""
+    if not label_sets:
+        return NamedErasures(until_us=extraction.label_erasure_us)
+    if (erased_us := await Erasures(cluster).last_by_label_us()) == extraction.label_erasure_us:
+        # The option would also erase the events that were appended after an earlier erasure.
+        raise InvalidRequest(
+            "no erasure by label has followed the extraction, so leave out --erased-label. Only `extract`"
+            " takes the labels of earlier erasures"
+        )
+    return NamedErasures(label_sets, erased_us)
+
+
+def _has_labels(stream: ExtractedStream) -> bool:
+    return stream.has_labels or stream.has_labelled_timers
 
 
 class _Steps:
@@ -118,13 +186,19 @@ class _Steps:
         extraction: Extraction,
         timers: list[tuple[PendingTimer, Record]],
         unverified: bool,
+        named: NamedErasures,
+        report: Report,
     ) -> None:
         self._cluster, self._extraction, self._unverified = cluster, extraction, unverified
-        self._changes = Changes(cluster, extraction)
+        self._named, self._report = named, report
+        self._changes = Changes(cluster, extraction, named.until_us)
         self._timers: defaultdict[str, dict[str, Record]] = defaultdict(dict)
         """The lines by stream and name, the earliest first, because overdue timers fire at once."""
         for timer, line in sorted(timers, key=lambda each: each[0].due_us):
-            self._timers[timer.stream][timer.name] = line
+            if named.covering(timer.labels):
+                report.warn(timer.stream, "leaving out a timer with an erased label")
+            else:
+                self._timers[timer.stream][timer.name] = line
         self._timer_ids = {timer.event.id for timer, _ in timers}
 
     async def run(self, target: Target, directory: Path) -> None:
@@ -149,12 +223,14 @@ class _Steps:
         """Delete each stream whose content the files have, and leave the others out."""
         streams = self._extraction.streams
         await for_each(streams, lambda name: check_rights(self._cluster, name, streams[name]))
-        erased = await self._changes.erased(lambda each: each.has_labels or each.has_labelled_timers)
+        erased = await self._changes.erased(_has_labels)
+        by_label = await self._changes.erased_by_label(_has_labels)
         names, progress = list(streams), ProgressLine("prepared", "streams")
 
         async def delete(name: str) -> None:
             if reason := await self._delete(name, may_be_erased=name in erased and not self._unverified):
-                self._extraction.leave_out(name, reason)
+                is_by_label = reason == _CHANGED and name in by_label and not self._unverified
+                self._extraction.leave_out(name, _LABEL_ERASED if is_by_label else reason)
             progress.passed(1, progress.events / len(names))
 
         try:
@@ -188,18 +264,24 @@ class _Steps:
         if not self._unverified and await self._changes.erased_by_label(lambda each: each.has_labels):
             raise InvalidRequest(
                 "an erasure by label has missed the events that are not imported yet. Repeat this command"
-                " with --undelete-unverified, and then the erasure"
+                " with --erased-label for each label that was erased since the extraction"
             )
         skipped = await self._changes.truncated_copies(file) | dict.fromkeys(
             extraction.left_out, NUMBER_MAX
         )
         unverified = self._unverified or extraction.is_unverified
-        command = Import(undelete=True, unverified=unverified, skipped_below=skipped)
+        command = Import(
+            undelete=True,
+            unverified=unverified,
+            named_erasures=self._named,
+            originals_until={name: each.originals_until for name, each in extraction.streams.items()},
+            skipped_below=skipped,
+        )
         try:
             with closing(command), file.open("rb") as opened:
                 await command.run(target, opened)
         finally:
-            command.report.print_differences()
+            command.report.print_differences(self._report.results.append, _UNNAMED_ERASURES)
 
         async def examine(name: str) -> None:
             if (head := await self._cluster.head(name)) is None:
@@ -223,15 +305,15 @@ class _Steps:
             pending = await self._cluster.timers(stream)
             for name, line in self._timers[stream].items():
                 if name in pending:
-                    note(f"stream {stream!r}: timer {name!r} is set already")
+                    self._report.warn(stream, "timer {!r} is set already", name)
                 else:
                     timers.add(line, 0)
 
         await for_each(streams - withheld, add)
         await timers.store(self._cluster.client)
         say(f"{pluralize(timers.set_count, 'timer')} set")
-        for stream in sorted(withheld):
-            note(f"warning: stream {stream!r}: an erasure since the extraction may cover its timers")
+        for stream in withheld:
+            self._report.warn(stream, "an erasure since the extraction may cover its timers")
         if withheld:
             extraction.doubted |= withheld
             raise InvalidRequest(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+import textwrap
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
@@ -106,12 +107,8 @@ async def _refresh(load: dict[str, Any], ask: Callable[[], Awaitable[dict[str, A
     updated, failure = time.strftime("%X"), ""
     with Live(auto_refresh=False, vertical_overflow="crop") as live:
         while True:
-            for rows in range(limit, 0, -1):  # as many as fit
-                lines = [f"Updated at {updated}{failure}", *lines_of(load, rows)]
-                wrapped = Text("\n".join(lines)).wrap(live.console, live.console.width)
-                if len(wrapped) < live.console.height:
-                    break
-            live.update(Text("\n").join(wrapped), refresh=True)
+            lines = screen_of(load, limit, f"Updated at {updated}{failure}", *live.console.size)
+            live.update(Text("\n".join(lines), no_wrap=True, overflow="ellipsis"), refresh=True)
             await asyncio.sleep(REFRESH_S)
             try:
                 load, updated, failure = await ask(), time.strftime("%X"), ""
@@ -119,11 +116,35 @@ async def _refresh(load: dict[str, Any], ask: Callable[[], Awaitable[dict[str, A
                 failure = f". STALE: {printable(error.message)}"
 
 
+def screen_of(load: dict[str, Any], limit: int, title: str, width: int, height: int) -> list[str]:
+    """As much of a report as fits a terminal. The lists shrink first, then the table of nodes and the
+    findings. The caller cuts wide rows."""
+    summary = [part for line in (title, *_summary(load)) for part in textwrap.wrap(line, max(width, 1))]
+    for rows in range(limit, 0, -1):
+        if len(lines := [*summary, *_tables(load, rows)]) < height:
+            return lines
+    busiest = sorted(load["nodes"], key=lambda node: -(node["loop_load"] or 0))
+    tables = [line for line in _tables(load | {"nodes": busiest}, 1) if line]
+    nodes, lists = tables[: len(busiest) + 1], tables[len(busiest) + 1 :]
+    room = height - 1 - len(lists)
+    nodes = nodes[: max(2, room - len(summary))]
+    lines = [*summary[: max(2, room - len(nodes))], *nodes, *lists]
+    return [*lines[: height - 1], "To see more, enlarge the terminal or use --once."]
+
+
 def lines_of(load: dict[str, Any], limit: int) -> Iterator[str]:
     """A report as printable lines, with at most `limit` rows in each list."""
+    yield from _summary(load)
+    yield from _tables(load, limit)
+
+
+def _summary(load: dict[str, Any]) -> Iterator[str]:
     requests, appended, read, *_ = _rates(load["per_s"])
     yield f"Last minute: requests {requests}/s, events appended {appended}/s, events read {read}/s"
     yield from (f"* {printable(finding)}" for finding in load["findings"])
+
+
+def _tables(load: dict[str, Any], limit: int) -> Iterator[str]:
     yield ""
     yield from plain_table(
         ("node", "loop", *_TIMES.values(), "round trips"), [*map(_node_row, load["nodes"])]

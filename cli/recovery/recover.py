@@ -52,7 +52,7 @@ from allsource.storage.model.chunks import unpack_chunks
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.history import CONTINUED, history_id
-from allsource.storage.model.log import PartitionState
+from allsource.storage.model.log import INCOMPLETE, PartitionState
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.recovery.forced import FORCED, forced, own_events
 from allsource.storage.model.times import rfc3339
@@ -237,6 +237,8 @@ def _load_replica(storage: Storage, partition: int, replica: str) -> _LocalRepli
     which a recovery on another node has discarded."""
     try:
         damage = recorded_damage(storage, partition)
+        if damage == INCOMPLETE:  # it has never voted or acknowledged anything
+            return _LocalReplica(PartitionState(partition), replica, damage="")
         return _LocalReplica(storage.load(partition), replica, "" if damage.startswith(SURPLUS) else damage)
     except Corrupt as fault:
         return _LocalReplica(PartitionState(partition), replica, fault.message)
@@ -361,7 +363,8 @@ def _recover(storage: Storage, node_id: str, replica: _LocalReplica, highest_ter
     else:
         term, what = highest_term, "restarted the partition empty"
     why = f"unsafe-recover at {now_rfc3339()}: {node_id} {what}"
-    if replica.is_new:  # record that the node now has this replica, with the number in its name
+    if replica.is_new or recorded_damage(storage, state.partition) == INCOMPLETE:
+        # Record that the node now has this empty replica, with the number in its name.
         LocalReplicas(storage, state.partition + 1).begin({state.partition: generation_of(replica.name)})
     history = history_id(os.urandom(8))
     # Skip every term that the lost nodes may have reached, so that none of their entries has the new term.

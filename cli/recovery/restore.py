@@ -30,7 +30,7 @@ from allsource.cluster.membership.recovery import highest_generation, offset_abo
 from allsource.config.document import ConfigFault
 from allsource.config.load import load_settings
 from allsource.config.schema import NodeSettings, Settings
-from allsource.config.values import file_of
+from allsource.config.values import file_of, is_loopback
 from allsource.node.admission.file import read_users
 from allsource.storage.files.format import Format
 from allsource.storage.model.printable import pluralize
@@ -160,7 +160,13 @@ def restore(
     if as_json:
         echo_json({"cluster_id": settings.cluster_id, **report.as_json()})
     else:
-        report.show(file, is_partial=bool(wanted), undelete=options.undelete)
+        hosts = {node.host for node in settings.nodes}
+        report.show(
+            file,
+            is_partial=len(nodes) < len(settings.nodes),
+            is_one_host=len(hosts) == 1 or all(map(is_loopback, hosts)),
+            undelete=options.undelete,
+        )
     return 0
 
 

@@ -74,9 +74,9 @@ class RestoreReport:
             **({"before_deletion": _deletion_json(source.found)} if source.found else {}),
         }
 
-    def show(self, file: Path, *, is_partial: bool, undelete: bool) -> None:
+    def show(self, file: Path, *, is_partial: bool, is_one_host: bool, undelete: bool) -> None:
         """Print the report. `file` is the new cluster's config file. With `is_partial`, only some nodes
-        were restored."""
+        were restored. With `is_one_host`, all nodes of the file run on one machine."""
         for text in (*self._contents(is_partial=is_partial, undelete=undelete), *self._after_start(file)):
             say(text)
         if self._obstacles:
@@ -85,7 +85,11 @@ class RestoreReport:
                     ["warning: fix these files before you start the new cluster:", *self._obstacles]
                 )
             )
-        say(f"start the new cluster: {to_type('launch', file)}")
+        when = "when all nodes are restored, " if is_partial else ""
+        if is_one_host:
+            say(f"{when}start the new cluster: {to_type('launch', file)}")
+        else:
+            say(f"{when}start each node on its machine: {to_type('node', file, '--id', 'NODE')}")
 
     def _contents(self, *, is_partial: bool, undelete: bool) -> Iterator[str]:
         source = self._source
@@ -104,7 +108,9 @@ class RestoreReport:
         if source.backup_id is not None:
             others = f"; restore the other nodes with --backup {source.backup_id}" if is_partial else ""
             yield f"from backup {source.backup_id}{others}"
-        yield from _guarantee(source.restoring.point, self._omitted, self._rewound)
+        yield from _guarantee(
+            source.restoring.point, self._omitted, self._rewound, is_backup=source.backup_id is not None
+        )
         for path, numbers in source.ignored.items():
             yield f"ignored in {path}: partition {ranges(numbers)}, whose log `unsafe-recover` had given up"
         if source.missing:
@@ -144,7 +150,9 @@ def _versions(missing: Missing, *, undelete: bool) -> str:
     return f"version{'' if is_one else 's'} {', '.join(listed)}"
 
 
-def _guarantee(point: RestorePoint, omitted: int, rewound: Sequence[str]) -> Iterator[str]:
+def _guarantee(
+    point: RestorePoint, omitted: int, rewound: Sequence[str], *, is_backup: bool
+) -> Iterator[str]:
     """What the user can rely on, line by line. `point.no_cut` says why the point is not a consistent cut,
     and is empty if it is one. `point.horizon_us` is the time to which consumer groups are rewound."""
     if not point.no_cut:
@@ -152,11 +160,17 @@ def _guarantee(point: RestorePoint, omitted: int, rewound: Sequence[str]) -> Ite
         if omitted:
             yield f"left out: {pluralize(omitted, 'position')} after the cut; --all-events includes all"
         return
-    yield f"no consistent cut: {point.no_cut}"
+    # A backup has a cut, so only a chosen time ends its logs elsewhere.
+    yield f"{'point in time' if is_backup else 'no consistent cut'}: {point.no_cut}"
     if point.horizon_us is None:
         yield "the checkpoints show no writes while they were taken; consumer groups keep their positions"
         return
-    yield "the partitions end at different times, so an event may be there without the event that caused it"
+    yield (
+        "an event that is dated after its causes is restored only with them"
+        if is_backup
+        else "the partitions end at different times, so an event may be there without the event that"
+        " caused it"
+    )
     if rewound:
         yield (
             f"consumer groups rewound to {rfc3339(point.horizon_us)}, which handle some events again:"

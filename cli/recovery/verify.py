@@ -30,6 +30,7 @@ from allsource.storage.files.format import Layout, read_format
 from allsource.storage.interface import Storage
 from allsource.storage.model.deletion.views import state_at
 from allsource.storage.model.errors import STORE_ADVICE, Corrupt, StorageFault
+from allsource.storage.model.log import INCOMPLETE
 from allsource.storage.model.partition import is_system_stream
 from allsource.storage.model.printable import pluralize
 from allsource.storage.platform import require_rocksdb
@@ -239,6 +240,8 @@ class _Check:
         with suppress(Corrupt):  # corrupt metadata was already reported
             if faults and (damage := recorded_damage(storage, partition)):
                 faults.append(f"partition {partition}: quarantined by its node: {damage}")
+                if damage == INCOMPLETE:  # the replica counts as empty until its node has added all tables
+                    faults = []
         yield Finding(partition, entries, _count_events(storage, partition, positions), faults, positions)
 
 

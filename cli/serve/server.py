@@ -20,11 +20,10 @@ from allsource.cluster.protocol.certificate_names import CertificateSubject
 from allsource.cluster.transport.certificates import CertificateFiles, ServerCertificates
 from allsource.cluster.transport.server import worked_us
 from allsource.config.server import NAME, ServerSettings
-from allsource.config.values import file_of, written_address
+from allsource.config.values import written_address
 from allsource.database.queues import Tasks
 from allsource.node.admission.accounts import Accounts
 from allsource.node.admission.pipeline import Admission
-from allsource.node.admission.watcher import UsersWatcher
 from allsource.node.assembly import clock_us
 from allsource.node.daemon import LEAVE_TIMEOUT_S, Signals
 from allsource.node.http.app import Administration, Health, make_app
@@ -32,9 +31,8 @@ from allsource.node.http.bodies import MSGPACK_VALUES
 from allsource.node.http.database import explaining_outages, refusing_changes
 from allsource.node.http.listener import ListenerLimits
 from allsource.node.http.server import HttpServer
-from allsource.node.http_access import access_of, insecure_callers, log_new_certificates, report_reloads
+from allsource.node.http_access import access_of, log_new_certificates, port_monitors, users_watcher
 from allsource.node.observe.audit import Audit
-from allsource.node.observe.certificate_watch import CertificateWatch
 from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.metrics import LockFreeMetrics
 from allsource.node.observe.prometheus import render
@@ -64,18 +62,21 @@ class Server:
         self._settings, self._log, self._audit = settings, log, Audit(log)
         self._metrics = LockFreeMetrics()
         self._instruments = instruments = Instruments(self._metrics)
-        users_file, limits = settings.auth.users_file, settings.limits
-        self.users = users = UsersWatcher(file_of(users_file, NAME), self._audit) if users_file else None
-        accounts = Accounts(users.named if users else lambda name: None, clock_us, instruments.limited)
+        limits = settings.limits
+        self.users = users = users_watcher(settings, NAME, self._audit, log)
+        certificates = _certificates(settings, log)
+        self._ports = ports = port_monitors(NAME, users, certificates, clock_us, log)
+        accounts = Accounts(
+            users.named if users else lambda name: None,
+            clock_us,
+            instruments.limited,
+            partial(ports.connection_limits.reached, "user"),
+        )
         shares = FairShares(clock_us, worked_us, lambda name: accounts.limits_of(name).inflight)
         if users is not None:
             users.on_change.append(lambda before, after: shares.reload_limits())
         self.service = DatabaseService(url, limits, accounts, instruments, read_only=read_only)
-        self.status = status = ServerStatus(self.service, log)
-        accounts.on_connection_limit = partial(status.connection_limits.reached, "user")
-        if certificates := _certificates(settings, log):
-            status.certificates = CertificateWatch(NAME, lambda: certificates.now.expiries)
-        report_reloads(status.reloads, users, certificates, log)
+        self.status = ServerStatus(self.service, ports, log)
         caps = caps_for(resource.getrlimit(resource.RLIMIT_NOFILE)[0], nodes=0)
         self.http = HttpServer(
             self._build_app(host, Admission(shares, accounts, clock_us, instruments.refused, self._audit)),
@@ -84,7 +85,7 @@ class Server:
             limits=ListenerLimits(caps.http, limits.held_bytes_max),
             certificates=certificates,
             accepts_plain=settings.tls.is_optional,
-            on_limit=status.connection_limits.reached,
+            on_limit=ports.connection_limits.reached,
         )
 
     def _build_app(self, host: str, admission: Admission) -> web.Application:
@@ -106,7 +107,7 @@ class Server:
                 self.users,
                 admission,
                 self._audit,
-                insecure_callers(clock_us, self._log),
+                self._ports.insecure_callers,
                 hosts=[host],
                 founding_id=lambda: status.founding_id,
                 client_secrets=[settings.client_secret],
@@ -131,7 +132,7 @@ class Server:
             stack.push_async_callback(tasks.cancel)
             tasks.start(keep_running(status.keep_probing, "probing the database"))
             tasks.start(keep_running(status.keep_counting_holds, "measuring retention"))
-            tasks.start(status.certificates.run(self._log))
+            tasks.start(self._ports.certificates.run(self._log))
             if self.users is not None:
                 self.users.start()
                 stack.push_async_callback(self.users.stop)

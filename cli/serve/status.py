@@ -16,15 +16,12 @@ from structlog.typing import FilteringBoundLogger
 
 from allsource.cli.nodes.database_status import retention_holds, store_view
 from allsource.cli.serve.service import DatabaseService
-from allsource.config.server import NAME
 from allsource.config.version import VERSION
 from allsource.node.group_states import GroupStates
 from allsource.node.http.database import DatabaseView
 from allsource.node.observe import metrics as names
-from allsource.node.observe.certificate_watch import CertificateWatch
-from allsource.node.observe.connection_limits import ConnectionLimits
+from allsource.node.observe.ports import PortMonitors
 from allsource.node.observe.prometheus import METRICS, Gauge, Sample
-from allsource.node.observe.reloads import Reloads
 from allsource.node.status import hold_samples
 from allsource.storage.model.cleanup.retention_plan import Hold
 from allsource.storage.model.errors import AllsourceError, Unavailable
@@ -63,12 +60,11 @@ SERVER_METRICS = {
 class ServerStatus:
     """What a server reports about itself and its database."""
 
-    def __init__(self, service: DatabaseService, log: FilteringBoundLogger) -> None:
+    def __init__(self, service: DatabaseService, ports: PortMonitors, log: FilteringBoundLogger) -> None:
         self.founding_id = ""
         self.outage = ""
         """Why the last probe has failed, or empty."""
-        self.certificates, self.reloads = CertificateWatch(NAME), Reloads(NAME)
-        self.connection_limits = ConnectionLimits(NAME, log.warning)
+        self._ports = ports
         self._service, self._log = service, log
         self._view: DatabaseView | None = None
         """The result of the last probe; None if that has failed."""
@@ -93,7 +89,7 @@ class ServerStatus:
         if view["policies_version"] != self._policies_version:
             self._policies_version, self._holds = view["policies_version"], None
             self._have_policies_changed.set()
-        sources = self.certificates, self.reloads, self.connection_limits
+        sources = self._ports.certificates, self._ports.reloads, self._ports.connection_limits
         view |= {
             "version": VERSION,
             "read_only": self._service.read_only,
@@ -139,7 +135,10 @@ class ServerStatus:
 
     def reads_wait_for(self) -> list[str]:
         """Why the server cannot serve reads. The probes are public, so the details are only in the log."""
-        return [*([] if self._view else ["the database is unavailable"]), *self.certificates.faults()]
+        return [
+            *([] if self._view else ["the database is unavailable"]),
+            *self._ports.certificates.faults(),
+        ]
 
     def waits_for(self) -> list[str]:
         """Why the server is not ready."""
@@ -150,7 +149,7 @@ class ServerStatus:
     def samples(self) -> Iterator[Sample]:
         """The values for `SERVER_METRICS`."""
         yield "ready", not self.waits_for()
-        for source in (self.certificates, self.reloads, self.connection_limits):
+        for source in (self._ports.certificates, self._ports.reloads, self._ports.connection_limits):
             yield from (sample for sample in source.samples() if sample[0] in SERVER_METRICS)
         for sample in self._store_samples():
             labels: tuple[str, ...] = self.founding_id, "database", *sample[2:]

@@ -85,6 +85,7 @@ def test_an_interruption_is_silent(
     assert capsys.readouterr().err.strip() == ""
 
 
+@pytest.mark.completeness
 def test_every_command_exists_and_explains_itself(capsys: pytest.CaptureFixture[str]) -> None:
     assert app.run(["--help"]) == 0
     page = capsys.readouterr().out
@@ -94,6 +95,7 @@ def test_every_command_exists_and_explains_itself(capsys: pytest.CaptureFixture[
         assert f"  {name} " in page
 
 
+@pytest.mark.completeness
 def test_the_list_of_commands_has_the_first_sentence_of_each() -> None:
     for commands in app._SECTIONS.values():
         for name, (_, sentence) in commands.items():

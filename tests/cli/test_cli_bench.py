@@ -130,7 +130,7 @@ MEASURED = WorkloadResult("64-writers", "append", 20_000, 2.0, [0.001] * 98 + [0
 
 def test_a_row_has_every_figure() -> None:
     assert row(MEASURED) == ["64-writers", "10,000 appends/s", "1.00", "5.00", "200", "0.20", "0.0500"]
-    assert len(COLUMNS) == 7
+    assert len(COLUMNS) == len(row(MEASURED))
 
 
 def test_figures_that_are_not_known_are_not_made_up() -> None:
@@ -149,7 +149,7 @@ def test_json_has_milliseconds_and_rates() -> None:
 def test_events_per_core_come_from_cpu_time() -> None:
     reads = WorkloadResult("read-64", "read", 20_000, 2.0, [0.001], 4.0, 1.0, clients=2, events_per_unit=10)
     assert cores_row(reads) == ["read-64", "2", "100,000", "2.00", "0.50", "50,000", "200,000"]
-    assert len(CORES) == 7
+    assert len(CORES) == len(cores_row(reads))
     assert as_json(reads)["events_per_second_per_server_core"] == 50_000
     for server_cpu in (None, 0.0):
         unmeasured = WorkloadResult("scan", "event", 10, 1.0, [1.0], server_cpu, 1.0)
@@ -224,7 +224,7 @@ def test_figures_are_compared_with_an_earlier_run() -> None:
     earlier = {**as_json(MEASURED), "per_second": 5000.0, "p50_ms": 4.0, "server_cpu_s_per_1000": None}
     before = earlier_metrics("old.json", json.dumps({"facts": {}, "results": [earlier]}))
     assert ratios(MEASURED, before) == ["64-writers", "2.00", "0.25", "1.00", "-", "1.00"]
-    assert len(RATIOS) == 6
+    assert len(RATIOS) == len(ratios(MEASURED, before))
     unknown = WorkloadResult("scan", "event", 10, 1.0, [1.0], None, 0.0)
     assert ratios(unknown, before) == ["scan", *["-"] * 5]
 
@@ -235,6 +235,7 @@ def test_an_invalid_baseline_is_reported(text: str) -> None:
         earlier_metrics("old.json", text)
 
 
+@pytest.mark.completeness
 def test_every_workload_has_a_description() -> None:
     assert all((workload.__doc__ or "").strip() for workload in WORKLOADS.values())
 

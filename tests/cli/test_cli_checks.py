@@ -107,6 +107,7 @@ def test_a_good_history_has_no_fault(builder: HistoryBuilder) -> None:
     assert judge(builder.history, {PARTITION: builder.log}) == []
 
 
+@pytest.mark.completeness
 def test_every_kind_of_fault_has_a_description(builder: HistoryBuilder) -> None:
     builder.log.pop(0)
     assert builder.kinds() <= KINDS.keys()

@@ -70,6 +70,7 @@ def _in_a_directory_with_a_config_file(tmp_path: Path, monkeypatch: pytest.Monke
     Path("c.yaml").touch()
 
 
+@pytest.mark.completeness
 def test_the_help_lists_every_command_once_under_a_heading(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["--help"]) == 0
     _, _, listing = capsys.readouterr().out.partition("Show this message and exit.\n\n")
@@ -88,17 +89,20 @@ def test_help_is_also_a_command(path: str, capsys: pytest.CaptureFixture[str]) -
     assert capsys.readouterr().out == page
 
 
+@pytest.mark.completeness
 def test_every_command_that_needs_a_cluster_takes_config() -> None:
     without = {path for path, command in COMMANDS.items() if "--config" not in documented_flags(command)}
     assert without == WITHOUT_A_CLUSTER
 
 
+@pytest.mark.completeness
 def test_every_command_that_asks_has_a_dry_run_and_no_other_preview() -> None:
     flags = {path: documented_flags(command) for path, command in COMMANDS.items()}
     assert [path for path in flags if "--yes" in flags[path] and "--dry-run" not in flags[path]] == []
     assert [path for path in flags if flags[path] & PREVIEW_SYNONYMS] == []
 
 
+@pytest.mark.completeness
 def test_every_prefix_warns_of_a_star() -> None:
     prefixes = {
         (path, parameter.type)
@@ -228,7 +232,7 @@ def test_no_message_puts_a_count_before_a_fixed_plural() -> None:
 NO_STORE_CHANGES = ONLY_READ | {
     *(WITHOUT_A_CLUSTER - {"worker", "rebuild"}),
     *(path for path in COMMANDS if path.startswith(("backup", "certs", "config", "users"))),
-    *("checkpoint list", "cluster status", "extract", "top", "verify"),
+    *("checkpoint list", "cluster status", "drill lose-nodes", "extract", "top", "verify"),
 }
 PROCESSES = {"launch", "node", "serve", "worker", "relay"}
 """Their standard error is a log."""

@@ -96,7 +96,8 @@ class DeletedEvents:
         by_field: bool,
     ) -> None:
         self.by_version, self.by_field = by_version, by_field
-        self.records = KnownDeletions(destination, later, by_version=by_version)
+        self.records = KnownDeletions(destination, later, options.named_erasures, by_version=by_version)
+        self.records.originals_until |= options.originals_until
         self.forgotten: Forgotten | None = None
         """Gives the verdicts. The import sets it before the first event."""
         self.imported_lines = 0

@@ -13,10 +13,9 @@ from allsource.cli.output import note
 from allsource.cli.transfer.destination import Destination, StreamMismatch, at_line
 from allsource.cli.transfer.export_format.lines import Stored
 from allsource.cli.transfer.records import DeletionRecord
-from allsource.cli.transfer.stream_state.erasures import Erasures
+from allsource.cli.transfer.stream_state.erasures import Erasures, NamedErasures
 from allsource.cli.transfer.stream_state.later_lines import LaterLines
 from allsource.client import AccessDenied
-from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.deletion.deletions import INTACT, DeletionState
 
 _MISSED_BY_LABEL = (
@@ -32,7 +31,9 @@ class KnownDeletions:
     and in the cluster, unless it is an undeleted copy.
     """
 
-    def __init__(self, destination: Destination, later: LaterLines, *, by_version: bool) -> None:
+    def __init__(
+        self, destination: Destination, later: LaterLines, named: NamedErasures, *, by_version: bool
+    ) -> None:
         self.states: dict[str, DeletionState] = {}
         """The states of the streams that have deleted events."""
         self.emptied: set[str] = set()
@@ -41,13 +42,15 @@ class KnownDeletions:
         """By partition, the version up to which its deletion stream has been read."""
         self.is_denied = False
         """Whether the user may not read deletion records."""
+        self.originals_until: dict[str, int] = {}
+        """By stream, the version up to which no erased event is a copy of another event of the input."""
         self._destination, self._later, self._by_version = destination, later, by_version
         self._erased: dict[str, DeletionState] = {}
-        self._lowest_erased: dict[str, int] = {}
-        """By stream, the lowest erased version whose event can have another version in the input."""
+        self._erased_elsewhere: dict[str, DeletionState] = {}
+        """By stream, the erased versions whose events can have other versions in the input."""
         self._erased_late: dict[str, int] = {}
         """By stream, the highest version that was erased after its deletion. It may have held a copy."""
-        self._erasures = Erasures(destination)
+        self._erasures = Erasures(destination, named)
 
     def state_of(self, stream: str) -> DeletionState:
         """The stream's deletions as of the last `refresh`; `INTACT` if it had no deleted events."""
@@ -77,6 +80,7 @@ class KnownDeletions:
 
     def _add(self, records: Sequence[DeletionRecord]) -> None:
         erased: dict[str, list[tuple[int, int]]] = {}
+        elsewhere: dict[str, list[tuple[int, int]]] = {}
         for record in records:
             stream, state = record.stream, record.state
             if state.first_version > 1:
@@ -94,24 +98,25 @@ class KnownDeletions:
             if self._by_version:
                 ranges = state.erased if state.first_version > 1 else ()
             if ranges:
-                lowest, _ = min(ranges)
-                self._lowest_erased[stream] = min(lowest, self._lowest_erased.get(stream, lowest))
-        for stream, new_ranges in erased.items():
-            self._erased[stream] = self.erased_in(stream).with_erased(new_ranges)
+                elsewhere.setdefault(stream, []).extend(ranges)
+        for known, new in ((self._erased, erased), (self._erased_elsewhere, elsewhere)):
+            for stream, new_ranges in new.items():
+                known[stream] = known.get(stream, INTACT).with_erased(new_ranges)
 
     async def checked_for_erasure(
         self, incoming: Stored, state: DeletionState, *, unverified: bool
     ) -> Stored:
         """The event to undelete, without its data if it was erased. Raises `StreamMismatch` if that is
         uncertain, unless the user accepts `unverified` events."""
-        if self._is_erased(incoming, state):
+        if self._is_erased(incoming, state) or self._erasures.named.covering(incoming.labels):
             return incoming.erased()
         if unverified or incoming == incoming.erased():  # the line has nothing left to erase
             return incoming
         stream = incoming.stream
         # An erasure may have covered the event at another version, or a copy that was undeleted after the
         # export. An erasure that an import has applied may concern it too.
-        at_other_version = self._lowest_erased.get(stream, NUMBER_MAX) < state.first_version
+        first, last = self.originals_until.get(stream, 0) + 1, state.first_version - 1
+        at_other_version = first <= last and self._erased_elsewhere.get(stream, INTACT).blanks(first, last)
         as_copy_after_export = self._erased_late.get(stream, 0) > self._later.last_version(incoming)
         if (
             at_other_version

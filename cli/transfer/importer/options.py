@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
+
+from allsource.cli.transfer.stream_state.erasures import NONE_NAMED, NamedErasures
 
 Index = Literal["auto", "all", "first"]
 """Which event ids the cluster indexes: all but evidently random ones, all, or as few as possible."""
@@ -11,7 +13,7 @@ Index = Literal["auto", "all", "first"]
 
 @dataclass(frozen=True)
 class Options:
-    """Each field is a flag of the command, and has its help text in `load`."""
+    """Each field but the last two is a flag of the command, and has its help text in `load`."""
 
     again: bool = False
     behind: bool = False
@@ -27,6 +29,10 @@ class Options:
     index: Index = "auto"
     keep_ids: bool | None = None
     """True for `--keep-ids`, False for `--forget-ids`, and None without either."""
+    named_erasures: NamedErasures = NONE_NAMED
+    """Set by the command `undelete`."""
+    originals_until: dict[str, int] = field(default_factory=dict)
+    """Set by the command `undelete`, for `KnownDeletions`."""
 
     @property
     def orders_causally(self) -> bool:

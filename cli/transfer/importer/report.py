@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from allsource.cli.output import note, say
 from allsource.cli.transfer.importer.counts import Counts
 from allsource.cli.transfer.importer.options import Options
@@ -59,18 +61,21 @@ class ImportReport:
                 words.append(f"{pluralize(count, 'timer')} {what}")
         return ", ".join(words)
 
-    def print_differences(self) -> None:
-        """Say which events have other versions or other content than in the input."""
+    def print_differences(
+        self, list_versions: Callable[[str], None] = say, erasures: str = "any that followed the deletion"
+    ) -> None:
+        """Say which events have other versions or other content than in the input. `list_versions`
+        receives a line for each range of undeleted events. `erasures` are those by label to repeat."""
         for storing in self._storings:
             for stream, runs in storing.counts.undeleted.items():
                 for original, version, count in runs:
                     # `original` is the first version in the input, or 0 if the input has no versions.
                     what = _versions(original, count) if original else pluralize(count, "event")
-                    say(f"{stream}: {what} undeleted as {_versions(version, count)}")
+                    list_versions(f"{stream}: {what} undeleted as {_versions(version, count)}")
         if labelled := sum(each.undeleted_with_labels for each in self._counts):
             warn(
                 f"{pluralize(labelled, 'undeleted event has', 'undeleted events have')} labels. An erasure"
-                " by label does not find deleted events, so repeat any that followed the deletion"
+                f" by label does not find deleted events, so repeat {erasures}"
             )
         if renumbered := sum(each.renumbered for each in self._counts):
             note(f"allsource: {pluralize(renumbered, 'event')} got another version than in the input")

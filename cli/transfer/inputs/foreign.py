@@ -79,6 +79,8 @@ class FieldNames:
             named.pop("date", None)
         if named["stream"].isdigit():  # a numeric id
             named["stream"] = json.dumps(named["stream"].decode()).encode()
+        if is_number(named["type"]):  # a number becomes its text, as in CSV
+            named["type"] = b'"%s"' % named["type"]
         if self._wraps:
             return {"data": record.text, **named}
         others = {key: value for key, value in fields.items() if key not in self.paths.values()}
@@ -115,6 +117,11 @@ def scalars(fields: Fields, depth: int = 3) -> dict[str, bytes]:
                 for path, value in scalars(rawjson.members(raw), depth - 1).items():
                     found.setdefault(f"{key}.{path}", value)
     return found
+
+
+def is_number(raw: bytes) -> bool:
+    """Whether a JSON value is a number."""
+    return raw.removeprefix(b"-")[:1].isdigit()
 
 
 def text_of_value(raw: bytes) -> str:

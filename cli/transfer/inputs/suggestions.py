@@ -17,7 +17,15 @@ from itertools import chain, islice
 
 from allsource.cli.event_text.event_fields import Fields, fields_of, string_in
 from allsource.cli.event_text.records import Record, Splitter
-from allsource.cli.transfer.inputs.foreign import KEYS, scalars, text_of_value, time_at, time_in, value_at
+from allsource.cli.transfer.inputs.foreign import (
+    KEYS,
+    is_number,
+    scalars,
+    text_of_value,
+    time_at,
+    time_in,
+    value_at,
+)
 from allsource.cli.transfer.inputs.id_field import field_id
 from allsource.cli.transfer.inputs.time_checks import CLOCK
 from allsource.cli.transfer.inputs.wrapped import arrays_under, first_items
@@ -78,7 +86,9 @@ def suggest_options(
     flat = _flat(fields, given)
     is_event = all(given.get(key) == "" or _candidates(flat, key, given) for key in _MEANINGS)
     arrays = _event_arrays(document, under, may_be_empty=not is_event)
-    if arrays and (not is_event or any(_EVENT_ARRAYS.fullmatch(_letters_of(path)) for path in arrays)):
+    is_named = any(_EVENT_ARRAYS.fullmatch(_letters_of(path)) for path in arrays)
+    # Unfamiliar fields are no reason to doubt the array that the user has chosen.
+    if is_named or (arrays and not is_event and under is None):
         return _for_arrays(arrays, given, document, under)
     return _for_object(flat, given, "To read another program's data", [], rows)
 
@@ -209,7 +219,8 @@ def _fits_command_line(path: str) -> bool:
 
 def _candidates(fields: Fields, key: str, given: Mapping[str, str]) -> list[str]:
     """The equally likely fields for the stream or the type."""
-    if key in given and _is_valid_as(key, value_at(fields, given[key])):
+    raw = value_at(fields, given[key]) if key in given else b""
+    if raw and (_is_valid_as(key, raw) or (key == "type" and is_number(raw))):
         return [given[key]]
     free = [path for path in _free_paths(fields, given) if _is_valid_as(key, value_at(fields, path))]
     return _likeliest(key, free)

@@ -29,6 +29,12 @@ COPY_KEY_BYTES = 10
 begins with that key."""
 
 
+def may_be_copy(event_id: bytes, version: int) -> bool:
+    """Whether the event at this version has an id like that of an undeleted copy: a UUID of version 8, in
+    which the copy key is followed by a stream version that is at most the copy's own."""
+    return event_id[6] >> 4 == 8 and int.from_bytes(event_id[COPY_KEY_BYTES:]) <= version
+
+
 class Doubt(NamedTuple):
     """The destination's versions of a deleted append's first event, and of the last event that may belong
     to it."""

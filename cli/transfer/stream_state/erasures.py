@@ -7,7 +7,9 @@ from a file would bring back data that was meant to be erased.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Collection
 from contextlib import suppress
+from typing import NamedTuple
 
 from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.stream_state.stream_marks import LAST, stream_mark
@@ -16,12 +18,30 @@ from allsource.storage.model.deletion.deletions import LABEL_ERASURE_MARK
 from allsource.storage.model.deletion.erasure_archive import BLOCK_VERSIONS
 from allsource.storage.model.partition import partition_of
 
+LabelSets = tuple[frozenset[str], ...]
+"""The labels of each erasure, which covers whatever has all of them."""
+
+
+class NamedErasures(NamedTuple):
+    """The erasures by label that the user has named. The cluster keeps only the time of the last."""
+
+    label_sets: LabelSets = ()
+    until_us: int = 0
+    """No other erasure by label up to this time concerns the events."""
+
+    def covering(self, labels: Collection[str]) -> list[frozenset[str]]:
+        """Those that cover an event or a timer with these labels."""
+        return [each for each in self.label_sets if each.issubset(labels)]
+
+
+NONE_NAMED = NamedErasures()
+
 
 class Erasures:
     """Reads and caches the cluster's evidence of erasures: deletion records, and marks."""
 
-    def __init__(self, destination: Destination) -> None:
-        self._destination = destination
+    def __init__(self, destination: Destination, named: NamedErasures = NONE_NAMED) -> None:
+        self._destination, self.named = destination, named
         self._marks: dict[tuple[str, str], int] = {}
         """The positions of the `erased` marks, by stream and suffix."""
         self._deleted_counts: dict[int, dict[str, int]] = {}
@@ -63,7 +83,7 @@ class Erasures:
 
     async def missed_by_label(self, stream: str) -> int:
         """An upper bound for how many of the stream's first events were already deleted at the last erasure
-        by label."""
+        by label. It is 0 if the user has named that erasure."""
         partition = partition_of(stream, self._destination.partitions)
         if partition not in self._deleted_counts:
             async with self._counting:
@@ -73,7 +93,7 @@ class Erasures:
 
     async def _count_deleted(self, partition: int) -> dict[str, int]:
         with suppress(AccessDenied):  # the report still warns of undeleted events with labels
-            if erased_us := await self.last_by_label_us():
+            if (erased_us := await self.last_by_label_us()) > self.named.until_us:
                 # Scavenging may have removed the records from before the deduplication window. For an
                 # older erasure, count what was deleted when the window began.
                 until_us = max(erased_us, await self._destination.window_start_us())

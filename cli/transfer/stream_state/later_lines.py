@@ -15,7 +15,7 @@ from contextlib import suppress
 
 from allsource.cli.event_text.records import Place, Record
 from allsource.cli.transfer.export_format.lines import Stored, deletion_in_line, event_key_in, header_in
-from allsource.cli.transfer.stream_state.deleted_copies import COPY_KEY_BYTES
+from allsource.cli.transfer.stream_state.deleted_copies import COPY_KEY_BYTES, may_be_copy
 from allsource.cli.transfer.stream_state.deletions import Removal, copy_key
 from allsource.cli.transfer.stream_state.timers import timer_in
 from allsource.storage.model.deletion.deletions import INTACT, DeletionState
@@ -58,9 +58,7 @@ class LaterLines:
     def _note_event(self, place: Place, stream: str, version: int, event_id: bytes) -> None:
         key = self._key(stream, place)
         self._last_versions[key] = max(version, self._last_versions.get(key, 0))
-        # The id of an undeleted copy is a UUID of version 8: a hash of the original id (the copy key),
-        # followed by a stream version that is at most the copy's own.
-        if event_id[6] >> 4 == 8 and int.from_bytes(event_id[COPY_KEY_BYTES:]) <= version:
+        if may_be_copy(event_id, version):
             copies = self._copies.setdefault(key, {})
             copies.setdefault(event_id[:COPY_KEY_BYTES], set()).add((version, event_id))
 

@@ -390,7 +390,7 @@ def prune(site, erased_at, *options):
 @pytest.fixture
 async def customer(site):
     """A site with a backup that holds the marker. Its node scavenges only when the test does."""
-    site.nodes.running["n1"].parts.participation.member.scavenger.stop()
+    site.nodes.running["n1"].parts.participation.member.tasks.scavenger.stop()
     await site.client.append("customer", NewEvent.json("T", MARKER))
     await site.backup()
     return site
@@ -573,7 +573,7 @@ async def test_the_removal_of_a_stored_error_is_neither_restored_as_a_deletion_n
     await site.client.erase("s", [1])
     await site.fill(1, "s")
     before, moment = await events_of(site.client), await now_in(site)
-    await site.nodes.running["n1"].parts.participation.member.stored_errors.remove_now()
+    await site.nodes.running["n1"].parts.participation.member.tasks.stored_errors.remove_now()
     await site.backup()
     assert await site.restored("--until", moment) == before
     found = await read_records(site.client, partition_of("s", PARTITIONS), PARTITIONS)
@@ -597,13 +597,15 @@ async def test_until_warns_of_pruned_marks(site):
 
 async def apply_policies(nodes):
     for node in nodes.running.values():
-        await node.parts.participation.member.retention.apply_now()
+        await node.parts.participation.member.tasks.retention.apply_now()
 
 
 @pytest.mark.parametrize("source", ["backup", "checkpoint"])
 async def test_policies_stay_suspended_until_they_are_resumed(site, source):
     policy, other = RetentionPolicy("s", max_count=1), RetentionPolicy("t", max_age="1d")
-    site.nodes.running["n1"].parts.participation.member.retention.refusal = lambda: Unavailable("not yet")
+    site.nodes.running["n1"].parts.participation.member.tasks.retention.refusal = lambda: Unavailable(
+        "not yet"
+    )
     await site.client.set_retention([policy])
     await site.fill(4, "s")
     if source == "backup":

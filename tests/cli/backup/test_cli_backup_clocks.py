@@ -33,7 +33,7 @@ async def site(tmp_path, capsys):
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     site = Site(tmp_path, capsys)
     async with running(load_settings(site.old)) as site.nodes, site.nodes.client() as site.client:
-        site.nodes.running["n1"].parts.participation.member.scavenger.stop()
+        site.nodes.running["n1"].parts.participation.member.tasks.scavenger.stop()
         yield site
 
 
@@ -193,7 +193,7 @@ async def test_until_refuses_a_time_between_two_events_that_follow_the_mark(site
 
 @pytest.mark.parametrize("case", ["refused", "not scavenged"])
 async def test_prune_does_not_vouch_for_the_stored_error_of_an_erased_event(site, case):
-    errors = site.nodes.running["n1"].parts.participation.member.stored_errors
+    errors = site.nodes.running["n1"].parts.participation.member.tasks.stored_errors
 
     @site.client.consumer("g", poison="park", retry=Backoff(attempts=1))
     async def member(event, context):

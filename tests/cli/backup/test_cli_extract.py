@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import json
 import shlex
 import shutil
 import time
@@ -17,13 +18,15 @@ import pytest
 import structlog
 import yaml
 
-from allsource import Timer
+from allsource import RetentionPolicy, Timer
 from allsource.cli.app import run
 from allsource.cli.backup.archive import Archive
 from allsource.cli.extract.files import Extraction, with_original_time
 from allsource.cli.extract.undelete import _Steps
+from allsource.cli.output import LISTED_MAX
 from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.importer.storing import Storing
+from allsource.cli.transfer.stream_state.deletions import copy_key
 from allsource.client import BINARY, Event, InvalidRequest, NewEvent, TimerFired
 from allsource.config.load import load_settings
 from allsource.storage.model.answers import removals_of
@@ -98,6 +101,11 @@ class Shop(Site):
 
     async def add(self, *values, stream="order-1", **options):
         await self.client.append(stream, [NewEvent.json("Paid", value) for value in values], **options)
+
+    async def add_copy(self, value):
+        """Append what looks like the undeleted copy of an unknown event."""
+        event_id = copy_key("order-1", new_event_id()).ljust(16, b"\0")
+        await self.client.append("order-1", NewEvent.json("Paid", value, id=event_id))
 
     async def events(self, stream="order-1"):
         return (await self.client.read_stream(stream)).events
@@ -268,7 +276,8 @@ async def test_an_erasure_during_the_import_withholds_only_the_timers_that_it_ma
 async def test_a_refusal_of_the_import_comes_before_any_deletion(shop, by_label):
     await shop.add(1, labels=["customer:7"])
     await shop.client.delete("order-1")
-    await shop.add(2, 3)
+    await shop.add_copy(2)
+    await shop.add(3)
     await shop.backup()
     await (shop.client.erase_by_label(["customer:7"]) if by_label else shop.client.erase("order-1", [2]))
     said = await shop.extract(status=1)
@@ -678,6 +687,182 @@ async def test_the_consent_of_extract_does_not_cover_a_later_erasure_by_label(sh
         assert await shop.values() == ["secret", "newer"]
 
 
+async def delete_customers(shop):
+    """Delete a stream in which two of four events and timers have the labels of `erase_customers`."""
+    for value, labels in {
+        "secret-1": ("customer:7", "shop:1"),
+        "secret-2": ("customer:8", "shop:1"),
+        "kept-1": ("customer:8", "shop:2"),
+        "kept-2": (),
+    }.items():
+        await shop.add(value, labels=labels, timers=[timer(value, value, labels)])
+    await shop.client.delete("order-1")
+    await shop.backup()
+
+
+async def erase_customers(shop):
+    """Returns the options that name the erasures."""
+    await shop.client.erase_by_label(["customer:7"])
+    await shop.client.erase_by_label(["customer:8", "shop:1"])
+    return """--erased-label customer:7 --erased-label '["customer:8", "shop:1"]'"""
+
+
+@pytest.mark.parametrize("consent", ["", "--undelete-unverified"])
+async def test_the_deleted_events_of_named_labels_return_erased(shop, consent):
+    await delete_customers(shop)
+    named = await erase_customers(shop)
+    await shop.add("newer", labels=["customer:7"])
+    assert "--erased-label" in await shop.extract(status=1)
+    said = await shop.extract(f"--stream order-1 {named} --erased-label custmer:9 {consent}")
+    assert "1 event with 'customer:7'" in said
+    assert "no deleted event has 'custmer:9'" in said
+    assert b"secret" not in shop.extracted()
+    assert b"shop:1" not in shop.extracted()
+    shop.accept_uncertain_timers()
+    await shop.load(named, status=1)  # it would erase the newer event
+    assert "--erased-label" in await shop.load()  # so would the advice to repeat every erasure
+    assert await shop.values() == [None, None, "kept-1", "kept-2", "newer"]
+    assert {each.name for each in await shop.client.timers("order-1")} == {"kept-1", "kept-2"}
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+async def test_undelete_takes_the_labels_that_were_erased_since_the_extraction(shop, is_interrupted):
+    await delete_customers(shop)
+    await shop.extract()
+    if is_interrupted:
+        with patch.object(_Steps, "import_events", side_effect=InvalidRequest("interrupted")):
+            await shop.load(status=1)
+    named = await erase_customers(shop)
+    if is_interrupted:
+        assert "--erased-label" in await shop.load(status=1)
+    await shop.load(named)
+    assert await shop.values() == [None, None, "kept-1", "kept-2"]
+    assert [bool(event.labels) for event in await shop.events()] == [False, False, True, False]
+    assert {each.name for each in await shop.client.timers("order-1")} == {"kept-1", "kept-2"}
+
+
+async def test_the_advice_for_a_stream_that_an_unnamed_label_leaves_out_brings_it_back(shop):
+    await delete_customers(shop)
+    await shop.extract()
+    named = await erase_customers(shop)
+    assert "--erased-label" in await shop.load(status=1)
+    assert "imported" not in await shop.load(named, status=1)
+    await shop.backup()
+    await shop.extract(f"--stream order-1 {named}")
+    await shop.load()
+    assert await shop.values() == [None, None, "kept-1", "kept-2"]
+
+
+async def test_a_label_can_be_erased_when_half_of_its_events_are_imported(shop):
+    for value, customer in enumerate((7, 8, 7, 8), 1):
+        await shop.add(value, labels=[f"customer:{customer}"])
+    await shop.client.delete("order-1")
+    await shop.backup()
+    await shop.extract()
+    store = Storing.store
+
+    async def interrupted(self, items):
+        await store(self, [each for each in items if each.version < 3])
+        raise InvalidRequest("interrupted")
+
+    with patch.object(Storing, "store", interrupted):
+        await shop.load(status=1)
+    assert await shop.values() == [1, 2]
+    await shop.client.erase_by_label(["customer:7"])
+    await shop.load("--erased-label customer:7")
+    assert await shop.values() == [None, 2, None, 4]
+
+
+async def test_named_labels_cover_no_later_erasure_and_none_by_version(shop):
+    await delete_customers(shop)
+    options = f"--stream order-1 {await erase_customers(shop)}"
+    await shop.extract(options)
+    await shop.client.erase_by_label(["shop:2"])
+    assert "left as it is" in await shop.load(status=1)
+    await shop.add_copy(5)
+    await shop.client.erase("order-1", [5])
+    assert "may be a copy" in await shop.extract(options, status=1)
+
+
+async def test_an_erasure_that_has_found_the_rest_of_a_stream_needs_only_its_label(shop):
+    for value, customer in (("secret", 7), ("kept", 8), ("secret", 7)):
+        await shop.add(value, labels=[f"customer:{customer}"])
+    await shop.backup()
+    await shop.expire(3)
+    await shop.client.erase_by_label(["customer:7"])
+    await shop.backup()
+    assert "--erased-label" in await shop.extract(f"{_ALL} --expired", status=1)
+    await shop.undo(f"{_ALL} --expired --erased-label customer:7")
+    assert await shop.values() == [None, "kept", None]
+
+
+async def test_an_erased_copy_that_no_backup_holds_stops_the_extraction(shop):
+    await shop.add("secret")
+    await shop.client.delete("order-1")
+    await shop.undo()
+    await shop.add(3)
+    await shop.client.erase("order-1", [2])
+    await shop.expire(3)
+    assert "may be a copy" in await shop.extract(f"{_ALL} --expired", status=1)
+
+
+@pytest.mark.parametrize("is_backed_up", [False, True])
+async def test_what_retention_has_deleted_since_the_time_returns_on_request(shop, is_backed_up):
+    await shop.add(1, 2, 3, 4)
+    await shop.backup()
+    await shop.expire(2)
+    options = f"--prefix order- --since {await time_between_writes(shop)}"
+    await shop.expire(3)
+    await shop.expire(5)
+    if is_backed_up:
+        await shop.backup()
+    assert "--expired" in await shop.extract(status=1)
+    assert "versions 2-4" in await shop.extract(options, status=1)
+    await shop.extract(f"{options} --expired")
+    await shop.load()
+    assert await shop.values() == [2, 3, 4]
+
+
+async def test_expired_events_are_named_and_fail_an_undo_only_if_their_policy_has_changed(shop):
+    policy = RetentionPolicy("order-", max_count=100)
+    await shop.client.set_retention([policy])
+    await shop.add(1)
+    await shop.backup()
+    await shop.add(2, 3, 4)
+    options = f"--prefix order- --since {await time_between_writes(shop)}"
+    await shop.expire(3)
+    shop.scavenge()
+    await shop.client.delete("order-1")
+    await shop.backup()
+    await shop.client.set_retention([policy, RetentionPolicy("log-", max_count=1)])
+    assert "versions 1-2" in await shop.extract(options)
+    await shop.client.set_retention([RetentionPolicy("order-", max_count=200)])
+    assert "versions 1-2" in await shop.extract(options, status=1)
+    said = await shop.extract(f"{options} --expired", status=1)
+    assert "versions 2-2, which no readable backup" in said
+    assert "policy for 'order-'" in said
+    await shop.load()
+    assert await shop.values() == [1, 3, 4]
+
+
+async def test_many_streams_are_summarized_and_the_report_has_all(shop):
+    count = 2 * (LISTED_MAX + 1)
+    await shop.fill(count, "order-{}")
+    for number in range(count):
+        await shop.client.delete(f"order-{number}", forever=bool(number % 2))
+    await shop.add(stream="order-timed", timers=[timer("payment")])
+    await shop.client.delete("order-timed")
+    assert (await shop.type("backup status")).count("order-") == LISTED_MAX
+    waiting = json.loads(await shop.type("backup status --json"))["waiting"]
+    assert len(waiting["deletions"]) == waiting["total"] >= count
+    await shop.backup()
+    said = await shop.extract(_ALL, status=1) + await shop.load()
+    for kind in ("from version", "deleted forever", "undeleted as"):
+        assert (said.count(kind), shop.extracted().count(kind.encode())) == (LISTED_MAX, LISTED_MAX + 1)
+    assert "'order-timed'" in said
+    assert said.count("1 more such line; undo/report.txt") == 3
+
+
 async def test_timers_that_no_backup_holds_are_reported(shop):
     await shop.add(1)
     await shop.backup()
@@ -766,7 +951,15 @@ async def test_the_largest_event_comes_back(shop):
 
 
 @pytest.mark.parametrize(
-    "options", ["", "--prefix a", "--prefix= --since 2020-01-01", "--stream a --prefix a"]
+    "options",
+    [
+        "",
+        "--prefix a",
+        "--prefix= --since 2020-01-01",
+        "--stream a --prefix a",
+        "--stream a --expired",
+        *(f"--stream a --erased-label={label}" for label in ("", "[]", "[a,b]")),
+    ],
 )
 def test_the_selection_must_be_explicit(options, tmp_path, capsys):
     config = str(Site(tmp_path, capsys).old)

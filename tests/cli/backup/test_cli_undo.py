@@ -8,6 +8,7 @@ from datetime import timedelta
 import msgspec
 import pytest
 import structlog
+import yaml
 
 from allsource import RetentionPolicy, Timer
 from allsource.cli.app import run
@@ -218,6 +219,24 @@ async def test_the_records_of_retention_hide_no_waiting_deletion(
     waiting = status[1]["waiting"]
     assert [each["operation"] for each in waiting["deletions"]] == ["truncate", "delete"]
     assert (waiting["total"], waiting["is_complete"]) == (2, is_complete)
+
+
+@pytest.mark.parametrize(("other_host", "advised"), [("127.0.0.2", "launch"), ("db2.invalid", "node")])
+async def test_a_restore_to_a_time_keeps_causes_and_advises_launch_only_on_one_host(
+    site, capsys, other_host, advised
+):
+    moment = await fill_around_backup(site)
+    await site.fill(8)
+    await site.backup()
+    settings = yaml.safe_load(site.new.read_text())
+    (first,) = settings["nodes"]
+    settings["nodes"].append({**first, "id": "n2", "host": other_host, "data_dir": "n2"})
+    if advised == "node":
+        first["host"], settings["insecure"] = "db1.invalid", True
+    site.new.write_text(yaml.safe_dump(settings))
+    said = await printed(capsys, "restore", site.dest, "--into", site.new, "--until", moment, "--id", "n1")
+    assert [name for name in ("launch", "node") if f"allsource {name} " in said] == [advised]
+    assert ("only with them" in said, "without the event" in said) == (True, False)
 
 
 async def test_a_restore_does_not_call_scavenged_versions_erased(site, capsys):

@@ -139,7 +139,7 @@ async def test_a_partition_that_moved_away_is_erased_from_its_old_node(nodes, tm
         assert await allsource(nodes, "checkpoint", "before") == 0
         nodes.settings = grown
         await nodes.start("n2")
-        reconciler = nodes.running["n1"].parts.participation.member.reconciler
+        reconciler = nodes.running["n1"].parts.participation.member.placement.reconciler
         await until(lambda: reconciler.generation_of(moved) is None)
         await until(lambda: reconciler.map.member("n2").state is MemberState.MEMBER)
         await client.erase(streams[moved])
@@ -171,7 +171,7 @@ async def test_a_dry_run_and_bad_arguments_start_nothing(nodes, capsys):
 
 
 async def test_nothing_starts_until_every_member_is_upgraded(nodes, capsys, monkeypatch):
-    scavenger = nodes.running["n1"].parts.participation.member.scavenger
+    scavenger = nodes.running["n1"].parts.participation.member.tasks.scavenger
     monkeypatch.setattr(scavenger, "_refusal", lambda: UpgradeRequired("n2 is too old"))
     assert await allsource(nodes, "scavenge") == 1
     assert f"[{UpgradeRequired.code}]" in capsys.readouterr().err
@@ -244,7 +244,7 @@ async def test_no_copy_is_clean_until_the_ended_timers_before_an_erasure_are_pru
         await client.append("a", [], timers=[timer("t")])
         await client.truncate("a", 2)  # it starts a purge in the background
         await client.erase_by_label(["ada"])
-    scavenger = nodes.running["n1"].parts.participation.member.scavenger
+    scavenger = nodes.running["n1"].parts.participation.member.tasks.scavenger
     await until(lambda: scavenger.report()["purged_at"] and not scavenger.report()["pending_deletions"])
     assert not await backup_is_clean()
     assert await allsource(nodes, "checkpoint", "monday") == 0

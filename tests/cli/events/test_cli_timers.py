@@ -105,7 +105,7 @@ def test_an_import_sets_the_timers_of_the_last_export_once(start, options):
 @pytest.mark.parametrize("selection", [(), ("--tag", "t")], ids=["all", "a tag"])
 def test_a_timer_that_fires_during_an_export_fires_once_after_the_import(start, monkeypatch, selection):
     source, target, pending_at = start(), start(), export.pending_at
-    timers = source.node._node.parts.participation.member.timers
+    timers = source.node._node.parts.participation.member.tasks.timers
     clock, timers._earliest_us = timers._earliest_us, lambda: 0  # nothing fires without a clock
     source.db.append("a{t}", event(), timers=[timer("payment", NOW), timer("other")])
     source.db.append("b{t}", event(), timers=[timer("deleted")])
@@ -578,7 +578,7 @@ def test_an_export_that_is_cut_before_its_timers_cancels_none(start):
 
 def test_a_timer_does_not_fire_again_if_the_event_of_its_copy_is_stored(start):
     source, middle, target = start(), start(), start()
-    source.node._node.parts.participation.member.timers._earliest_us = lambda: 0  # nothing fires
+    source.node._node.parts.participation.member.tasks.timers._earliest_us = lambda: 0  # nothing fires
     source.db.append("a", [], timers=[timer("t", NOW)])
     middle.db.append("a", [], timers=[timer("other")])
     copy(source, middle)
@@ -616,7 +616,7 @@ def test_an_export_that_cannot_be_dated_sets_no_timer_after_another_one(start):
 @pytest.mark.parametrize("is_old", [True, False], ids=["of release 0.4", "without timers"])
 def test_an_older_export_sets_no_timer_whose_event_a_later_one_has_brought(start, is_old):
     source, target = start(), start()
-    timers = source.node._node.parts.participation.member.timers
+    timers = source.node._node.parts.participation.member.tasks.timers
     clock, timers._earliest_us = timers._earliest_us, lambda: 0  # nothing fires without a clock
     source.db.append("a", event(), timers=[timer("t", NOW), timer("u", NOW), timer("stays")])
     older = export_anew(source)
@@ -860,7 +860,7 @@ async def test_a_timer_fires_after_a_restore_has_worked_it_out(tmp_path, capsys)
 @pytest.mark.parametrize("selection", [(), ("--from", "2020-01-01")], ids=str)
 def test_a_timer_that_fires_in_both_clusters_is_stored_once(start, selection, between):
     source, target = start(), start()
-    timers = source.node._node.parts.participation.member.timers
+    timers = source.node._node.parts.participation.member.tasks.timers
     clock, timers._earliest_us = timers._earliest_us, lambda: 0  # nothing fires without a clock
     source.db.append("a", event(), timers=[timer("t", NOW)])
     source.export(*selection)

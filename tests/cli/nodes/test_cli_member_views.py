@@ -80,7 +80,7 @@ async def test_the_check_fails_if_only_other_members_report_a_warning(nodes, mon
     first, *others = views(nodes)
     old_view = {key: value for key, value in first.describe().items() if key != "warnings"}
     for view in others:
-        view.warning_sources.append(lambda: [STUCK])
+        monkeypatch.setattr(view, "warnings", lambda: [STUCK])
 
     async def of_release_0_6(*_):
         return old_view, None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from contextlib import closing
 from io import StringIO
 from pathlib import Path
 from typing import Any
@@ -26,8 +27,10 @@ from allsource.storage.interface import Storage
 from allsource.storage.model.entry import CONFIG
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.log import HardState, PartitionWrite
+from allsource.storage.rocksdb.copying import incoming
 from tests.cluster.consensus.bench import Bench, entry
 from tests.storage.logs import LogModel
+from tests.support.copying import leave_half_installed
 
 pytestmark = pytest.mark.long
 
@@ -187,6 +190,17 @@ def test_no_node_is_lost_when_a_replica_is_only_corrupt(
     assert (newest.replicas, newest.removed) == (founding.replicas, {})
     assert not any(map(is_awaited, newest.members))
     storage.close()
+
+
+def test_an_incomplete_copy_counts_as_an_empty_replica(file: Path, tmp_path: Path) -> None:
+    with closing(opened(file)) as storage:
+        leave_half_installed(storage, 1, tmp_path / "checkpoint")
+    assert run(["verify", str(file), "--id", "n2"]) == 0
+    assert run(["unsafe-recover", str(file), "--id", "n2", "--partitions", "1", "--yes"]) == 0
+    with closing(opened(file)) as storage:
+        assert (storage.load(1).next_position, list(storage.verify(1))) == (1, [])
+        assert not incoming.is_incomplete(storage, 1)
+        assert not incoming.folder_of(storage.path, 1).exists()
 
 
 def test_the_prompt_can_be_declined(

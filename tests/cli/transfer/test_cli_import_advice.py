@@ -50,6 +50,20 @@ def test_without_such_a_field_the_suggestion_only_explains_the_option(cli):
     assert "--id" not in refused(cli, b"order_id,type,id\ns,T,1\ns,T,2\n", "--id", "id")
 
 
+def test_the_suggestion_keeps_the_array_that_the_user_has_named(cli):
+    text = lines({"events": [{"order": "s", "type": "T", "items": [{"productId": "cup"}]}]})
+    printed = refused(cli, text, "--events", "events")
+    assert ("events.items" in printed, "The fields are order, type" in printed) == (False, True)
+
+
+def test_a_number_is_a_type_with_the_same_id_as_in_a_table(cli):
+    text = lines(*({"no": 1, "who": "s", "what": what} for what in (12, -1, 2.5)))
+    assert "--type what" in refused(cli, text, "--type", "what")
+    assert cli.load(text, *BY_NUMBER)[0] == 0
+    assert cli.load(b"no,who,what\n1,s,12\n", *BY_NUMBER)[0] == 0
+    assert [each.type for each in cli.events()] == ["12", "-1", "2.5"]
+
+
 def test_an_array_inside_the_events_does_not_hide_them(cli):
     items = [{"team": "a", "details": [{"kind": "x"}]}]
     assert "--events data or --events data.details" in refused(cli, lines({"data": items}))

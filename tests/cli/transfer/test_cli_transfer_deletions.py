@@ -634,6 +634,7 @@ def test_a_small_append_is_imported_with_one_timestamp(start, partitions, before
     assert len({event.timestamp_us for event in target.db.stream("s")}) == 1
 
 
+@pytest.mark.no_background_work
 def test_an_imported_erasure_of_deleted_events_reaches_the_next_export(source, target, tmp_path):
     own = str(tmp_path / "own.jsonl")
     source.add("s", 1)
@@ -642,10 +643,10 @@ def test_an_imported_erasure_of_deleted_events_reaches_the_next_export(source, t
         source.export()
         target.load()
         assert target.run("export", own)[0] == 0
-    records = list(target.db.list_streams(prefix="$deletions/"))
-    assert records
+    records = list(target.db.list_streams(prefix="$"))
+    assert any(info.stream.startswith("$deletions/") for info in records)
     target.load("--again")
-    assert list(target.db.list_streams(prefix="$deletions/")) == records
+    assert list(target.db.list_streams(prefix="$")) == records
     assert target.run("import", own, "--undelete")[0] == 0
     assert [event.data for event in target.db.stream("s")] == [b""]
 

@@ -61,6 +61,7 @@ def test_the_sections_can_be_followed(tmp_path: Path) -> None:
     assert (user["name"], len(user["tokens"])) == ("orders", 1)
 
 
+@pytest.mark.completeness
 def test_the_table_has_every_role() -> None:
     rows = re.findall(r"^\| `(\w+)` \|.*\|(.*)\|$", SECTION, re.MULTILINE)
     assert {role: re.findall(r"`(\w+)`", names) for role, names in rows} == {
