@@ -111,10 +111,11 @@ class Cluster:
             "partitions": PARTITIONS,
             "heartbeat_interval": f"{self._machines.heartbeat_s}s",
             "suspicion_timeout": "2s",
+            "reassign_after": "3s",
             "limits": {"request_timeout": f"{TIMEOUT_S}s"},
             "storage": {"backend": "postgres", "dsn": self._dsn}
             if self._dsn
-            else {"write_buffer_bytes": "1MiB"},
+            else {"write_buffer_bytes": "1MiB", "copy_bytes_min": 0},
             "scavenge": {"deduplication_window": "30m"},
             "nodes": [
                 entry | ({"processes": 2} if f"{node}-2" in self.members else {})

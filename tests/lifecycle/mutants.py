@@ -40,7 +40,7 @@ MUTANTS = {
     ),
     "retention-deletes-parked-events": Mutant(
         "node.retention.service._Parked.follow",
-        lambda self, bound, pace: iter(()),
+        lambda *_: iter(()),
         "start_member('mailer', 'logs'); break_handler('mailer', 'log-1'); append('log-1', 2);"
         " set_policy('log-', 'count', False)",
         "the preview shows 2 events, not 0",

@@ -1203,6 +1203,23 @@ async def kill_node(world: World, which: int) -> None:
 async def restart_node(world: World) -> None:
     only_if(not world.cluster.is_complete)
     await start_nodes(world, *world.cluster.members.keys() - world.cluster.running)
+    if len(world.cluster.members) > FOUNDERS:  # its replicas may have moved
+        await until_placed(world, lost=set())
+
+
+async def until_placed(world: World, lost: set[str]) -> None:
+    """Wait until exactly these nodes are marked as lost, and the others have all replicas."""
+
+    async def is_placed() -> None:
+        view = await world.client.cluster()
+        marked = {node["id"] for node in view["nodes"] if node["lost"]}
+        expect(marked == lost, f"the lost nodes are {marked}, not {lost}")
+        hosts = {node for part in view["partitions"] for node in part["replicas"]}
+        expect(hosts == world.cluster.members.keys() - lost, f"the replicas are on {hosts}")
+        moves = view["rebalance"]
+        expect(not (moves["moves"] or moves["under_replicated"]), f"the moves do not end: {moves}")
+
+    await world.eventually(is_placed)
 
 
 @step(1, which=range(3))

@@ -13,7 +13,7 @@ from tests.lifecycle.world import World, require
 
 @step(1, prefix=("log-", "order-eu-"), is_written_again=(False, True))
 async def undo_prefix(world: World, prefix: str, is_written_again: bool) -> None:
-    """Delete a prefix, erase one of its deleted events, and bring the streams back with `extract`."""
+    """Delete a prefix, erase a deleted event and a label, and bring the streams back with `extract`."""
     needs_nodes(world)
     model, names = world.model, [name for name in STREAMS if name.startswith(prefix)]
     only_if(world.cluster.is_complete and not (world.wrong_clock or model.may_be_postdated))
@@ -36,9 +36,12 @@ async def undo_prefix(world: World, prefix: str, is_written_again: bool) -> None
     await backup(world, full=False)
     await world.client.erase(lost[-1].stream, [lost[-1].version])
     lost[-1].erased = True
+    named = await _erase_a_label(
+        world, lost, {label for each in cancelled.values() for label in each.labels}
+    )
 
     undo = world.directory / "undo"
-    extract = "extract", world.cluster.backups, "--out", undo, "--prefix", prefix, "--since", since
+    extract = "extract", world.cluster.backups, "--out", undo, "--prefix", prefix, "--since", since, *named
     if "--undelete-unverified" in (await world.run(*extract, may_fail=True)).text:
         shutil.rmtree(undo, ignore_errors=True)
         await world.run(*extract, "--undelete-unverified")
@@ -53,6 +56,21 @@ async def undo_prefix(world: World, prefix: str, is_written_again: bool) -> None
         model.removed_timers.remove(timer.data)
         del model.ended[name]
     world.cluster.export.unlink(missing_ok=True)  # as after `import_undelete`
+
+
+async def _erase_a_label(world: World, lost: list[Stored], of_timers: set[str]) -> tuple[str, ...]:
+    """Erase a label that only these deleted events have. Returns the options that name it."""
+    kept = of_timers | {
+        label for each in (*world.model.live(), *world.model.timers.values()) for label in each.labels
+    }
+    own = [event.labels[0] for event in lost if event.visible_labels and event.labels[0] not in kept]
+    if not own:
+        return ()
+    await world.client.erase_by_label([label := own[-1]])
+    for event in lost:
+        event.erased |= label in event.labels
+    world.seen["erased label named"] += 1
+    return "--erased-label", label
 
 
 async def _note_copies(world: World, originals: list[Stored]) -> None:

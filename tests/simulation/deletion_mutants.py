@@ -124,7 +124,7 @@ DELETION_MUTANTS = {
     ),
     "deletion-erases-nothing": (
         "Erased data stays readable",
-        _patched(DeletionState, "blanked", lambda _self, chunk, _version: chunk),
+        _patched(DeletionState, "blanked", lambda _self, chunk, *_, **__: chunk),
     ),
     "rule-43-uncommitted-gap": (
         "A gap is stored without its commit index",

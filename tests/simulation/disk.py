@@ -269,6 +269,11 @@ class SimDisk:
         self.durable[partition] = Replica()
         self.index[partition] = Index()
 
+    def install(self, copy: PartitionWrite) -> None:
+        """Fill an empty partition durably."""
+        self.write([copy])
+        self.durable[copy.partition].apply(*self._unsynced.pop())
+
     def drop(self, partition: int) -> None:
         """As `Storage.drop`: durable when it returns."""
         del self.view[partition], self.durable[partition], self.index[partition]
@@ -340,6 +345,9 @@ class SimDisk:
             state.last_timestamp_us = entry.timestamp_us
         state.configurations = list(self.index[partition].configurations)
         return state
+
+    def has_time_to_read(self) -> bool:
+        return True
 
     def records(self, partition: int, first: int, last: int, bytes_max: int) -> list[bytes]:
         """As `Storage.records`."""

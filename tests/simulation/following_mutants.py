@@ -8,7 +8,7 @@ from unittest import mock
 
 from allsource.cluster.protocol.requests import PartitionPage, ReadMark, ReadRequest
 from allsource.cluster.shell.replica import Replica
-from allsource.node.requests.context import RequestContext
+from allsource.node.requests.context import ReadContext
 from allsource.node.requests.read.long_polls import LongPolls
 from allsource.node.requests.read.reads import Reads
 
@@ -53,7 +53,7 @@ def _tell_the_end_of_the_log(
     )
 
 
-def _show_what_was_received(self: Reads, context: RequestContext) -> None:
+def _show_what_was_received(self: Reads, context: ReadContext) -> None:
     if context.waits:
         self._ready(context, _received(self, context.partition))
     else:
@@ -67,7 +67,7 @@ def _received(self: Reads, partition: int) -> int:
 
 
 def _wait_without_a_look(
-    self: LongPolls, context: RequestContext, bound: int, *, passed_over: bool = False
+    self: LongPolls, context: ReadContext, bound: int, *, passed_over: bool = False
 ) -> None:
     with mock.patch.object(self._replica, "commit_index", return_value=bound):
         _wait(self, context, bound, passed_over=passed_over)

@@ -15,6 +15,7 @@ from allsource.cluster.membership.domains import FailureDomains
 from allsource.cluster.membership.replica_names import replica_name
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.log import PartitionWrite
+from tests.simulation.copies import Copy
 from tests.simulation.disk import Replica
 
 if TYPE_CHECKING:
@@ -29,6 +30,7 @@ class Hosting:
         self.copies: dict[int, int] = {}
         """By partition, which replica is on the disk."""
         self.damaged: set[int] = set()
+        self._arriving: dict[int, Copy] = {}
         self._node = node
 
     def found(self, first: ClusterMap) -> None:
@@ -90,7 +92,11 @@ class Hosting:
         corrupt replica that is no longer assigned."""
         if self.map is None:
             return
-        wanted = self._wanted(self.map)
+        for partition, arriving in list(self._arriving.items()):
+            if arriving.result is not None:
+                del self._arriving[partition]
+                self._host(partition, arriving.number, arriving.result)
+        wanted = {p: number for p, number in self._wanted(self.map).items() if p not in self._arriving}
         for partition in self.damaged.difference(wanted):
             self._node.service.hosts_no_more(partition)
             self._drop(partition)
@@ -102,13 +108,22 @@ class Hosting:
                 self._node.service.hosts_no_more(partition)
                 self._drop(partition)
             copy = self.map.generation_to_begin(named, known)
-            self._begin(partition, copy)
-            self._node.service.hosts(partition)
-            state = self._node.disk.load(partition)
-            if self._node.driver is not None:
-                self._node.driver.host(state, copy)
+            if self._node.plan.copies_logs and copy and partition != self.map.control:
+                self._arriving[partition] = Copy(self._node, partition, copy, self.begin_copies)
             else:
-                self._node.core.host(state, copy, self._node.clock())
+                self._host(partition, copy, Replica())
+
+    def _host(self, partition: int, copy: int, content: Replica) -> None:
+        self._begin(partition, copy)
+        if content.entries:
+            self._node.disk.install(PartitionWrite(partition, content.hard, None, content.entries))
+            self._node.invariants.installed(self._node, partition)
+        self._node.service.hosts(partition)
+        state = self._node.disk.load(partition)
+        if self._node.driver is not None:
+            self._node.driver.host(state, copy)
+        else:
+            self._node.core.host(state, copy, self._node.clock())
 
     def _wanted(self, newest: ClusterMap) -> dict[int, int]:
         """By partition, the replicas assigned to this node. It always follows the map's own partition."""
@@ -146,6 +161,7 @@ class Hosting:
         """Destroy the disk and kill the process."""
         self._node.crash()
         self.map = None
+        self._arriving.clear()
         for partition in list(self.copies):
             self._drop(partition)
 

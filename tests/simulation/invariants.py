@@ -143,6 +143,13 @@ class Invariants:
             self._extend(canonical, entry)
         canonical.durable = len(entries)
 
+    def installed(self, node: Process, partition: int) -> None:
+        """Rule 53: what a copied log counts as committed is canonical."""
+        replica = node.disk.view[partition]
+        self._compare(node, partition, replica.hard.commit)
+        self.counts["copies with an uncommitted tail"] += replica.hard.commit < len(replica.entries)
+        self.counts["copies with gaps"] += any(entry.kind == GAP for entry in replica.entries)
+
     def copy_ends(self, node: Process, partition: int) -> None:
         """A replica is removed."""
         self._ended[node.replica(partition), partition] = node.disk.durable[partition]

@@ -37,10 +37,12 @@ from allsource.cluster.consensus.reads import ReadRounds
 from allsource.storage.model.entry import Entry
 from allsource.storage.model.log import PartitionState
 from tests.simulation.conditions import CONDITION_MUTANTS
+from tests.simulation.copies import COPY_MUTANTS
 from tests.simulation.deletion_mutants import DELETION_MUTANTS
 from tests.simulation.disaster_mutants import DISASTER_MUTANTS
 from tests.simulation.following_mutants import FOLLOWING_MUTANTS
 from tests.simulation.group_mutants import GROUP_MUTANTS
+from tests.simulation.losses import LOSS_MUTANTS
 from tests.simulation.member_mutants import MACHINE_MUTANTS, MEMBER_MUTANTS
 from tests.simulation.node import NodeComponents
 from tests.simulation.node_mutants import NODE_MUTANTS, NODE_THEMES
@@ -450,6 +452,7 @@ MUTANTS: dict[str, Mutant] = {
         name: Mutant(what, broken=broken, theme="machines")
         for name, (what, broken) in MACHINE_MUTANTS.items()
     },
+    **{name: Mutant(what, broken=broken, theme="copies") for name, (what, broken) in COPY_MUTANTS.items()},
     **{
         name: Mutant(what, broken=broken, theme="followed")
         for name, (what, broken) in FOLLOWING_MUTANTS.items()
@@ -465,6 +468,7 @@ MUTANTS: dict[str, Mutant] = {
         name: Mutant(what, broken=broken, theme="conditions")
         for name, (what, broken) in CONDITION_MUTANTS.items()
     },
+    **{name: Mutant(what, broken=broken, theme="losses") for name, (what, broken) in LOSS_MUTANTS.items()},
     **{name: Mutant(what, broken=broken, theme="timers") for name, (what, broken) in TIMER_MUTANTS.items()},
     **{
         name: Mutant(what, broken=broken, theme="disasters")

@@ -49,6 +49,7 @@ from allsource.node.requests.read.pages import Pages
 from allsource.node.requests.read.reads import Reads
 from allsource.node.requests.routing.forwarding import Forwarding
 from allsource.node.requests.routing.wait_queue import WaitQueue
+from allsource.node.requests.service import NodeInfo
 from allsource.node.requests.service import Service as NodeService
 from allsource.node.requests.write.batcher import Batcher
 from allsource.node.requests.write.policy import AppendPolicy
@@ -155,7 +156,7 @@ class NodeCode(RequestHandler):
             loop=loop,  # type: ignore[arg-type]  # it asks a loop for timers alone
             now_us=node.clock,
             partition_count=node.plan.partitions,
-            describe=dict,
+            info=NodeInfo(describe=dict, earliest_us=lambda: 0),
             instruments=instruments,
             scheduler=Scheduler(),
             upgrades=AllUpgraded(),
@@ -315,7 +316,7 @@ class NodeCode(RequestHandler):
         return self._batcher.propose_queued()
 
     def role_changed(self, change: RoleChange) -> None:
-        self._real.changed(change)
+        self._real.role_changed(change)
 
     def committed(self, partition: int, commit: int) -> None:
         self._real.committed(partition, commit)

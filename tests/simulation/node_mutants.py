@@ -10,7 +10,7 @@ from allsource.cluster.consensus.messages import ReadResult, RoleChange
 from allsource.cluster.protocol.requests import ReadRequest
 from allsource.node.replica.driver import Driver
 from allsource.node.requests import context as contexts
-from allsource.node.requests.context import RequestContext
+from allsource.node.requests.context import AppendContext, ReadContext
 from allsource.node.requests.read.reads import Barrier, Reads
 from allsource.node.requests.write.batcher import Batcher
 from allsource.node.requests.write.pending import PendingAppends, Proposed, Responder, _Rejection
@@ -41,17 +41,17 @@ def _reject_at_once(self: Driver, partition: int, context: Barrier, min_index: i
         _read(self, partition, context, min_index)
 
 
-def _read_at_once(self: Reads, context: RequestContext) -> None:
+def _read_at_once(self: Reads, context: ReadContext) -> None:
     commit = self._replica.commit_index(context.partition)
     self.barriers_ended([ReadResult(context, context.partition, commit, True)])
 
 
-def _serve_everything(self: Reads, context: RequestContext, bound: int) -> bool:
+def _serve_everything(self: Reads, context: ReadContext, bound: int) -> bool:
     return _serve(self, context, 1 << 60)
 
 
 def _keep_answers(self: Batcher, change: RoleChange) -> None:
-    lane = self._backlogs.get(change.partition)
+    lane = self._pending.get(change.partition)
     if lane is not None:
         lane.view.forget()
     # ... and are matched by the index alone: each of the two would save the other (rule 32).
@@ -99,10 +99,9 @@ def _answer_neighbours(self: Proposed, count_max: int, history: int) -> Any:
 _answers = Proposed.answers
 
 
-def _answer_again_for_all(self: Responder, duplicate: DuplicateIds, context: RequestContext) -> None:
+def _answer_from_log_for_all(self: Responder, duplicate: DuplicateIds, context: AppendContext) -> None:
     place = duplicate.place
     (entry,) = self._entries.at(context.partition, [place.index])
-    assert isinstance(context.request, AppendRequest)
     answer = result_of_retry(context.request, entry.stored(place.ordinal), entry.content(place.ordinal))
     if isinstance(answer, EventIdConflict):
         self.refuse(context, answer)
@@ -124,8 +123,8 @@ def _heed_positions_alone(before: MarkAt, position: int, generation: int) -> boo
     return position > before.position
 
 
-def _never_in_doubt(self: RequestContext) -> None:
-    self.out = False
+def _never_in_doubt(self: AppendContext) -> None:
+    self.is_sent = False
 
 
 def _patched(owner: type, name: str, replacement: object) -> AbstractContextManager[object]:
@@ -148,7 +147,7 @@ NODE_MUTANTS = {
     ),
     "node-keeps-answers": (
         "Answers survive the leadership that they wait on, and go to whatever is committed in their place",
-        lambda: _patched(Batcher, "changed", _keep_answers),
+        lambda: _patched(Batcher, "role_changed", _keep_answers),
     ),
     "node-stale-heads": (
         "Heads are remembered over a change of leadership",
@@ -165,7 +164,7 @@ NODE_MUTANTS = {
     ),
     "node-answers-for-all": (
         "A retry is answered for the whole entry",
-        lambda: _patched(Responder, "_answer_again", _answer_again_for_all),
+        lambda: _patched(Responder, "_answer_from_log", _answer_from_log_for_all),
     ),
     "node-conflict-drops": (
         "A conflict drops the rest of the entry",
@@ -193,7 +192,7 @@ NODE_MUTANTS = {
     ),
     "node-never-in-doubt": (
         "An attempt that may have happened is forgotten",
-        lambda: _patched(RequestContext, "lost", _never_in_doubt),
+        lambda: _patched(AppendContext, "attempt_lost", _never_in_doubt),
     ),
 }
 """By name: what is broken, and how to break it temporarily."""

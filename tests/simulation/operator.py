@@ -67,7 +67,7 @@ class Operator:
         changes."""
         self._world.after(self._every_us, self.start)
         if self._is_settled_by_the_leaders():
-            self._change(changes.settle(self.map))
+            self.change(changes.settle(self.map))
         for node in self._nodes.values():
             if node.alive and self._world.random.random() < 0.5:
                 self._tell(node)
@@ -81,7 +81,8 @@ class Operator:
         assert node.hosting is not None
         node.do(node.hosting.learn, self.map)
 
-    def _change(self, newest: ClusterMap) -> None:
+    def change(self, newest: ClusterMap) -> None:
+        """Publish the next map."""
         if newest is self.map:
             return
         self.map = newest
@@ -121,6 +122,10 @@ class Operator:
             for partition, row in enumerate(self.map.replicas)
             for configuration in self._in_force(partition, self.members())
         )
+
+    def is_committed(self, partition: int) -> bool:
+        """Whether the partition's committed voters are the intended ones."""
+        return self._is_kept(partition, self.map.replicas[partition], self._committed(partition)[1])
 
     def _is_kept(self, partition: int, row: Sequence[str], configuration: Configuration) -> bool:
         """Whether these nodes vote with replicas that exist: those of the map, or older ones."""
@@ -168,7 +173,7 @@ class Operator:
         spare = [node for node in spare if node.hosting is not None and node.hosting.map is None]
         if spare:
             node = self._world.random.choice(spare)
-            self._change(changes.join(self.map, self._member(node.name), self._plan.replication_factor))
+            self.change(changes.join(self.map, self._member(node.name), self._plan.replication_factor))
             self._admit(node)
 
     def _admit(self, node: SimNode) -> None:
@@ -180,7 +185,7 @@ class Operator:
         """A member is drained."""
         staying = [m.id for m in self.map.members if m.state is not MemberState.LEAVING]
         if len(staying) > 1:
-            self._change(changes.leave(self.map, self._world.random.choice(staying)))
+            self.change(changes.leave(self.map, self._world.random.choice(staying)))
 
     def scale(self) -> None:
         """Apply a file with other numbers of `processes`. It may lack the fourth machine, without which
@@ -195,7 +200,7 @@ class Operator:
             assert node.hosting is not None
             node.hosting.wipe()
             self._world.after(random.randrange(random.choice((1, 8)) * self._every_us), self._arrive, node)
-        self._change(changes.apply(self.map, wanted, plan.replication_factor))
+        self.change(changes.apply(self.map, wanted, plan.replication_factor))
 
     def _arrive(self, node: SimNode) -> None:
         """An awaited node starts and joins, once its machine is up."""
@@ -205,7 +210,7 @@ class Operator:
         if first is not node and not first.alive:
             self._world.after(self._every_us, self._arrive, node)
             return
-        self._change(changes.join(self.map, self._member(node.name)))
+        self.change(changes.join(self.map, self._member(node.name)))
         self._admit(node)
 
     def shuffle(self) -> None:
@@ -214,7 +219,7 @@ class Operator:
         staying = [m.id for m in self.map.members if m.state is not MemberState.LEAVING]
         rows = [random.sample(staying, min(len(staying), factor)) for _ in self.map.replicas]
         newest = self.map.with_rows(rows)
-        self._change(newest)
+        self.change(newest)
 
     def lose(self) -> None:
         """Destroy a disk, and either replace it or remove the node."""
@@ -234,7 +239,7 @@ class Operator:
         except InvalidRequest:  # the map alone shows that it would not do
             return
         node.hosting.wipe()
-        self._change(newest)
+        self.change(newest)
         if newest.member(node.name) is not None:
             self._world.after(self._world.random.randrange(2 * self._every_us), self._admit, node)
 
@@ -249,7 +254,7 @@ class Operator:
             return
         if self.map.generation_at(partition, node.name) == copy and len(self.map.replicas[partition]) > 1:
             node.hosting.damage(partition)
-            self._change(changes.renew(self.map, partition, node.name, copy))
+            self.change(changes.renew(self.map, partition, node.name, copy))
 
     def _can_lose(self, node: SimNode, partition: int) -> bool:
         """Whether every voter set that may decide keeps a majority, and so the log, without this

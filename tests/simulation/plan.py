@@ -192,6 +192,12 @@ class Plan:
     """The number of zones, to which the machines are dealt in turn. 0: there are none."""
     limits: tuple[Limits, ...] = (Limits(),)
     """The size limits, which the nodes take in turn (real node code only)."""
+    reassign_after_us: int = 0
+    """After this much silence, a node's replicas move (`losses`). 0: the nodes do not watch for that."""
+    episodes: tuple[str, ...] = ()
+    """The manners in which nodes are lost after phase one (`losses`)."""
+    copies_logs: bool = False
+    """Whether new replicas begin with a copy of a peer's log (`copies`)."""
 
     def limits_of(self, node: int) -> Limits:
         """The size limits of the node with this number."""

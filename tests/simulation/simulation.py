@@ -38,6 +38,7 @@ from tests.simulation.history import (
     ReadOperation,
 )
 from tests.simulation.invariants import Invariants, Violation
+from tests.simulation.losses import Losses
 from tests.simulation.network import BEAT, BOTH, DATA, Network
 from tests.simulation.node import NodeComponents, SimNode
 from tests.simulation.operator import Operator
@@ -120,6 +121,7 @@ class Simulation:
         scavenges = plan.load.deletions or plan.timed_writers
         self.scavengers = [Scavenger(node) for node in self.nodes] if scavenges else []
         self.operator = Operator(self.world, plan, self.nodes, self.invariants) if plan.founders else None
+        self.losses = Losses(self) if plan.reassign_after_us else None
         self.faults = Faults(self.world, plan, self.nodes, self.network, self.operator)
         for node in self.nodes:
             node.elected = self.faults.elected
@@ -185,6 +187,9 @@ class Simulation:
         self._check_elections()
         survivors = self._choose_survivors()
         self._heal(survivors)
+        if self.losses is not None:
+            self.losses.run()
+            survivors = self._here()
         self._demand_progress(survivors)
         self._restore_everybody()
         self._demand_agreement()
@@ -211,6 +216,8 @@ class Simulation:
         self.faults.schedule()
         if self.operator is not None:
             self.operator.start()
+        if self.losses is not None:
+            self.losses.start()
         self.world.at(30_000, self.availability.start)
         self.world.run_until(max(self.plan.duration_us, 30_000))
 

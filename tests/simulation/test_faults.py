@@ -5,12 +5,15 @@ from __future__ import annotations
 import ast
 from pathlib import Path
 
+import pytest
+
 from tests.simulation import themes
 from tests.simulation.faults import STRIKES
 from tests.simulation.mixture import KINDS
 from tests.simulation.plan import MEMBERSHIP
 
 
+@pytest.mark.completeness
 def test_the_fault_kinds_drawn_are_exactly_those_implemented() -> None:
     tree = ast.parse(Path(themes.__file__).read_text())
     words = {node.value for node in ast.walk(tree) if isinstance(node, ast.Constant)}

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from allsource.cluster.consensus.multiraft import ConsensusConfig
+from tests.simulation.copies import STEPS
 from tests.simulation.draw import draw_plan
 from tests.simulation.plan import DiskPlan, Fault, NetworkPlan
 from tests.simulation.run import describe_failure, first_failure, run_many, run_plan, run_seed
@@ -65,6 +66,17 @@ def test_schedules_with_deletion_send_clip_and_truncate_for_gaps(theme: str) -> 
         if wanted <= set(counts):
             break
     assert wanted <= set(counts)
+
+
+@pytest.mark.long
+def test_replicas_begin_with_copied_logs_and_crash_at_each_step() -> None:
+    missing = {"copies with gaps", "copies with an uncommitted tail", *(f"crashes when {s}" for s in STEPS)}
+    for outcome in run_many(range(50), theme="copies"):
+        assert not outcome.failed, describe_failure(outcome, theme="copies")
+        missing -= set(+Counter(outcome.counts))
+        if not missing:
+            break
+    assert not missing
 
 
 @pytest.mark.long

@@ -12,6 +12,7 @@ from random import Random
 
 from allsource.config.schema import NODES_MAX, Limits
 from tests.simulation.disasters import DISASTERS
+from tests.simulation.losses import EPISODES, EPISODES_IN_A_RUN
 from tests.simulation.mixture import KINDS, draw_faults, draw_targets
 from tests.simulation.plan import (
     HARMLESS,
@@ -467,6 +468,44 @@ def _machines(plan: Plan, random: Random) -> Plan:
     )
 
 
+def _losses(plan: Plan, random: Random) -> Plan:
+    """Nodes stay away for longer than `reassign_after`: first among other faults, and then in episodes
+    whose outcome is known (rule 52). Those need heartbeats that arrive, so links and disks are sound."""
+    nodes, machines, zones = random.choice(((5, 0, 0), (6, 0, 0), (7, 0, 0), (7, 7, 3), (8, 4, 0)))
+    suspicion_us = plan.consensus.suspicion_us
+    duration_us = 12 * suspicion_us
+    taste = dict.fromkeys(random.sample(list(KINDS), 4), 1.0) | {"renew": 1.0}
+    faults = list(draw_faults(random, taste, nodes, plan.consensus, duration_us))
+    for node in random.sample(range(nodes), 2):
+        at_us, lasts_us = random.randrange(duration_us // 2), int(random.uniform(4, 8) * suspicion_us)
+        faults.append(Fault(random.choice(("crash", "pause", "isolate")), at_us, lasts_us, (node,)))
+    return replace(
+        _members(plan, random),
+        nodes=nodes,
+        founders=nodes - 1,
+        machines=machines,
+        zones=zones,
+        partitions=random.choice((2, 3, 4)),
+        skew=(1.0,) * nodes,
+        network=NetworkPlan(ordered=True, delay_us=200, jitter_us=500, give_up_us=2 * suspicion_us),
+        disk=DiskPlan(),
+        load=replace(plan.load, clients=2, think_us=suspicion_us, operations=80),
+        subscribers=0,
+        duration_us=duration_us,
+        faults=tuple(sorted(faults, key=lambda fault: fault.at_us)),
+        reassign_after_us=5 * suspicion_us,
+        episodes=tuple(random.sample(list(EPISODES), EPISODES_IN_A_RUN)),
+    )
+
+
+def _copies(plan: Plan, random: Random) -> Plan:
+    """New replicas begin with a copy of a peer's log, which scavenging may have rewritten (rule 53)."""
+    plan = replace(random.choice((_members, _exchanges))(plan, random), copies_logs=True)
+    if random.random() < 0.5:
+        return plan
+    return replace(plan, real_node=True, load=replace(plan.load, deletions=0.3))
+
+
 def _disasters(plan: Plan, random: Random) -> Plan:
     """A cluster whose members come and go is restored from checkpoints, or loses most of its disks and is
     recovered by force; some twice. One node is often down at the end of a life, and misses changes."""
@@ -684,5 +723,7 @@ THEMES: dict[str, tuple[float, Callable[[Plan, Random], Plan]]] = {
     "limits": (0, _limits),
     "absences": (0, _absences),
     "large": (0, _large),
+    "copies": (0, _copies),
+    "losses": (0, _losses),
 }
 """By name: how often a seed draws it, and how it shapes the mixed plan."""

@@ -1,5 +1,5 @@
 """`scripts/torture`: members join, leave and are replaced at random, while others are killed, paused and
-cut off.
+cut off, or stay away until the cluster has replaced their replicas.
 
 The nodes are real processes, each in its own network namespace (`tests.network`; needs Linux and root). The
 drill's writers write to every partition throughout. At the end all faults are healed. Within a stated time,
@@ -48,7 +48,7 @@ from tests.network.cluster import LanCluster, write_lan_config
 from tests.network.lan import Lan, own_network
 from tests.torture.deletions import Deleter, judge_deletions, judge_files, judge_returned
 from tests.torture.restores import Backup, judge_restore, surviving
-from tests.torture.steps import MEMBERS_MIN, Steps
+from tests.torture.steps import LOSSES, MEMBERS_MIN, REASSIGN_AFTER_S, Steps
 
 NODES, FOUNDERS = 6, 4
 PATIENCE_S = 90.0
@@ -65,7 +65,9 @@ WINDOW = "15s"
 class Torture:
     """One run: a cluster, and then each cluster that is restored from the one before."""
 
-    def __init__(self, directory: Path, lan: Lan, seed: int) -> None:
+    def __init__(self, directory: Path, lan: Lan, seed: int, first: Sequence[str] = ()) -> None:
+        """`first` names the steps that precede the random ones."""
+        self._first = list(first)
         self.complaints: list[str] = []
         self._directory = directory
         self._lan = lan
@@ -91,6 +93,8 @@ class Torture:
                 cluster_name="torture",
                 cluster_id=str(uuid4()),
                 secret="torture-secret",
+                reassign_after=f"{REASSIGN_AFTER_S}s",
+                storage={"copy_bytes_min": 0},
                 scavenge={"deduplication_window": WINDOW},
             )
             async with LanCluster(config, self._lan) as cluster:
@@ -134,6 +138,8 @@ class Torture:
             if self._backup is not None:  # new replicas replay the old cluster's configurations
                 await steps.join()
                 self._note("join", steps)
+            while self._first:
+                self._note(await steps.take_one(self._first.pop(0)), steps)
             self._note(await steps.take_one(), steps)  # at least one, however late it is
             while self._clock() < until:
                 self._note(await steps.take_one(), steps)
@@ -187,7 +193,7 @@ class Torture:
 
     def _note(self, name: str, steps: Steps) -> None:
         self._done[name] += 1
-        print(f"{self._clock():7.1f} s  {name:<10} members {', '.join(steps.members)}", flush=True)
+        print(f"{self._clock():7.1f} s  {name:<18} members {', '.join(steps.members)}", flush=True)
 
     def _complain(self, faults: Iterable[Fault]) -> None:
         self.complaints += [f"{fault.kind}: {fault.detail}" for fault in faults]
@@ -213,6 +219,7 @@ def main() -> int:
         help="how many seeds of the lifecycle test follow"
         f" (default: one for every {MINUTES_PER_LIFECYCLE} minutes begun)",
     )
+    parser.add_argument("--losses", action="store_true", help="begin with each way to lose a node")
     options = parser.parse_args()
     lifecycles = (
         ceil(options.minutes / MINUTES_PER_LIFECYCLE) if options.lifecycles is None else options.lifecycles
@@ -224,7 +231,7 @@ def main() -> int:
     own_network()
     directory = Path(tempfile.mkdtemp(prefix="allsource-torture-"))
     with Lan([f"n{number}" for number in range(1, NODES + 1)]) as lan:
-        torture = Torture(directory, lan, options.seed)
+        torture = Torture(directory, lan, options.seed, LOSSES if options.losses else ())
         asyncio.run(torture.run(options.minutes, restores))
     complaints = torture.complaints
     if complaints:

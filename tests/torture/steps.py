@@ -19,6 +19,7 @@ import yaml
 from allsource.cli.control.cluster import ClusterFault
 from allsource.cli.control.processes import NodeProcess, node_command
 from allsource.cli.drill.readback import DirectReader
+from allsource.cli.drill.repairs import is_placed
 from allsource.cli.members.api import ClusterApi
 from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
 from allsource.cluster.membership.status import NodeView
@@ -34,10 +35,13 @@ NOTICED_S = 30.0
 """How soon a read of all events finds corruption. A corrupt index may go unnoticed until it is used."""
 CHECKPOINT_TIMEOUT_S = 30
 CUTS = ("isolate", "mute", "deaf", "bridge", "one link one way", "flapping")
+REASSIGN_AFTER_S = 6
+LOSSES = ("lose", "lose_for_a_while", "lose_two", "lose_during_change", "reach_partly", "come_and_go")
+"""The steps in which a node is away for about `reassign_after`, or longer."""
 
 
 def _is_in_order(node: NodeView) -> bool:
-    return node.membership == MemberState.MEMBER and node.state == "up" and not node.damaged
+    return node.membership == MemberState.MEMBER and node.state == "up" and not (node.damaged or node.lost)
 
 
 async def _command(*arguments: object) -> dict[str, Any]:
@@ -58,6 +62,8 @@ class Steps:
         self._cluster = cluster
         self._lan = lan
         self._chance = chance
+        self._away: set[str] = set()
+        """The members that a step keeps down."""
 
     async def found(self, founders: int, checkpoints: Sequence[Path] = ()) -> None:
         """Start with the first nodes of the config file; the others have not joined yet. With
@@ -88,17 +94,18 @@ class Steps:
             cluster.start(node_id)
             await cluster.settled()
 
-    async def take_one(self) -> str:
-        """Run a random step and return its name."""
+    async def take_one(self, name: str = "") -> str:
+        """Run this step or a random one, and return its name."""
         steps = [self.kill, self.kill, self.kill_two, self.pause, self.cut, self.cut, self.damage]
         steps += [self.scavenge] * 2
+        steps += [getattr(self, loss) for loss in self._chance.sample(LOSSES, 3)]
         if len(self.members) > MEMBERS_MIN:
             steps += [self.leave, self.replace]
         else:
             steps += [self.replace]
         if len(self.members) < len(self._cluster.ids):
             steps += [self.join, self.join]
-        step = self._chance.choice(steps)
+        step = getattr(self, name) if name else self._chance.choice(steps)
         await step()
         await asyncio.sleep(self._chance.uniform(0, 2))
         return step.__name__
@@ -160,6 +167,121 @@ class Steps:
         assert made.get("cut"), f"the checkpoints have no cut: {made}"
         return [Path(one["path"]) for one in made["nodes"] if one["ok"]]
 
+    # -- lost nodes
+
+    async def lose(self) -> None:
+        """Lose nodes one after the other, each after the previous repair. Each then returns, or is removed
+        for good."""
+        await self._grow_to(MEMBERS_MIN + 1)
+        for _ in range(self._chance.randint(1, len(self.members) - MEMBERS_MIN)):
+            self._take_away()
+            await self._repaired()
+        for node_id in sorted(self._away):
+            await self._chance.choice([self._bring_back, self._remove_dead])(node_id)
+
+    async def lose_for_a_while(self) -> None:
+        """A node returns just before the decision, or at some point of the repair. It is paused and not
+        killed, because a start takes longer than most repairs. The next step meets its readmission."""
+        await self._grow_to(MEMBERS_MIN + 1)
+        node = self._cluster.nodes[self._chance.choice(self.members)]
+        self._away.add(node.node_id)
+        node.pause()
+        if self._chance.random() < 1 / 4:
+            await asyncio.sleep(REASSIGN_AFTER_S + self._chance.uniform(-0.5, 1))
+        else:
+            await self._during_repair(node.node_id)
+        node.resume()
+        self._away.clear()
+
+    async def lose_two(self) -> None:
+        """Lose a second node during a repair, which may cost partitions their quorum. The repair must
+        finish when either node returns."""
+        await self._grow_to(MEMBERS_MIN + 2)
+        await self._during_repair(self._take_away())
+        self._take_away()
+        await asyncio.sleep(self._chance.uniform(0, 2 * REASSIGN_AFTER_S))
+        first, second = self._chance.sample(sorted(self._away), 2)
+        await self._bring_back(first)
+        await self._repaired()
+        await self._bring_back(second)
+
+    async def lose_during_change(self) -> None:
+        """During a repair, an operator adds a node, drains another, or removes or replaces the lost one."""
+        await self._grow_to(MEMBERS_MIN + 1)
+        node_id = self._take_away()
+        changes = [partial(self._remove_dead, node_id), partial(self._replace, node_id)]
+        if len(self.members) < len(self._cluster.ids):
+            changes.append(partial(self.join))
+        if len(self._present()) > MEMBERS_MIN:
+            changes.append(partial(self._drain, self._chance.choice(self._present())))
+        await self._during_repair(node_id)
+        await self._chance.choice(changes)()
+        await self._repaired()
+        if self._away:
+            await self._bring_back(node_id)
+
+    async def reach_partly(self) -> None:
+        """Only one peer reaches a node, which must keep its replicas."""
+        await self._grow_to(MEMBERS_MIN + 1)
+        node_id, peer, *others = self._chance.sample(self.members, len(self.members))
+        for other in others:
+            self._lan.cut(node_id, other)
+        for _ in range(2 * REASSIGN_AFTER_S):
+            await asyncio.sleep(1)
+            assert not await self._is_lost(node_id, peer), f"{node_id} is lost, although {peer} hears it"
+        self._lan.heal()
+
+    async def come_and_go(self) -> None:
+        """A node goes down and up several times, each for more or less than `reassign_after`."""
+        await self._grow_to(MEMBERS_MIN + 1)
+        node_id = self._chance.choice(self.members)
+        for act in (self._cluster.kill, self._cluster.start) * 3:
+            act(node_id)
+            await asyncio.sleep(self._chance.uniform(0.2, 1.6) * REASSIGN_AFTER_S)
+
+    def _present(self) -> list[str]:
+        return [node_id for node_id in self.members if node_id not in self._away]
+
+    async def _grow_to(self, count: int) -> None:
+        while len(self.members) < count:
+            await self.join()
+        await self.make_well()
+
+    def _take_away(self) -> str:
+        node_id = self._chance.choice(self._present())
+        self._away.add(node_id)
+        self._cluster.kill(node_id)
+        return node_id
+
+    async def _bring_back(self, node_id: str) -> None:
+        self._away.remove(node_id)
+        self._cluster.start(node_id)
+
+    async def _remove_dead(self, node_id: str) -> None:
+        await self._change("remove", node=node_id, dead=True)
+        self._away.remove(node_id)
+        self._cluster.lose(node_id)
+        self.members.remove(node_id)
+
+    async def _is_lost(self, node_id: str, asked: str) -> bool:
+        self._supervise()
+        status = await self._cluster.status(asked)
+        return status is not None and any(node.lost for node in status.nodes if node.id == node_id)
+
+    async def _during_repair(self, node_id: str) -> None:
+        """Wait for the decision, and then for 10 ms to 5 s, since the first steps are the shortest."""
+        is_lost = partial(self._is_lost, node_id, self._present()[0])
+        await self._cluster.until(is_lost, f"{node_id} to be marked as lost", PATIENCE_S)
+        await asyncio.sleep(0.01 * 500 ** self._chance.random())
+
+    async def _repaired(self) -> None:
+        async def is_repaired() -> bool:
+            self._supervise()
+            statuses = await asyncio.gather(*map(self._cluster.status, self._present()))
+            return all(status is not None and is_placed(status, self._present()) for status in statuses)
+
+        await self._cluster.until(is_repaired, f"the repair of {sorted(self._away)}", PATIENCE_S)
+
     # -- who belongs to the cluster
 
     async def join(self) -> None:
@@ -173,7 +295,9 @@ class Steps:
     async def leave(self) -> None:
         """Drain a member, which then exits by itself."""
         await self.make_well()
-        node_id = self._chance.choice(self.members)
+        await self._drain(self._chance.choice(self.members))
+
+    async def _drain(self, node_id: str) -> None:
         await self._change("remove", node=node_id)
         await self._cluster.until(partial(self._has_ended, node_id), f"{node_id} to be drained", PATIENCE_S)
         self._cluster.lose(node_id)
@@ -194,6 +318,7 @@ class Steps:
         self._cluster.kill(node_id)
         shutil.rmtree(self._cluster.settings.node(node_id).data_dir)
         self._cluster.start(node_id)
+        self._away.discard(node_id)
         await self._change("replace", node=node_id)
         await self.make_well()
 
@@ -288,7 +413,7 @@ class Steps:
     def _supervise(self, leaving: str = "") -> None:
         """Restart nodes that exited because their database found corruption, as a supervisor would. The
         only other node that may exit is the one that is `leaving`."""
-        for node_id in self.members:
+        for node_id in self._present():
             node = self._cluster.nodes[node_id]
             if not node.running and (node_id != leaving or node.exit_status == EXIT_DAMAGED):
                 assert node.exit_status == EXIT_DAMAGED, f"{node_id} has ended: {node.exit_status}"
