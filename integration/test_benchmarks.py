@@ -123,6 +123,14 @@ def test_the_headline_has_a_row_for_each_store_and_form(scratch):
 
 
 @pytest.mark.slow
+def test_single_appends_are_replayed_and_a_node_is_replaced(scratch):
+    options = ("--events", "1000", "--seconds", "0.2")
+    (rows,) = tables(run(sys.executable, ROOT / "scripts/bench.py", "replay", *options))
+    assert [row["measured"].split()[1] for row in rows] == ["events/s", "events/s", "s"]
+    assert (processes(scratch), list(scratch.iterdir())) == ([], [])
+
+
+@pytest.mark.slow
 def test_the_embedded_store_is_measured_beside_its_peers(scratch):
     options = ("--rounds", "1", "--seconds", "0.2", "--workload", "writer", "queries-400")
     table = run(sys.executable, ROOT / "scripts/bench.py", "embedded", *options)

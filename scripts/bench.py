@@ -15,6 +15,7 @@ NAMES = (
     "headline",
     "profiles",
     "subscriptions",
+    "replay",
     "ordering",
     "typescript",
     "console",

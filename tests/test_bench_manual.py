@@ -22,6 +22,7 @@ from scripts.benchmarks.manual.tables import rows_of, tables
 from scripts.benchmarks.peers.report import Results, section
 from scripts.benchmarks.peers.workloads import WORKLOADS
 from scripts.benchmarks.shared import ROOT
+from scripts.benchmarks.sizing import table_bytes
 
 FACTS = {"commit": "abc", "processor": "Z80", "disk": "ext4; fdatasync of 4 KiB 1 ms"}
 REPLAY = "workload  result            cost\nreplay    123,456 events/s  2 us\n"
@@ -45,12 +46,21 @@ def test_a_table_is_read_as_it_was_printed(printed):
     assert tables(f"a title\n{table}\na remark\n{table}\n") == [rows, rows]
 
 
+def test_the_size_of_a_store_counts_a_table_once_although_a_checkpoint_links_it(tmp_path):
+    for name in ("1.sst", "2.blob"):
+        (tmp_path / name).write_bytes(bytes(100))
+    (tmp_path / "checkpoint").mkdir()
+    (tmp_path / "checkpoint/1.sst").hardlink_to(tmp_path / "1.sst")
+    assert table_bytes(tmp_path) == 200
+
+
 def test_only_the_text_between_the_markers_is_replaced():
     page = replace_block(with_blocks("a", "a-b"), "a", "new")
     assert page == with_blocks("a", text="\nnew\n") + with_blocks("a-b")
     assert replace_block(page, "a", "new") == page
 
 
+@pytest.mark.completeness
 def test_the_manual_has_each_block_once_and_in_order():
     found = re.findall(r"<!-- (begin|end): (.+) -->", PAGE.read_text() + DETAILS.read_text())
     assert found == [(edge, name) for name in (MACHINE, *SECTIONS) for edge in ("begin", "end")]
@@ -60,6 +70,19 @@ def test_the_readme_has_the_figures_of_the_manual():
     figures = block((ROOT / "README.md").read_text(), readme.BLOCK)
     assert figures == readme.figures(PAGE.read_text())
     assert "one writer" in figures
+
+
+def test_the_readme_prefers_the_replay_of_single_appends_and_has_the_replacement():
+    rows = ("workload", "result", "cost"), ("one", "77 events/s", "x"), ("replacing a node", "9.5 s", "y")
+    batches = with_blocks(MACHINE, text=markdown_table(("run", "value"), list(FACTS.items())))
+    batches += with_blocks("subscriptions", text=views.subscriptions(REPLAY))
+    replay, replacement = readme.figures(
+        batches + with_blocks("replay", text=views.subscriptions(text_of(*rows)))
+    ).splitlines()
+    assert "single labelled appends at 77 events/s" in replay
+    assert "9.5 s" in replacement
+    (replay,) = readme.figures(batches + with_blocks("replay", text=command.PENDING)).splitlines()
+    assert "batches at 123,000" in replay
 
 
 def test_the_figures_of_the_readme_name_their_machine(tmp_path):

@@ -54,7 +54,9 @@ async def bytes_per_event(source: Source, streams: int, append_events: int) -> f
 
 
 def table_bytes(directory: Path) -> int:
-    return sum(file.stat().st_size for file in directory.rglob("*") if file.suffix in (".sst", ".blob"))
+    """Each table counts once, although the checkpoint of a copy has a hard link to it."""
+    tables = (file.stat() for file in directory.rglob("*") if file.suffix in (".sst", ".blob"))
+    return sum({table.st_ino: table.st_size for table in tables}.values())
 
 
 async def run(events: int = 10_000) -> None:

@@ -43,7 +43,7 @@ STREAM_APPENDS = 5
 CUSTOMER_STREAMS = 10
 _OPEN_STREAMS = 500
 """So many streams take turns to append."""
-_WAIT_S = 3600
+WAIT_S = 3600
 
 
 def rounds_of_appends(streams: int, batch: int) -> Iterator[list[NewAppend]]:
@@ -113,7 +113,41 @@ async def compacted(cluster: ClusterProcess) -> None:
                     lines += (await response.text()).splitlines()
         return not any(float(line.split()[-1]) for line in lines if "_running_" in line and line[0] != "#")
 
-    await cluster.until(is_idle, "the compactions to end", _WAIT_S)
+    await cluster.until(is_idle, "the compactions to end", WAIT_S)
+
+
+async def command(cluster: ClusterProcess, line: str) -> None:
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-m", "allsource.cli", *line.split()),
+        cwd=cluster.config.parent,
+        env={**os.environ, "ALLSOURCE_CONFIG": str(cluster.config)},
+        stdin=asyncio.subprocess.DEVNULL,
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.STDOUT,
+    )
+    output, _ = await process.communicate()
+    if process.returncode:
+        raise RuntimeError(f"`allsource {line}` failed:\n{output.decode()[-2000:]}")
+
+
+async def add_nodes(cluster: ClusterProcess, *node_ids: str) -> None:
+    """Make these nodes members that hold every partition. The caller starts them."""
+    (added := cluster.config.with_name("added")).mkdir()
+    files = cluster.config, write_config(added, list(node_ids))
+    nodes = [node for file in files for node in yaml.safe_load(file.read_text())["nodes"]]
+    configure(cluster.config, nodes=nodes, replication_factor=len(nodes))
+    cluster.read_again()
+    await command(cluster, "cluster apply --yes --no-wait")
+
+
+def cpu_with_workers(pid: int | str) -> float:
+    """The CPU seconds of a process and of its children, running or ended."""
+    try:
+        ticks = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:15]
+        children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
+    except OSError:  # it has just ended
+        return 0.0
+    return sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK") + sum(map(cpu_with_workers, children))
 
 
 class Upkeep:
@@ -130,7 +164,7 @@ class Upkeep:
         cpu_s, written = ended.ru_utime + ended.ru_stime, 512 * ended.ru_oublock
         for node in self._cluster.nodes.values():
             if node.running:
-                cpu_s += node.cpu_seconds()
+                cpu_s += cpu_with_workers(node.pid)
                 written += yaml.safe_load(Path(f"/proc/{node.pid}/io").read_text())["write_bytes"]
         return cpu_s, written / 1e6, time.monotonic()
 
@@ -143,59 +177,44 @@ class Upkeep:
         self.rows.append([name, *(f"{cost:,.{int(cost < 10)}f}" for cost in costs)])
         note(" | ".join(self.rows[-1]))
 
-    async def _command(self, line: str) -> None:
-        process = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-m", "allsource.cli", *line.split()),
-            cwd=self._directory,
-            env={**os.environ, "ALLSOURCE_CONFIG": str(self._cluster.config)},
-            stdin=asyncio.subprocess.DEVNULL,
-            stdout=asyncio.subprocess.PIPE,
-            stderr=asyncio.subprocess.STDOUT,
-        )
-        output, _ = await process.communicate()
-        if process.returncode:
-            raise RuntimeError(f"`allsource {line}` failed:\n{output.decode()[-2000:]}")
-
     async def erase(self) -> None:
         async with client_of(self._cluster) as client:
             for customer, name in enumerate(("first erasure and scavenge", "another erasure and scavenge")):
                 async with self.measuring(name):
                     if not (await client.erase_by_label([f"customer:{customer}"])).events:
                         raise RuntimeError("the store has too few customers: raise --events")
-                    await self._command("scavenge --wait")
+                    await command(self._cluster, "scavenge --wait")
 
     async def retention(self) -> None:
         async with self.measuring("set a `max_age`"):
-            await self._command("retention set order- --max-age 3650d --yes")
+            await command(self._cluster, "retention set order- --max-age 3650d --yes")
         async with self.measuring(f"the next {self._idle_s:g} s"):
             await asyncio.sleep(self._idle_s)
 
     async def backup(self) -> None:
         async with self.measuring("full backup"):
-            await self._command("backup saved")
+            await command(self._cluster, "backup saved")
         async with client_of(self._cluster) as client:
             await client.append("first", Events().next())
         async with self.measuring("incremental backup"):
-            await self._command("backup saved")
+            await command(self._cluster, "backup saved")
         (restored := self._directory / "restored").mkdir()
         configure(copy_config(ONE_NODE, restored), cluster_id=str(uuid.uuid4()))
         async with self.measuring("restore"):
-            await self._command("restore saved --into restored/cluster.yaml")
+            await command(self._cluster, "restore saved --into restored/cluster.yaml")
         shutil.rmtree(restored)
         shutil.rmtree(self._directory / "saved")
 
     async def replica(self) -> None:
         cluster = self._cluster
-        (second := self._directory / "second").mkdir()
-        files = cluster.config, write_config(second, ["n2"])
-        nodes = [node for file in files for node in yaml.safe_load(file.read_text())["nodes"]]
-        configure(cluster.config, nodes=nodes, replication_factor=2)
-        cluster.read_again()
-        await self._command("cluster apply --yes --no-wait")
+        await add_nodes(cluster, "n2")
         async with self.measuring("new replica"):
             cluster.start("n2")
-            await self._command("cluster apply --yes")
-        note(f"the receiver's share: {cluster.nodes['n2'].cpu_seconds():.0f} CPU s")
+            await command(cluster, "cluster apply --yes")
+        receiver = cluster.nodes["n2"]
+        note(f"the receiver's share: {cpu_with_workers(receiver.pid):.0f} CPU s")
+        for node_id, node in cluster.nodes.items():
+            note(f"{node_id} since its start, without workers: {node.cpu_seconds():.1f} CPU s")
 
 
 async def run(

@@ -107,8 +107,17 @@ def _in_memory(page: str) -> str:
 
 
 def _replay(page: str) -> str:
-    rate = rows_of(block(page, "subscriptions"))[0]["result"]
-    return _line(page, "subscriptions", f"A subscription to three nodes replays {rate}")
+    """The rate for single appends, or that for batches if the page has no other."""
+    try:
+        name, rows, shape = "replay", rows_of(block(page, "replay")), "single labelled appends"
+    except (LookupError, ValueError):
+        name, rows, shape = "subscriptions", rows_of(block(page, "subscriptions")), "batches"
+    return _line(page, name, f"A subscription to three nodes replays {shape} at {rows[0]['result']}")
+
+
+def _replacement(page: str) -> str:
+    row = rows_of(block(page, "replay"))[-1]
+    return _line(page, "replay", f"{row['workload'].capitalize()} takes {row['result']}")
 
 
 def _growth(page: str) -> str:
@@ -128,6 +137,6 @@ def _recorded(page: str, *parts: Callable[[str], str]) -> Iterator[str]:
 
 def figures(page: str) -> str:
     """The README's block. It leaves out what the page has no figure for."""
-    lines = "\n".join(_recorded(page, _kafka, _redis, _lists, _in_memory, _replay, _growth))
+    lines = "\n".join(_recorded(page, _kafka, _redis, _lists, _in_memory, _replay, _growth, _replacement))
     results = "\n\n".join([*_recorded(page, _peers), lines]).strip()
     return "\n\n".join([*_recorded(page, _machine), results]) if results else "Not measured."

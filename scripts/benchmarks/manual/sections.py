@@ -106,6 +106,13 @@ SECTIONS = {
         usual="--events 200000 --idle 10000 --seconds 5",
         quick="--events 1000 --idle 500 --seconds 0.2",
     ),
+    "replay": Section(
+        "scripts/bench.py replay",
+        views.subscriptions,
+        usual="--events 3000000",  # each partition exceeds `storage.copy_bytes_min`, and arrives as tables
+        quick="--events 1000 --seconds 0.2",
+        long="--events 10000000",
+    ),
     "conditions": Section(
         "scripts/bench.py conditions",
         views.conditions,
