@@ -9,7 +9,15 @@ from collections.abc import Generator
 
 import pytest
 
-pytest_plugins = ["tests.seeds", "tests.tiers", "tests.stack_dumps", "tests.costs", "tests.repeated_cases"]
+pytest_plugins = [
+    "tests.seeds",
+    "tests.tiers",
+    "tests.stack_dumps",
+    "tests.costs",
+    "tests.repeated_cases",
+    "tests.resume",
+    "tests.changed",
+]
 pytest.register_assert_rewrite("tests.support")
 
 

@@ -8,6 +8,7 @@ import shlex
 from pathlib import Path
 from typing import Any
 
+import pytest
 import yaml
 
 from allsource.cli.control.cluster import ClusterProcess
@@ -74,6 +75,7 @@ RUN_IN_PART = ("containers", "kubernetes", "systemd")
 each page says what that is."""
 
 
+@pytest.mark.completeness
 def test_every_operating_page_with_commands_is_run() -> None:
     pages = {path.stem for path in (DOCS / "operating").glob("*.md") if fenced(path.read_text(), "sh")}
     assert pages == {*RUN_IN_ORDER, *RUN_ELSEWHERE, *RUN_IN_PART}

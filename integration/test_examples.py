@@ -156,6 +156,7 @@ async def test_an_application_of_the_eventsourcing_library(tmp_path: Path, backe
     assert await output(await start([sys.executable, EXAMPLES / "bank.py", address])) == BANK
 
 
+@pytest.mark.completeness
 def test_the_page_lists_every_example() -> None:
     """Every example needs a test here."""
     row = r"^\| \[([\w.]+)/?\]\(\1(?:/README\.md)?\) \|"  # a file, or a folder with its own page

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 from pathlib import Path
 
@@ -9,7 +10,6 @@ import pytest
 import yaml
 
 from allsource.cli.control.cluster import ClusterProcess
-from allsource.cluster.protocol.handshake_frames import VERSION_MAX
 from integration.harness import CLIENT_SECRET, SECRET, Clusters, ask, end, faults, written_to
 
 ROOT = Path(__file__).parent.parent
@@ -41,22 +41,32 @@ async def test_the_cluster_secret_is_rotated_without_a_failed_append(clusters: C
     assert cluster.settings.client_secret == CLIENT_SECRET
 
 
-LATER = (
-    (
-        "cluster/protocol/handshake_frames.py",
-        f"VERSION_MAX = {VERSION_MAX}",
-        f"VERSION_MAX = {VERSION_MAX + 1}",
-    ),
-    ("cluster/protocol/message_codec.py", "0, False, None))", '0, False, None, "unknown"))'),
-    (
-        "cluster/consensus/messages.py",
-        "sync_wait_us: Natural | None = None",
-        'sync_wait_us: Natural | None = None\n    mood: str = "good"',
-    ),
-    ("node/http/about.py", '"version": 1', '"version": 2'),
-)
-"""What the next version may change: its version number, and an extra element at the end of each
-heartbeat."""
+def later_sources() -> dict[str, str]:
+    """What the next version may change: its version number, and an extra element at the end of each
+    heartbeat. The edits do not depend on today's fields."""
+    edits = {
+        "cluster/protocol/handshake_frames.py": (r"^VERSION_MAX = \d+", r"\g<0> + 1"),
+        "cluster/protocol/message_codec.py": (
+            r"(Heartbeat,\s+optional=.*?),?\s*\)(?=\n\n)",
+            r'\1 + ("unknown",))',
+        ),
+        "cluster/consensus/messages.py": (
+            r"^class Heartbeat\b.*?\n(?=\n\n)",
+            r'\g<0>    mood: str = "good"\n',
+        ),
+        "node/http/about.py": ('"version": 1', '"version": 2'),
+    }
+    return {
+        name: re.sub(old, new, (ROOT / name).read_text(), flags=re.MULTILINE | re.DOTALL)
+        for name, (old, new) in edits.items()
+    }
+
+
+@pytest.mark.completeness
+def test_the_edits_of_the_next_version_apply() -> None:
+    for name, source in later_sources().items():
+        assert source != (ROOT / name).read_text(), f"{name} has changed: update `later_sources`"
+        compile(source, name, "exec")
 
 
 def next_version(directory: Path) -> Path:
@@ -66,10 +76,8 @@ def next_version(directory: Path) -> Path:
     shutil.copytree(ROOT / "sdk", package, ignore=caches)
     for folder in ("cli", "cluster", "config", "node", "storage"):
         shutil.copytree(ROOT / folder, package / folder, ignore=caches)
-    for name, old, new in LATER:
-        text = (package / name).read_text()
-        assert old in text, f"{name} has changed: say here what the next version may change"
-        (package / name).write_text(text.replace(old, new))
+    for name, source in later_sources().items():
+        (package / name).write_text(source)
     return package.parent
 
 

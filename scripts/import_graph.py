@@ -83,13 +83,13 @@ def _imports(tree: ast.AST, module: Module, *, at_load: bool) -> Iterator[Import
             for alias in node.names:
                 full = f"{base}.{alias.name}"
                 yield Import(full if full in names() else base, where_of(module.path, node), at_load)
-        else:
+        elif not isinstance(node, ast.expr):  # most nodes are expressions, which contain no statement
             inner = at_load and not (_is_lazy(node) or _is_for_types(node))
             yield from _imports(node, module, at_load=inner)
 
 
 def _is_lazy(node: ast.AST) -> bool:
-    return isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda)
+    return isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
 
 
 def _is_for_types(node: ast.AST) -> bool:

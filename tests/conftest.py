@@ -41,6 +41,20 @@ def _process_state(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     structlog.reset_defaults()
 
 
+@pytest.fixture
+def _no_background_work() -> Iterator[None]:
+    from tests.support.background import without_background_work  # most tests need no node
+
+    with without_background_work():
+        yield
+
+
+@pytest.fixture(autouse=True)
+def _background_work(request: pytest.FixtureRequest) -> None:
+    if request.node.get_closest_marker("no_background_work"):
+        request.getfixturevalue("_no_background_work")
+
+
 def pytest_asyncio_loop_factories(
     config: pytest.Config, item: pytest.Item
 ) -> dict[str, type[LoadTolerantLoop]]:

@@ -10,7 +10,7 @@ QUICK = {
     "the layers match the map": "tests/test_architecture.py tests/test_architecture_page.py",
     "a config file means what it says": "tests/config/test_load.py tests/config/test_examples.py",
     "an append is decided correctly, and stays stored": """tests/storage/model/appends/test_append.py
-        tests/storage/model/test_entry.py tests/storage/kernels tests/storage/test_repository.py
+        tests/storage/model/test_entry.py tests/storage/test_repository.py
         tests/storage/rocksdb/test_rocksdb.py""",
     "nodes agree, also under simulated faults": """tests/cluster/consensus/test_rules.py
         tests/cluster/membership/test_registry.py tests/cluster/membership/test_router.py
@@ -20,12 +20,12 @@ QUICK = {
         tests/node/admission/test_pipeline.py tests/node/http/test_http.py""",
     "the client retries, and groups handle each event": """tests/client/test_client.py
         tests/client/test_failures.py tests/client/consuming/test_consumers.py""",
-    "the guides' code runs": "tests/test_guides.py",
     "exports and backups bring the events back": """tests/cli/transfer/test_cli_transfer.py
         tests/cli/backup/test_cli_backup.py tests/cli/recovery/test_cli_restore.py""",
     "three real nodes lose nothing when one is killed": "integration/test_readme.py",
 }
-"""`scripts/test` adds `--quick`, which leaves out the tests that need more than the test process."""
+"""`scripts/test` adds `--quick`, which leaves out the tests that need more than the test process.
+`tiers.py` adds the tests with the marker `completeness`."""
 
 NEWEST = {
     "asyncio, threads, sockets and TLS": """tests/cluster/transport tests/cluster/sockets

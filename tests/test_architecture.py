@@ -165,6 +165,39 @@ def test_imports_point_down() -> None:
     assert not violations, "\n".join(["", *violations])
 
 
+PERIPHERY = ("cli", "sdk", "storage/postgres", "storage/embedded", "storage/repository.py")
+"""What a reader of the daemon's core can skip."""
+CORE_STILL_IMPORTS = {
+    ("allsource.storage.open", "allsource.storage.postgres.storage"),
+    ("allsource.storage.open", "allsource.storage.postgres.target"),
+    ("allsource.node.http.errors", "allsource.client.errors"),
+}
+"""The importing and the imported module. This list may only shrink."""
+
+
+def modules_in(paths: Iterable[str]) -> set[str]:
+    found = [{one.name for one in modules() if one.path.is_relative_to(ROOT / path)} for path in paths]
+    assert found
+    assert all(found)
+    return set().union(*found)
+
+
+def test_the_core_does_not_import_the_periphery() -> None:
+    """The core is what ARCHITECTURE.md says to read. The rule also covers the modules that it loads."""
+    section = (ROOT / "ARCHITECTURE.md").read_text().partition("## What to read")[2].partition("\n## ")[0]
+    table = " ".join(line for line in section.splitlines() if line.startswith("|"))
+    core, periphery = modules_in(re.findall(r"`(.+?)`", table)), modules_in(PERIPHERY)
+    loaded = core.union(*map(loaded_by, core)) - periphery
+    found = {
+        (module.name, one.target)
+        for module in modules()
+        if module.name in loaded and not within(module.name, "allsource.node.http.groups")  # see MAY_IMPORT
+        for one in imports_of(module)
+        if one.target in periphery
+    }
+    assert found == CORE_STILL_IMPORTS
+
+
 def test_no_package_has_an_import_cycle() -> None:
     """Imports under `TYPE_CHECKING` and inside functions count too."""
     assert {folder: found for folder in folders() if (found := cycles(folder))} == {}
@@ -280,7 +313,6 @@ def test_seeded_modules_never_use_the_global_random_generator() -> None:
     assert not violations, "\n".join(["", *violations])
 
 
-@pytest.mark.long
 def test_no_top_level_folder_is_imported_by_its_bare_name() -> None:
     """Bare `config` or `node` would be another distribution's package on a user's machine."""
     violations, bare = [], "|".join(TOP_FOLDERS)
@@ -303,7 +335,6 @@ def test_no_top_level_folder_is_imported_by_its_bare_name() -> None:
     assert not violations, "\n".join(["", *violations])
 
 
-@pytest.mark.long
 def test_every_module_says_why_it_exists() -> None:
     undocumented = [m.name for m in modules() if not ast.get_docstring(ast.parse(m.path.read_text()))]
     assert not undocumented, "\n".join(["", *undocumented])

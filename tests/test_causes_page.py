@@ -5,6 +5,7 @@ import re
 from typing import get_args
 
 import httpx
+import pytest
 
 from allsource import NewEvent
 from allsource.cli.events.cause_tree import Reason
@@ -47,6 +48,7 @@ def test_the_code_runs_and_why_prints_what_is_shown(tmp_path, capsys):
     assert (status, without_times(printed)) == (0, without_times(shown))
 
 
+@pytest.mark.completeness
 def test_every_reason_for_a_gap_is_explained():
     table = PAGE.partition("## When a chain has a gap")[2]
     assert [reason for reason in get_args(Reason) if f"`{reason}`" not in table] == []

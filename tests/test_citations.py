@@ -8,6 +8,8 @@ from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).resolve().parents[1]
 RULES = ROOT / "cluster" / "consensus" / "RULES.md"
 STORAGE_RULES = ROOT / "storage" / "model" / "RULES.md"
@@ -34,7 +36,8 @@ def texts() -> dict[Path, str]:
     ).stdout.split("\0")
     kinds = (".py", ".md", ".sql", ".yaml", ".toml", ".txt")
     paths = [ROOT / name for name in names if name.endswith(kinds) and ".typing" not in name]
-    return {path: path.read_text() for path in paths if path.is_file() and path != Path(__file__)}
+    with_made_up_names = Path(__file__), ROOT / "tests/test_partial_runs.py"
+    return {path: path.read_text() for path in paths if path.is_file() and path not in with_made_up_names}
 
 
 def cited(pattern: re.Pattern[str]) -> Iterator[tuple[str, str]]:
@@ -55,11 +58,14 @@ def rules(page: Path) -> list[tuple[int, str]]:
     return [(int(number), text) for number, text in found]
 
 
+@pytest.mark.completeness
 def test_every_rule_has_its_own_number() -> None:
-    assert sorted(number for number, _ in rules(RULES)) == list(range(1, 52))
-    assert [number for number, _ in rules(STORAGE_RULES)] == list(range(101, 141))
+    replication, storage = ([number for number, _ in rules(page)] for page in (RULES, STORAGE_RULES))
+    assert sorted(replication) == list(range(1, max(replication) + 1))
+    assert storage == list(range(101, max(storage) + 1))
 
 
+@pytest.mark.completeness
 def test_every_storage_rule_has_a_reason_and_names_tests_that_exist() -> None:
     sources = (text for path, text in texts().items() if path.is_relative_to(ROOT / "tests"))
     defined = {name for text in sources for name in re.findall(r"def (test_\w+)\(", text)}
@@ -87,7 +93,7 @@ def test_no_rule_of_another_paper_is_cited() -> None:
 def test_every_checker_that_is_cited_exists() -> None:
     listed = RULES.read_text().split("## Checkers")[1]
     known = {int(number) for number in re.findall(r"^(\d+)\. ", listed, re.MULTILINE)}
-    assert known == set(range(1, 13))
+    assert known == set(range(1, max(known) + 1))
     wrong = [f"{where}: checker {what}" for where, what in cited(_CHECKER) if not numbers(what) <= known]
     assert not wrong, "\n".join(["", *wrong])
 

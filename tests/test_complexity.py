@@ -32,12 +32,12 @@ EXCEPTIONS = {
     "cluster/consensus/multiraft.py _collect C901": 13,
     "cluster/consensus/multiraft.py ready C901": 17,
     "cluster/shell/replica.py carry_out C901": 13,
-    "cluster/transport/server.py __init__ PLR0913": 19,
+    "cluster/transport/server.py __init__ PLR0913": 15,
     "examples/booking/app.py create_app C901": 15,
     "integration/test_timers.py test_timers_fire_once_and_never_early_while_leaders_are_killed C901": 13,
     "node/replica/member.py act C901": 15,
     "node/replica/scavenger.py __init__ PLR0913": 14,
-    "node/requests/context.py __init__ PLR0917": 11,
+    "node/requests/context.py __init__ PLR0917": 10,
     "node/requests/service.py __init__ PLR0913": 14,
     "node/requests/service.py accept PLR0917": 9,
     "node/requests/service.py partition_of_read C901": 17,
@@ -80,5 +80,6 @@ def violations() -> dict[str, int]:
     return found
 
 
+@pytest.mark.completeness
 def test_only_the_listed_functions_exceed_the_limits_and_none_has_grown() -> None:
     assert violations() == EXCEPTIONS, "lower or remove an entry that has improved; never raise or add one"

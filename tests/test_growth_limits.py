@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import re
 import shlex
-import traceback
 from collections import Counter
 from contextlib import AsyncExitStack, closing, contextmanager
 from dataclasses import dataclass
@@ -30,6 +29,7 @@ from allsource.database.store import Store
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.appends.append import AppendPart, AppendRequest
 from allsource.storage.model.chunks import pack_events
+from allsource.storage.model.entry import span_of
 from allsource.storage.model.expected import ANY
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.stream_names import groups
@@ -107,6 +107,7 @@ def check(before, after, *expected):
     assert grown(before, after) == set(expected) <= set(EXCEPTIONS)
 
 
+@pytest.mark.completeness
 def test_the_manual_names_each_exception():
     page = (Path(__file__).parents[1] / "docs/limits.md").read_text()
     section = page.split("## Work that grows")[1].split("\n## ")[0]
@@ -328,8 +329,8 @@ PAGED = "mark_names"
 class LogWork(dict):
     """What each operation reads from a storage: rows of its indexes, and the events of its entries."""
 
-    def __init__(self, storage_class, is_counted=lambda: True):
-        self._class, self._is_counted = storage_class, is_counted
+    def __init__(self, storage_class):
+        self._class = storage_class
 
     @contextmanager
     def of(self, name):
@@ -338,11 +339,11 @@ class LogWork(dict):
         def counted(method):
             def call(*arguments, **options):
                 result = method(*arguments, **options)
-                if not self._is_counted():
-                    return result
                 if method.__name__ in LOOKUPS:
                     is_list = isinstance(result, list) and method.__name__ != PAGED
                     work["rows"] += 1 + (len(result) if is_list else 0)
+                elif method.__name__ == "raw_records":
+                    work["events"] += sum(span_of(record)[1] for record in result)
                 else:
                     work["events"] += sum(entry.next_position - entry.first_position for entry in result)
                 return result
@@ -350,7 +351,7 @@ class LogWork(dict):
             return call
 
         with pytest.MonkeyPatch.context() as patches:
-            for method in (*LOOKUPS, "entries", "entries_at"):
+            for method in (*LOOKUPS, "entries", "entries_at", *({"raw_records"} & set(dir(self._class)))):
                 patches.setattr(self._class, method, counted(getattr(self._class, method)))
             yield
 
@@ -394,14 +395,8 @@ def test_a_larger_embedded_store(tmp_path, wait, monkeypatch):
     check(small, large, "opening after a deletion")
 
 
-def is_serving_a_request():
-    """A node also scrubs and scavenges its log, at any time."""
-    files = (frame.f_code.co_filename for frame, _ in traceback.walk_stack(None))
-    return any("/node/requests/" in file and not file.endswith("/background.py") for file in files)
-
-
 def work_on_a_node(wait, size, secret_file):
-    work, stack = LogWork(MemoryStorage, is_serving_a_request), AsyncExitStack()
+    work, stack = LogWork(MemoryStorage), AsyncExitStack()
     with MemoryNode(partitions=PARTITIONS) as node:
         secret_file.write_text(node.secret)
         client = wait(stack.enter_async_context(node.client(timeout_s=DEADLINE_S)))
@@ -421,15 +416,12 @@ def work_on_a_node(wait, size, secret_file):
 
 
 @pytest.mark.long
+@pytest.mark.no_background_work
 def test_a_larger_node(tmp_path, wait, monkeypatch):
     """A node plans retention and finds timers with the code of an embedded store."""
     with_cache = RecentEntries.__init__  # a small store would fit into it
     monkeypatch.setattr(RecentEntries, "__init__", lambda self, log, *_: with_cache(self, log, 0))
     check(*(work_on_a_node(wait, size, tmp_path / "secret") for size in (SMALL, LARGE)))
-
-
-def is_not_scrubbing():
-    return all(frame.f_code is not MemoryStorage.check.__code__ for frame, _ in traceback.walk_stack(None))
 
 
 def config_of(node, folder):
@@ -445,7 +437,7 @@ def config_of(node, folder):
 
 
 def maintenance_of_a_node(wait, size, folder):
-    work, stack = LogWork(MemoryStorage, is_not_scrubbing), AsyncExitStack()
+    work, stack = LogWork(MemoryStorage), AsyncExitStack()
     with MemoryNode(partitions=PARTITIONS) as node:
         config = config_of(node, folder)
         client = wait(stack.enter_async_context(node.client(timeout_s=DEADLINE_S)))
@@ -469,6 +461,7 @@ def maintenance_of_a_node(wait, size, folder):
 
 
 @pytest.mark.long
+@pytest.mark.no_background_work
 def test_the_maintenance_of_a_larger_node(tmp_path, wait, monkeypatch):
     """`test_rounds.py` counts the work of a node's retention, and `test_purge.py` the files of a purge."""
     # Pruning reads a short log whole, and both of these are short. It bisects a longer one.

@@ -8,6 +8,7 @@ import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from datetime import timedelta
+from io import BytesIO
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -193,6 +194,18 @@ async def test_consumer_groups(load: Load, capsys: pytest.CaptureFixture[str]) -
             await client.group("billing").reset()
         await consume(billing.journal, client, "journal")
     assert capsys.readouterr().out == "order-1 OrderPaid\n"
+
+
+async def test_a_handler_passes_its_time_left_to_a_thread(
+    load: Load, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    billing, timeouts = load("billing", "".join(snippets("consumer-groups"))), []
+    monkeypatch.setenv("RECEIPTS_URL", "http://127.0.0.1/receipts")
+    monkeypatch.setattr(billing, "urlopen", lambda _, timeout: timeouts.append(timeout) or BytesIO())
+    async with billing.client as client:
+        await client.append("order-1", NewEvent.json("OrderPaid", {"amount": 21}))
+        await consume(billing.receipts, client, "receipts")
+    assert 0 < timeouts[-1] <= 10
 
 
 async def test_a_schedule(names: dict[str, Any], load: Load, capsys: pytest.CaptureFixture[str]) -> None:

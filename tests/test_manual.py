@@ -65,6 +65,7 @@ def test_every_link_and_anchor_resolves() -> None:
     assert [f"{path.relative_to(ROOT)}: {link}" for path in pages for link in broken_links(path)] == []
 
 
+@pytest.mark.completeness
 def test_the_index_and_the_site_list_every_page() -> None:
     pages = {path.relative_to(DOCS).as_posix() for path in MANUAL} - {"README.md"}
     assert {link for link in links(DOCS / "README.md") if not link.startswith("../")} == pages
@@ -183,6 +184,7 @@ def test_the_commands_that_pages_name_exist() -> None:
 
 
 @pytest.mark.process
+@pytest.mark.completeness
 def test_the_command_line_reference_is_current() -> None:
     """A new process builds it, because click caches a command's help option when a test first calls it."""
     program = f"import {cli_reference.__name__} as cli; print(cli.PAGE.read_text() == cli.reference())"

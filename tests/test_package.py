@@ -15,6 +15,7 @@ def python(*arguments):
 
 
 @pytest.mark.parametrize("package", [allsource.client, allsource.repository])
+@pytest.mark.completeness
 def test_it_exports_every_name_of_the_client_and_the_repositories(package):
     for name in package.__all__:
         assert getattr(allsource, name) is getattr(package, name)

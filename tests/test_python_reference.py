@@ -29,12 +29,14 @@ def first_cells(text: str) -> list[str]:
     return re.findall(r"^\| `([^`]+)`", text, re.MULTILINE)
 
 
+@pytest.mark.completeness
 def test_the_pages_are_current() -> None:
     stored = {path: path.read_text() for path in python_reference.FOLDER.iterdir()}
     is_current = stored == python_reference.reference()
     assert is_current, "run: .venv/bin/python scripts/generators/python_reference.py"
 
 
+@pytest.mark.completeness
 def test_every_exported_name_has_an_entry() -> None:
     modules = map(import_module, python_reference.MODULES)
     exported = {name for module in modules for name in getattr(module, "__all__", ())}
@@ -162,12 +164,14 @@ def family(cls: type[AllsourceError]) -> set[type[AllsourceError]]:
     return {cls}.union(*map(family, cls.__subclasses__()))
 
 
+@pytest.mark.completeness
 def test_the_page_lists_exactly_the_exported_errors() -> None:
     exported = {cls.__name__ for cls in family(AllsourceError)} & EXPORTED
     general = {"AllsourceError", "OutcomeUnknown", "Rejected"}
     assert set(first_cells(ERRORS)) == exported - general
 
 
+@pytest.mark.completeness
 def test_every_error_that_a_caller_can_get_is_exported() -> None:
     modules = ("allsource.client.", "allsource.storage.model.errors", "allsource.storage.files.checkpoint")
     defined = {cls.__name__ for cls in family(AllsourceError) if cls.__module__.startswith(modules)}

@@ -28,6 +28,7 @@ def test_each_test_keeps_a_case_and_cheap_cases_stay():
     ]
 
 
+@pytest.mark.completeness
 def test_every_listed_module_exists():
     for module, cases in parse(LIST.read_text()).items():
         assert (LIST.parents[1] / module).exists(), module

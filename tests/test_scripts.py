@@ -20,7 +20,8 @@ from packaging.utils import canonicalize_name
 from packaging.version import Version
 
 from allsource.node.compiled.building import MYPY_VERSION
-from tests.support.checkout import ROOT, Checkout
+from tests.dependencies import git
+from tests.support.checkout import ROOT, Checkout, commit_all
 from tests.support.samples import ALL_VARIABLE
 
 pytestmark = pytest.mark.process
@@ -168,7 +169,7 @@ def stages(markers: str = "not slow") -> dict[str, str]:
 
 
 def commands(done: subprocess.CompletedProcess[str]) -> list[str]:
-    lines = re.sub(r" --costs=\S+", "", done.stdout).splitlines()
+    lines = re.sub(r" --(costs|results)=\S+", "", done.stdout).splitlines()
     return [line for line in lines if not line.startswith(("Setting up ", "FAILED "))]
 
 
@@ -271,7 +272,8 @@ def add_to_stage(checkout: Checkout, stage: str, commands: str) -> None:
     environment = ".venv-newest" if stage == "newest" else ".venv"
     with (checkout.root / environment / "bin" / tool).open("a") as script:
         script.write("case $1 in --costs=*) shift ;; esac\n")
-        script.write(f'[ "$*" != "{arguments}" ] || {{ {commands}; }}\n')
+        script.write('all="$*"\n')
+        script.write(f'[ "${{all% --results=*}}" != "{arguments}" ] || {{ {commands}; }}\n')
 
 
 FAIL = 'echo "FAILED a.py::test[b c] - why"; exit 1'
@@ -356,6 +358,47 @@ def test_a_stage_runs_alone_by_name(checkout: Checkout, names: list[str], parts:
     assert commands(done) == [stages()[part] for part in parts if part != "build"]
 
 
+@pytest.mark.parametrize("option", ["--full", "--resume"])
+def test_each_stage_has_its_own_results(checkout: Checkout, option: str) -> None:
+    done = checkout.run("test", checkout.python(), option)
+    calls = [line for line in done.stdout.splitlines() if line.startswith("pytest")]
+    assert len(set(re.findall(r"--results=\S+", done.stdout))) == len(calls)
+    assert (done.returncode, {"--resume" in call for call in calls}) == (0, {option == "--resume"})
+
+
+def test_a_resumed_run_fails_if_a_file_changes_meanwhile(checkout: Checkout) -> None:
+    python = checkout.python()
+    python.write_text(python.read_text().removesuffix("exit 0\n") + '[ "$2" != tests.resume ]')
+    done = checkout.run("test", python, "--resume")
+    assert (done.returncode, results(done)["sources"]) == (1, "FAILED")
+
+
+def test_changes_are_compared_with_main_or_with_the_named_commit(checkout: Checkout) -> None:
+    python, first = checkout.python(), commit_all(checkout.root)
+    git(checkout.root, "checkout", "-qb", "topic")
+    second = commit_all(checkout.root)
+    git(checkout.root, "branch", "pushed")
+    git(checkout.root, "branch", "--set-upstream-to=pushed")
+    for arguments, base in ([], first), (["--fail-fast"], first), (["HEAD"], second):
+        done = checkout.run("test", python, "--changed", *arguments)
+        assert (done.returncode, set(results(done).values())) == (0, {"passed"})
+        collection, *calls = [call for call in commands(done) if call.startswith("pytest")]
+        assert "--collect-only" in collection
+        kinds = {(re.search(rf"--(\w+)={base}", call)[1], "tests.delays" in call) for call in calls}
+        assert kinds == {("affected", False), ("edited", True)}
+    for wrong in ["unknown"], ["--resume"], ["--stage", "unit"], ["HEAD", "-x"]:
+        done = checkout.run("test", python, "--changed", *wrong)
+        assert (done.returncode, done.stdout) == (1, "")
+
+
+def test_changes_on_main_are_compared_with_its_upstream_branch(checkout: Checkout) -> None:
+    pushed = commit_all(checkout.root)
+    git(checkout.root, "branch", "pushed")
+    git(checkout.root, "branch", "--set-upstream-to=pushed")
+    commit_all(checkout.root)
+    assert f"--affected={pushed}" in checkout.run("test", checkout.python(), "--changed").stdout
+
+
 def test_a_run_that_skips_all_its_stages_fails(checkout: Checkout) -> None:
     (checkout.root / "scripts/compile").write_text("#!/bin/sh\nexit 3\n")
     done = checkout.run("test", checkout.python(), "--stage", "compiled")
@@ -378,7 +421,7 @@ def test_an_interrupted_run_ends_the_tests_in_the_background(checkout: Checkout)
         script.write("""
             case "$*" in
             *--timeout*) touch "started.$$"; exec sleep 600 ;;
-            *integration)
+            *integration\\ *)
                 until [ "$(ls | grep -c ^started)" = 1 ]; do sleep 0.01; done
                 kill $(cut -d " " -f 4 /proc/$PPID/stat) ;; # the script, above the stage's subshell
             esac

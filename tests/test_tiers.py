@@ -28,6 +28,13 @@ def test_with_a_server(url): ...
 def test_long(): ...
 """,
     "tests/test_marked": "pytestmark = pytest.mark.tooling\ndef test_tool(): ...",
+    "tests/test_table": """
+pytestmark = pytest.mark.long
+@pytest.mark.completeness
+def test_rows(): ...
+@pytest.mark.smoke
+def test_unlisted(): ...
+""",
     "integration/test_cluster": "@pytest.mark.smoke\ndef test_smoke(): ...\ndef test_cluster(): ...",
     "integration/test_other": "def test_other(): ...",
     "integration/console/conftest": "",
@@ -54,7 +61,10 @@ def collect(root: Path, *options: str) -> tuple[set[str], set[str]]:
 
 
 def test_the_quick_tier_imports_only_modules_that_have_quick_tests(tmp_path: Path) -> None:
-    assert collect(tmp_path, "--quick") == ({"test_plain", "test_smoke"}, {"test_mixed", "test_cluster"})
+    assert collect(tmp_path, "--quick") == (
+        {"test_plain", "test_smoke", "test_rows", "test_unlisted"},
+        {"test_mixed", "test_cluster", "test_table"},
+    )
 
 
 def test_every_test_is_selected_by_default(tmp_path: Path) -> None:
@@ -66,12 +76,13 @@ def test_a_folder_marks_its_tests(tmp_path: Path) -> None:
     assert collect(tmp_path, "-m", "tooling")[0] == {"test_tool", "test_page"}
 
 
-def test_a_selection_runs_only_its_modules(tmp_path: Path) -> None:
-    assert collect(tmp_path, "--selection", "quick", "--quick")[0] == {"test_plain"}
+def test_the_quick_selection_has_its_modules_and_every_completeness_check(tmp_path: Path) -> None:
+    assert collect(tmp_path, "--selection", "quick", "--quick")[0] == {"test_plain", "test_rows"}
     assert collect(tmp_path, "--selection", "quick", "-m", "process")[0] == {"test_other"}
 
 
 @pytest.mark.parametrize("name", selections.SELECTIONS)
+@pytest.mark.completeness
 def test_a_selection_names_existing_paths(name: str) -> None:
     paths = [path.partition("::")[0] for path in selections.paths_of(name)]
     assert [path for path in paths if not (tiers.ROOT / path).exists()] == []

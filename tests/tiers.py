@@ -3,11 +3,14 @@
 A test states what it needs beside the test process with a marker from `NEEDS`. It also gets the marker of
 its folder, and `postgres` if it uses the shared server. `--quick` leaves those tests out, except for a few
 `smoke` tests, so that `scripts/test` still starts a real cluster and kills a node.
+
+A check of the form "every X has a row" has the marker `completeness`, which adds it to the quick tier.
 """
 
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from functools import cache
 from pathlib import Path
 
@@ -26,6 +29,10 @@ NEEDS = {
     "long": "needs time: many seeds, a flood, a large store, a cluster for each case, or a real timer",
 }
 FOLDERS = {"integration": "process", "integration/console": "tooling", "integration/deploy": "tooling"}
+ALWAYS_QUICK = {
+    "smoke": "runs with --quick whatever it needs",
+    "completeness": "compares a table, a page or a test double with the code; is part of the quick tier",
+}
 
 _MARKS_THE_MODULE = re.compile(rf"^pytestmark = .*\bmark\.({'|'.join(NEEDS)})\b", re.MULTILINE)
 
@@ -43,11 +50,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    for name, meaning in NEEDS.items():
+    for name, meaning in (NEEDS | ALWAYS_QUICK).items():
         config.addinivalue_line("markers", f"{name}: {meaning}")
-    config.addinivalue_line("markers", "smoke: runs with --quick whatever it needs")
     if name := config.getoption("selection"):
         config.args = [str(ROOT / path) for path in paths_of(name)]
+        if name == "quick":
+            config.args += map(str, _modules_added_for_completeness())
     settings.load_profile("quick" if config.getoption("quick") else "full")
 
 
@@ -61,7 +69,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
         modules = [collection_path]
     else:
         return None
-    return None if any(map(_may_have_quick_tests, modules)) else True
+    return None if any(map(may_have_quick_tests, modules)) else True
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
@@ -72,24 +80,46 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if config.getoption("selection") == "quick":
+        added = set(_modules_added_for_completeness())
+        keep_only(config, items, lambda item: item.path not in added or "completeness" in _markers(item))
     if config.getoption("quick"):
-        config.hook.pytest_deselected(items=[item for item in items if not _is_quick(item)])
-        items[:] = filter(_is_quick, items)
+        keep_only(config, items, is_quick)
     if hasattr(config, "workerinput"):  # a long test at the end would leave the other xdist workers idle
         items.sort(key=lambda item: ("tooling" not in _markers(item), _markers(item).isdisjoint(NEEDS)))
+
+
+def keep_only(
+    config: pytest.Config, items: list[pytest.Item], is_kept: Callable[[pytest.Item], bool]
+) -> None:
+    config.hook.pytest_deselected(items=[item for item in items if not is_kept(item)])
+    items[:] = filter(is_kept, items)
+
+
+@cache
+def _modules_added_for_completeness() -> list[Path]:
+    listed = tuple(str(ROOT / path) for path in paths_of("quick"))
+    modules = sorted([*ROOT.glob("tests/**/test_*.py"), *ROOT.glob("integration/**/test_*.py")])
+    return [
+        path
+        for path in modules
+        if not str(path).startswith(listed) and b"mark.completeness" in path.read_bytes()
+    ]
 
 
 def _markers(item: pytest.Item) -> set[str]:
     return {marker.name for marker in item.iter_markers()}
 
 
-def _is_quick(item: pytest.Item) -> bool:
-    return "smoke" in _markers(item) or _markers(item).isdisjoint({*NEEDS, "slow"})
+def is_quick(item: pytest.Item) -> bool:
+    markers = _markers(item)
+    return not markers.isdisjoint(ALWAYS_QUICK) or markers.isdisjoint({*NEEDS, "slow"})
 
 
-def _may_have_quick_tests(module: Path) -> bool:
+def may_have_quick_tests(module: Path) -> bool:
     source = module.read_text()
-    return "mark.smoke" in source or not (_needs_of_folders(module) or _MARKS_THE_MODULE.search(source))
+    is_always_quick = any(f"mark.{marker}" in source for marker in ALWAYS_QUICK)
+    return is_always_quick or not (_needs_of_folders(module) or _MARKS_THE_MODULE.search(source))
 
 
 @cache

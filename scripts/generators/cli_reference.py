@@ -45,7 +45,7 @@ GUIDES = {
     "restore": "../operating/backup-and-restore.md#restore",
     "undelete": "../operating/backup-and-restore.md#bring-deleted-streams-back",
     "extract": "../operating/backup-and-restore.md#bring-deleted-streams-back",
-    "unsafe-recover": "../operating/troubleshooting.md#a-majority-is-lost",
+    "unsafe-recover": "../operating/lost-majority.md",
 }
 """The commands that another page describes. A link replaces their help after its first paragraph."""
 

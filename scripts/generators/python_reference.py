@@ -68,8 +68,8 @@ PAGES = {
         "Import these names from `allsource`. The guides explain "
         "[subscriptions](../../guides/subscriptions.md) and "
         "[consumer groups](../../guides/consumer-groups.md). `run_worker` is in `allsource.worker`.",
-        """Subscription Batch Notice Consumer Context Backoff Park RetryAfter SqliteTable PostgresTable
-        PsycopgTable SqlAlchemyTable run_worker Schedule ConsumerGroup
+        """Subscription Batch Notice Consumer Context Backoff Park RetryAfter handler_time_left_s
+        SqliteTable PostgresTable PsycopgTable SqlAlchemyTable run_worker Schedule ConsumerGroup
         GroupState GroupPartition GroupFailure GroupRetry GroupFilter ParkedEvent DiscardedEvent
         StreamStanding UnavailablePartition""",
     ),

@@ -42,15 +42,15 @@ class LimitedNode(MemoryNode):
             assert self._node is not None
             member = self._node.parts.participation.member
             assert member is not None
-            member.service._batcher._clock.wall_us = self._clock
-            window_us = member.service._batcher._clock._deduplication_window_us
-            member.service._reads._pages._window_start_us = lambda: self._clock() - window_us
+            member.requests.service._batcher._clock.wall_us = self._clock
+            window_us = member.requests.service._batcher._clock._deduplication_window_us
+            member.requests.service._reads._pages._window_start_us = lambda: self._clock() - window_us
 
     def scavenge(self) -> None:
         """Do what `allsource scavenge --wait` asks of a node."""
 
         async def run() -> None:
-            scavenger = self._node.parts.participation.member.scavenger
+            scavenger = self._node.parts.participation.member.tasks.scavenger
             await scavenger.request()
             await until(lambda: scavenger.report()["finished"] >= scavenger.report()["requested"])
             assert scavenger.report()["problems"] == []
@@ -119,6 +119,7 @@ class TestBlockingForms(CallsContract):
             yield Awaited(blocking)
 
 
+@pytest.mark.completeness
 def test_a_repository_has_every_parameter_of_the_calls_that_it_shares_with_the_client() -> None:
     shared = [name for name in dir(Client) if name[0] != "_" and hasattr(EventStreamRepository, name)]
     assert "scan" in shared

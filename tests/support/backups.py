@@ -63,7 +63,7 @@ class Site:
 
     def submit(self, *requests):
         """The node receives the requests in one loop iteration, so they share a log entry."""
-        submit = self.nodes.running["n1"].parts.participation.member.service.submit
+        submit = self.nodes.running["n1"].parts.participation.member.requests.service.submit
         return asyncio.gather(*(call(submit, request, AppendResult) for request in requests))
 
     def scavenge(self, *, window_has_passed=True):

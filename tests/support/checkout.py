@@ -7,6 +7,8 @@ import shutil
 import subprocess
 from pathlib import Path
 
+from tests.dependencies import git
+
 ROOT = Path(__file__).resolve().parents[2]
 
 FAKE_PYTHON = """\
@@ -31,6 +33,16 @@ if [ "$2" = venv ]; then
 fi
 exit 0
 """
+
+
+def commit_all(root: Path) -> str:
+    """Commit a folder's files, in a new repository if necessary, and return the commit."""
+    if not (root / ".git").exists():
+        git(root, "init", "-qb", "main")
+    git(root, "add", ".")
+    settings = ("-c", "user.name=test", "-c", "user.email=test@example.com", "-c", "commit.gpgsign=false")
+    git(root, *settings, "commit", "--allow-empty", "-qm", "test")
+    return git(root, "rev-parse", "HEAD").strip()
 
 
 class Checkout:

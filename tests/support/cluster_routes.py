@@ -22,12 +22,15 @@ class ToyController:
     """A controller that changes an in-memory cluster map."""
 
     def __init__(self) -> None:
-        self.map = founding_map(settings_for(3, partitions=32))
+        self.map = self.founding = founding_map(settings_for(3, partitions=32))
         self.down: set[str] = set()
         self.needed: set[str] = set()
 
     def living(self) -> set[str]:
         return {member.id for member in self.map.members} - self.down
+
+    async def before_change(self) -> ClusterMap:
+        return self.founding
 
     async def do_without(self, node: str) -> None:
         if node in self.needed:

@@ -16,7 +16,7 @@ from allsource.storage.model.events import NewEvent
 from tests.node.observe.exposition import families_of
 from tests.node.observe.promql import labels_in, metrics_in
 from tests.support.nodes import Nodes, settings_in
-from tests.support.worker_metrics import WORKER_GAUGES
+from tests.support.worker_metrics import SCHEDULE_GAUGES, WORKER_GAUGES
 
 ROOT = Path(__file__).resolve().parents[2]
 PATH = ROOT / "config" / "grafana-dashboard.json"
@@ -42,7 +42,7 @@ def shown(tmp_path_factory: pytest.TempPathFactory) -> Labels:
         for name, metric in SERVER_METRICS.items()
         if metric is not METRICS.get(name)
     }
-    for name, labels in (*of_servers.items(), *WORKER_GAUGES.items()):
+    for name, labels in (*of_servers.items(), *WORKER_GAUGES.items(), *SCHEDULE_GAUGES.items()):
         found.setdefault(name, set()).update(labels, OF_THE_TARGET)
     return found
 

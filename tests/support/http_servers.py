@@ -87,4 +87,4 @@ def long_polls_of(nodes):
     parts = nodes.running["n1"].parts
     if isinstance(nodes, ServedDatabase):
         return sum(map(len, parts.service._long_polls.values()))
-    return parts.participation.member.service.long_polls.count
+    return parts.participation.member.requests.service.long_polls.count

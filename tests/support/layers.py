@@ -16,6 +16,7 @@ PURE = (
     "allsource.cli.users.edit",
     "allsource.node.activity.failovers",
     "allsource.node.activity.lag",
+    "allsource.node.activity.moves",
     "allsource.node.activity.report",
     "allsource.node.activity.stalls",
     "allsource.node.activity.traffic",

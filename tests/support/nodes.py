@@ -24,6 +24,7 @@ from allsource.node.running import (
 )
 from allsource.storage.model.events import NewEvent
 from tests.node.members import settings_for
+from tests.support.background import until_settled
 
 DEADLINE_S = 60.0
 """Wall-clock time limit, enough for three complete in-process nodes on a busy machine."""
@@ -76,6 +77,11 @@ class Nodes:
                 assert time.monotonic() < end, await self.http(node_id, "/health/ready")
                 await asyncio.sleep(0.01)
 
+    async def settled(self) -> None:
+        """Wait until the nodes are ready, and the writes of their start are done."""
+        await self.ready()
+        await until_settled([node.parts.participation.member for node in self.running.values()])
+
     async def shows(self, node_id: str, condition: Callable[[dict[str, Any]], bool]) -> None:
         """Wait until the node's cluster status meets the condition."""
         end = time.monotonic() + DEADLINE_S
@@ -117,9 +123,7 @@ async def running(directory, size):
     nodes = Nodes(settings_in(directory, size))
     try:
         await nodes.start()
-        await nodes.ready()
-        for node_id in nodes.running:
-            await nodes.shows(node_id, lambda view: view["map_version"] == 1)
+        await nodes.settled()
         async with nodes.client() as client:
             await client.append("before", [NewEvent.json("T", 1)])
         yield nodes

@@ -15,3 +15,6 @@ WORKER_GAUGES = {
     **{f"allsource_group_{name}": {*_STORE, "group"} for name in _OF_GROUPS},
     **{f"allsource_outbox_{name}": {"outbox"} for name in ("rows", "held_rows", "oldest_age_seconds")},
 }
+SCHEDULE_GAUGES = {
+    f"allsource_schedule_{name}": {"schedule"} for name in ("next_due_timestamp_seconds", "ahead")
+}
