@@ -83,6 +83,7 @@ nav:
       - Serve one database: operating/serve.md
       - Web console: operating/console.md
       - Membership: operating/membership.md
+      - Lost nodes: operating/lost-nodes.md
       - Retention: operating/retention.md
       - Scavenging: operating/scavenging.md
       - Move a cluster: operating/move-a-cluster.md
@@ -90,6 +91,7 @@ nav:
       - Upgrade: operating/upgrades.md
       - The data directory: operating/data-directory.md
       - Troubleshooting: operating/troubleshooting.md
+      - Recover from a lost majority: operating/lost-majority.md
       - Set up and purge PostgreSQL: operating/postgresql.md
       - PostgreSQL outages: operating/postgresql-outages.md
       - Security: operating/security.md
