@@ -60,7 +60,7 @@ from allsource.config.text_file import (
     with_newlines,
 )
 from allsource.config.upgraded import data_dir_of, is_upgraded
-from allsource.config.values import Directory, Dsn, File, HostNames, Networks, Origins, Secret
+from allsource.config.values import Directory, Dsn, File, HostNames, Networks, Origins, Period, Secret
 
 __all__ = ["ENVIRONMENT_PREFIX", "ConfigFault", "Fault", "load_settings", "load_unfinished"]
 
@@ -279,7 +279,6 @@ class ConfigReader:
         """Parse the text. On failure, report an error and return None."""
         try:
             value = setting.kind.parse(text)
-            return str(self._folder / value) if isinstance(setting.kind, File) else value
         except ValueError:
             if isinstance(setting.kind, Secret):  # never echo a secret: the message may end up in a log
                 message = f"found {len(text)} characters; allowed: {setting.kind.allowed}"
@@ -289,6 +288,13 @@ class ConfigReader:
                 message = f"found {Text(line, text)}; allowed: {setting.kind.allowed}"
             self._fault(line, key, f"{origin}: {message}" if origin else message)
             return None
+        is_used = bool(origin) or key not in self._outside
+        if isinstance(setting.kind, Period) and value and not text[-1].isalpha() and is_used:
+            self._warnings.append(
+                f"{key}: {text} has no unit, so it means {value / 1000:.13g} seconds; add the unit that you"
+                " mean: ms, s, m, h or d"
+            )
+        return str(self._folder / value) if isinstance(setting.kind, File) else value
 
     # -- secrets
 

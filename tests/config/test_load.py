@@ -44,6 +44,20 @@ def test_a_minimal_file_gets_every_default(load: Load, tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.parametrize(
+    ("line", "warned"),
+    [
+        ("reassign_after: 1800", ["reassign_after"]),
+        ("scavenge: {backup_wait: 86400, deduplication_window: 0}", ["scavenge.backup_wait"]),
+        ("reassign_after: 1800ms", []),
+        ("reassign_after: never", []),
+        ("suspicion_timeout: 1800", []),
+    ],
+)
+def test_a_long_period_without_a_unit_draws_a_warning(load: Load, line: str, warned: list[str]) -> None:
+    assert [warning.partition(":")[0] for warning in load(line).warnings] == warned
+
+
 def test_every_key_is_read(load: Load) -> None:
     loaded = load(
         """\
