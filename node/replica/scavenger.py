@@ -217,8 +217,8 @@ class Scavenger:
         self._preparations = preparations
         self.last_backup = last_backup
         self._sender = sender
-        self._examined: dict[int, int] = {}
-        """By partition, `Scavenge.examined`."""
+        self._examined: dict[int, tuple[int, int]] = {}
+        """By partition, a replica's number and its `Scavenge.examined`. A later replica starts again."""
         self._map_version = map_version
         self._loop = asyncio.get_running_loop()
         self._steady_us = steady_us
@@ -485,11 +485,13 @@ class Scavenger:
             ):
                 continue
             try:
-                run, bound = await self.background.run(plan, partition, self._examined.pop(partition, 0))
+                number, examined = self._examined.pop(partition, (0, 0))
+                examined = examined if number == group.replica_generation else 0
+                run, bound = await self.background.run(plan, partition, examined)
                 is_done = await self._follow(partition, group, run)
                 if groups.get(partition) is not group:
                     continue
-                self._examined[partition] = run.examined
+                self._examined[partition] = group.replica_generation, run.examined
                 if not is_done or run.has_more or bound < (at_least or {}).get(partition, 0):
                     unfinished.append(partition)
                 self._pending[partition] = self._pending_in(partition)

@@ -153,6 +153,26 @@ async def test_a_truncation_waits_for_the_next_backup(monkeypatch, end):
         assert sum("no longer wait" in line["event"] for line in logged.entries) == end.endswith("disk")
 
 
+async def test_a_replica_that_returns_does_not_inherit_what_its_predecessor_examined(monkeypatch):
+    async with nodes(1) as cluster:
+        await report_backup(cluster, age_s=60)
+        await append(cluster, 2)
+        await append(cluster, stream=OTHER)
+        for command in (deletions.truncation(STREAM, 3), deletions.erasure(OTHER)):
+            await write(cluster, deletion_request(command, uuid4().bytes, PARTITIONS))
+        given = []
+
+        def recording(storage, partition, *arguments, examined, **options):
+            given.extend([examined] * (partition == 0))
+            return model.Scavenge(storage, partition, *arguments, examined=examined, **options)
+
+        monkeypatch.setattr(scavenger, "Scavenge", recording)
+        await until(lambda: any(given))
+        given.clear()
+        cluster.members["n1"].core.groups[0].replica_generation += 1
+        await until(lambda: 0 in given)
+
+
 async def test_only_the_truncations_of_retention_do_not_wait(monkeypatch):
     async with nodes(1) as cluster:
         await report_backup(cluster, age_s=60)
