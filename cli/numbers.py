@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Sequence
+from decimal import Decimal
 
 from allsource.storage.model.printable import pluralize
+
+_PRINTED_SIZE = re.compile(r"([0-9]+(?:,[0-9]{3})?(?:\.[0-9]+)?) ?([KMGT])(?:iB)?")
 
 
 def percentile(values: Sequence[float], percent: float) -> float:
@@ -68,3 +72,12 @@ def size(number: int) -> str:
             break
         value, unit = value / 1024, larger
     return f"{value:.1f}{unit}" if value < 10 and unit != "K" else f"{value:.0f}{unit}"
+
+
+def as_setting(rate: str) -> str:
+    """Translate a rate as the commands and the console print it (`1.2M/s`, `32 MiB/s`) into the form of a
+    config file. Other text only loses its `/s`."""
+    text = rate.strip().removesuffix("/s")
+    if (match := _PRINTED_SIZE.fullmatch(text)) is None:
+        return text
+    return str(round(Decimal(match[1].replace(",", "")) * 1024 ** ("KMGT".index(match[2]) + 1)))

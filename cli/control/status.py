@@ -116,10 +116,14 @@ def stop_lines(status: ClusterStatus) -> list[str]:
     ]
 
 
-def lost_lines(node: NodeView) -> list[str]:
+def lost_lines(status: ClusterStatus, node: NodeView) -> list[str]:
     """What to do about a node, if it is lost and down."""
     if not node.lost or node.state != DOWN:
         return []
+    if status.ownerless():
+        return [
+            f"{node.id} is lost. Keep its data: a partition that has no leader may need it for a quorum"
+        ]
     remove = to_type("cluster", "remove", node.id, "--dead")
     return [f"{node.id} is lost. If it will not return, run `{remove}`"]
 

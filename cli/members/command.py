@@ -42,6 +42,7 @@ from allsource.cli.members.report import (
     status_json,
     waiting_moves,
 )
+from allsource.cli.numbers import as_setting
 from allsource.cli.options import (
     check_option,
     confirm,
@@ -184,11 +185,12 @@ def cancel(config: Path, **how: bool) -> int:
 def rate(size: str | None, config: Path) -> int:
     """Show or set how fast nodes copy replicas.
 
-    SIZE is the most that each node sends per second, such as 128MiB. It applies at once, and replaces the
-    setting storage.catch_up_bytes_per_s, also across restarts. `default` returns to that setting.
+    SIZE is what each node may send per second as tables, and again by Raft, such as 128MiB or 128M/s. It
+    applies at once, and replaces the setting storage.catch_up_bytes_per_s, also across restarts. `default`
+    returns to that setting.
     """
     try:
-        bytes_per_s = None if size is None or size == "default" else CATCH_UP_RATE.parse(size)
+        bytes_per_s = None if size is None or size == "default" else CATCH_UP_RATE.parse(as_setting(size))
     except ValueError:
         raise click.UsageError(
             f"SIZE: found {size!r}; allowed: default, or {CATCH_UP_RATE.allowed}"

@@ -186,17 +186,18 @@ def missing_replicas(now: ChangeProgress) -> list[str]:
         if node.state == DOWN and missed:
             since = f"{node.id} has been down for {duration(node.silent_s)}"
             lines.append(f"{since}: a replica is missing for {describe_partitions(missed)}")
-        lines += lost_lines(node)
+        lines += lost_lines(now.newest, node)
         if node.reassign_in_s is not None:
             verb = "return to" if node.lost and node.state != DOWN else "move away from"
             lines.append(f"replicas {verb} {node.id} in {duration(node.reassign_in_s)}")
         awaiting = [move.partition for move in now.newest.moves if node.id in move.missing_entries]
         if node.state == DOWN and awaiting and node.id not in now.awaited:
-            lines.append(
-                f"{_describe(now, awaiting)} cannot add a replica on {node.id}. If its data is lost:"
-                f" {to_type('cluster', 'replace', node.id)}, or"
+            advice = (
+                f"If its data is lost: {to_type('cluster', 'replace', node.id)}, or"
                 f" {to_type('cluster', 'remove', node.id, '--dead')}"
             )
+            advice = "Start it" if now.newest.ownerless() else advice  # a quorum may need it
+            lines.append(f"{_describe(now, awaiting)} cannot add a replica on {node.id}. {advice}")
     if now.without_copy:
         lines.append(
             f"all replicas of {describe_partitions(now.without_copy)} are new and have no leader. If"

@@ -28,6 +28,7 @@ from allsource.cli.members.report import (
     head,
     missing_replicas,
     progress_line,
+    rate_limit,
     status_json,
     waiting_moves,
 )
@@ -594,6 +595,30 @@ def test_status_shows_the_progress_of_the_node_that_has_seen_most(three: Cluster
 @pytest.mark.parametrize("size", ["fast", "0", "2GiB"])
 def test_a_rate_out_of_range_is_a_usage_error(size: str) -> None:
     assert run(["cluster", "rate", size, "--config", str(EXAMPLE)]) == 2
+
+
+@pytest.mark.parametrize("rate", [1 << 20, 1_300_000, 32 << 20, 1000 << 20, 1 << 30])
+def test_a_rate_is_accepted_as_it_is_printed(rate: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def record(_settings: object, request: dict[str, int]) -> None:
+        rates.append(request["bytes_per_s"])
+
+    rates: list[int] = []
+    monkeypatch.setattr("allsource.cli.members.command._rate", record)
+    printed = rate_limit([rate]).split()[2]
+    for form in (printed, printed.removesuffix("/s"), f"{rate / (1 << 20):,.1f} MiB/s", f"{rate}B/s"):
+        assert run(["cluster", "rate", form, "--config", str(EXAMPLE)]) == 0, form
+    assert rates == pytest.approx([rate] * 4, rel=0.05)
+
+
+@pytest.mark.parametrize("has_quorum", [True, False])
+def test_status_advises_no_removal_of_a_node_that_a_quorum_may_need(three: ClusterMap, has_quorum) -> None:
+    view = describe(three, {"n3"})
+    view["nodes"][2]["lost"] = True
+    catching_up = [{"node": "n3", "missing_entries": None}]
+    view["moves"] = [{"partition": 1, "voters": ["n1"], "wanted": ["n3"], "catching_up": catching_up}]
+    view["partitions"][0]["owner"] = "n1" if has_quorum else None
+    lines = missing_replicas(progress([ClusterStatus.read(view)]))
+    assert sum("--dead" in line for line in lines) == (2 if has_quorum else 0)
 
 
 def test_status_says_why_moves_wait(three: ClusterMap) -> None:

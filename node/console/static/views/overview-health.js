@@ -241,7 +241,7 @@ function fullDisks(cluster, partitions) {
 }
 
 function absentNodes(cluster, partitions) {
-  const canReplace = partitions.every((one) => one.hasQuorum);
+  const canReplace = partitions.every((one) => one.hasQuorum && one.leader !== null);
   return cluster.nodes
     .filter((node) => node.state === "down" && !node.disk_hangs)
     .map((node) => {
