@@ -258,6 +258,7 @@ class NodeStatus:
             yield from member.monitors.activity.slowness.warnings()
             yield from pause_warnings(member.core)
             yield from member.placement.controller.lost_nodes.warnings()
+            yield from member.monitors.moves.warnings()
             yield from member.placement.damage.corruptions.warnings(self._node_id)
             yield from member.tasks.scrub.warnings(self._node_id)
             yield from (_cordon_warning(node, member.core.outdated_peers) for node in self._map().cordoned)

@@ -120,6 +120,15 @@ class IndexesInSteps(Protocol):
         ...
 
 
+@runtime_checkable
+class OnLocalDisk(Protocol):
+    """What a storage offers that can measure its disk."""
+
+    def disk_space(self) -> tuple[int, int]:
+        """The free bytes, and the bytes that its write buffers have yet to flush. Raises `OSError`."""
+        ...
+
+
 class Checked(NamedTuple):
     """How much `Storage.check` has read."""
 

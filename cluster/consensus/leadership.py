@@ -184,13 +184,14 @@ class Leadership:
         return True
 
     def followers(self) -> Iterator[FollowerMetrics]:
-        """The status of each follower."""
-        for progress in self.progress.values():
-            yield FollowerMetrics(
-                progress.node,
-                self._log.last_index - progress.match if progress.match else None,
-                progress.state == REPLICATE and self._environment.reaches(progress.node),
-            )
+        """The status of each voter, and of each non-voter that receives the log. No quorum needs the other
+        non-voters: they wait for their turn or for disk space, or their node is down."""
+        members = self._log.configuration.members()
+        for replica, progress in self.progress.items():
+            is_replicating = progress.state == REPLICATE and self._environment.reaches(progress.node)
+            if is_replicating or replica in members:
+                lag = self._log.last_index - progress.match if progress.match else None
+                yield FollowerMetrics(progress.node, lag, is_replicating)
 
     def quorum_lasts_until(self, now: int) -> int:
         """CheckQuorum (rule 11): the time at which a majority will have been silent for the suspicion

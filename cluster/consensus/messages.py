@@ -18,6 +18,7 @@ from msgspec import Meta, field
 
 from allsource.cluster.membership.absence import RepairReport
 from allsource.cluster.membership.registry import Readiness
+from allsource.cluster.membership.space import Shortage
 from allsource.storage.model.entry import Entry
 from allsource.storage.model.log import PartitionWrite
 from allsource.storage.model.packing import Natural, Partition
@@ -226,8 +227,8 @@ class Heartbeat(NativeStruct):
     """If not 0, this is only a notice that the sender has waited so long for a sync, and consensus never
     sees it (`node.replica.hung_disks`). None from a release before 0.10. The shell fills this in."""
     voters: tuple[tuple[Natural, tuple[str, ...]], ...] | None = None
-    """Each partition that the sender leads and that is not `settled`, with its voting replicas. Only the
-    status uses this. None from a release before 0.11."""
+    """Each partition that the sender leads and that is not `settled`, with its voting replicas. A new
+    replica learns from this that a quorum may need it (rule 54). None from a release before 0.11."""
     repair: RepairReport | None = None
     """See rule 52. None from a release before 0.11."""
     copies: tuple[tuple[Natural, Natural], ...] | None = None
@@ -236,6 +237,8 @@ class Heartbeat(NativeStruct):
     events: tuple[Natural, ...] = ()
     """The number of events in the log of each of `groups`. Only the status uses this. Empty from a release
     before 0.11."""
+    shortage: Shortage | None = None
+    """The sender's copies that wait for disk space (rule 54). Their leaders send them no entries."""
 
     @property
     def readiness(self) -> Readiness:

@@ -55,6 +55,7 @@ from allsource.cluster.membership.liveness import DOWN, UP, FailureDetector
 from allsource.cluster.membership.pauses import Pauses
 from allsource.cluster.membership.registry import NodeRegistry, Readiness
 from allsource.cluster.membership.replica_names import node_of, replica_name
+from allsource.cluster.membership.space import CopySpace
 from allsource.storage.model.entry import CONFIG, Configuration, Entry, NewAppend, make_entry
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.history import Lineage
@@ -134,6 +135,7 @@ class MultiRaft(Environment):
         """See `Heartbeat.repair`. The node sets it."""
         self.copies: tuple[tuple[int, int], ...] | None = None
         """See `Heartbeat.copies`. The node sets it."""
+        self.copy_space = CopySpace()
         self._random = random.Random(seed)
         self._now = now
         self._deadline = now
@@ -298,12 +300,30 @@ class MultiRaft(Environment):
             if isinstance(message, OF_A_GROUP):
                 group = self.groups.get(message.partition)
                 try:
-                    if group is not None:
+                    if group is not None and (group.votes or self._has_space_for(group, sender, message)):
                         group.step(sender, message, now)
                 except Corrupt as error:  # a truncation reads the new last entry
                     self.quarantine(message.partition, error.message, now)
             else:
                 self._on_node_message(sender, message, now)
+
+    def _has_space_for(self, group: Group, sender: str, message: Message) -> bool:
+        """Whether a replica that does not vote may handle the message (rule 54). If not, the message is
+        dropped, as a network may drop any."""
+        if not (isinstance(message, Append) and message.entries):
+            return True
+        if message.term < group.term or message.prev_index > group.log.last_index:
+            return True  # the group rejects it
+        if not self._moves.is_copy(group, sender):
+            self.copy_space.forget(group.partition)
+            return True
+        size, last = size_of(message), message.entries[-1].index
+        rest = size * max(0, message.commit - last) // max(1, last - message.prev_index)
+        if self.copy_space.admits(group.partition, size, rest):
+            self.copy_space.unwritten += size
+            return True
+        self._beat_now = True
+        return False
 
     def _on_node_message(self, sender: str, message: NodeMessage, now: int) -> None:
         if isinstance(message, ReadRound):
@@ -600,6 +620,10 @@ class MultiRaft(Environment):
         """Use the cluster map's rate of catching up (rule 23), or this node's own for 0."""
         self._budget.set_rate(bytes_per_s or self.config.catch_up_bytes_per_s)
 
+    def limit_copies(self, space: CopySpace) -> None:
+        """Let this decide whether new replicas may store entries (rule 54)."""
+        self.copy_space = space
+
     def _update_readiness(self) -> None:
         # An outdated peer would compute other preferred leaders, and a transfer needs consent (rule 36).
         self.registry.set_cordoned(() if self.outdated_peers else self._cordoned)
@@ -768,6 +792,7 @@ class MultiRaft(Environment):
 
     def _forget_group(self, partition: int) -> None:
         del self.groups[partition]
+        self.copy_space.forget(partition)
         self._drop_messages_of(partition)
         self.registry.set_voters(partition, ())
 
@@ -828,6 +853,7 @@ class MultiRaft(Environment):
             dirty, self._dirty = self._dirty, {}
             with_commit = self._beat_now or self._save_commits
             self._save_commits = False
+            self.copy_space.unwritten = 0
             held: list[tuple[str, Message]] = []
             ends: list[StoredEnd] = []
             for partition in dirty:
@@ -949,6 +975,7 @@ class MultiRaft(Environment):
         ]
         voters = tuple([(p, self.groups[p].log.configuration.members()) for p in unsettled])
         events = tuple([group.log.next_position - 1 for group in self.groups.values()])
+        shortage = self.copy_space.shortage()
         beats = {}
         for peer in self._peers:
             hears = (peer,) if self.reaches(peer) else ()
@@ -968,6 +995,7 @@ class MultiRaft(Environment):
                 repair=self.repair_report,
                 copies=self.copies,
                 events=events,
+                shortage=shortage,
             )
         return beats
 
@@ -1005,12 +1033,12 @@ class MultiRaft(Environment):
         }
 
     def _statuses(self) -> list[GroupStatus]:
-        """A node that receives replicas takes leaderships only from a node that pauses. In a repair, all
-        nodes may receive some, and the checkpoint of a copy pauses its sender."""
-        groups, readiness = self.groups.values(), self.registry.readiness
+        """A node that receives replicas takes leaderships only from a node that should not lead (rules 24
+        and 48). In a repair, all nodes may receive some."""
+        groups, is_willing = self.groups.values(), self.registry.is_willing
         may_lead = self.may_campaign()
         if may_lead and (self.copies or self._moves.is_arriving(groups)):
-            return [self._status_of(g, readiness(g.leader or "") is Readiness.PAUSES) for g in groups]
+            return [self._status_of(g, not is_willing(g.leader or "")) for g in groups]
         return [self._status_of(group, may_lead) for group in groups]
 
     def _status_of(self, group: Group, may_lead: bool) -> GroupStatus:

@@ -11,8 +11,8 @@ Catching up loads disks and networks, so a leader serves the non-voters of a few
 first ones then finish early, instead of all finishing late (rule 23).
 
 A node that is catching up is slow to store and to respond. Until it has finished, no further group makes it
-a voter and it asks for no leadership, except that of a node that pauses. Otherwise writes to the partitions
-that have moved would wait for those that have not.
+a voter and it asks for no leadership, except that of a node that should not lead. Otherwise writes to the
+partitions that have moved would wait for those that have not.
 """
 
 from __future__ import annotations
@@ -171,11 +171,15 @@ class Reassignment(NamedTuple):
 
 
 class _Report(NamedTuple):
-    """What a heartbeat reported about the partitions that its sender leads."""
+    """What a heartbeat reported about the moves of its sender's partitions."""
 
     map_version: int
     terms: dict[int, int]
-    """The sender's term for each of those partitions that matches this version of the map."""
+    """The sender's term for each partition that it leads and that matches this version of the map."""
+    voters: dict[int, tuple[str, ...]] | None
+    """The voters of the others that it leads; None from a release before 0.11."""
+    lacks_space_for: tuple[int, ...]
+    """The partitions whose copies to the sender wait (rule 54)."""
 
 
 class Reassignments:
@@ -243,7 +247,12 @@ class Reassignments:
                 (replica in voters and not self._is_replaced(group.partition, replica))
                 or self._has_same_map(follower.node)
             )
+            and (replica in voters or not self._lacks_space(follower.node, group.partition))
         ]
+
+    def _lacks_space(self, peer: str, partition: int) -> bool:
+        report = self._reports.get(peer)
+        return report is not None and partition in report.lacks_space_for
 
     def _is_replaced(self, partition: int, replica: str) -> bool:
         """Whether the map names a different replica on this replica's node.
@@ -292,7 +301,9 @@ class Reassignments:
     def record_heartbeat(self, peer: str, beat: Heartbeat) -> None:
         """Record which of the groups that the peer leads are settled, according to its heartbeat."""
         terms = {line.partition: line.term for line in beat.groups if line.settled}
-        self._reports[peer] = _Report(beat.map_version, terms)
+        voters = None if beat.voters is None else dict(beat.voters)
+        waiting = beat.shortage.partitions if beat.shortage else ()
+        self._reports[peer] = _Report(beat.map_version, terms, voters, waiting)
 
     def forget(self, peer: str) -> None:
         """The peer is no longer a member."""
@@ -316,7 +327,7 @@ class Reassignments:
         """Let more non-voters catch up, up to `MOVES_MAX` partitions. Returns the partitions being served.
 
         A non-voter does not count toward the limit if it has nearly caught up, or if its node accepts no
-        entries, for example because its disk is full.
+        entries, for example because its disk is full. One that lacks space for the copy waits (rule 54).
         """
         lagging: list[tuple[int, Progress]] = []
         at_once: set[int] = set()
@@ -324,7 +335,9 @@ class Reassignments:
         led = [(group.partition, group.leadership) for group in groups if group.leadership is not None]
         for partition, leadership in led:
             for progress in leadership.non_voters():
-                if leadership.lags(progress):
+                if self._lacks_space(progress.node, partition):
+                    progress.waits = True
+                elif leadership.lags(progress):
                     lagging.append((partition, progress))
                     if leadership.fetches(progress):
                         self._busy.add(progress.node)
@@ -370,6 +383,17 @@ class Reassignments:
         leader of another one meanwhile."""
         arriving = [group.partition for group in groups if not group.votes and group.leader]
         return any(self._node_id in map(node_of, self.target(partition)) for partition in arriving)
+
+    def is_copy(self, group: Group, leader: str) -> bool:
+        """Whether no quorum can need this replica, which does not vote by its own log. The entry that makes
+        it a voter may be among those that it lacks, so the leader's heartbeat decides. The cluster map is
+        never a copy: it is small, and its changes can end a shortage."""
+        partition, report = group.partition, self._reports.get(leader)
+        if partition == self._control or (report is not None and report.voters is None):
+            return False
+        if self._wants(group) and self.is_settled_by(leader, partition, group.term):
+            return False
+        return report is None or group.replica not in (report.voters or {}).get(partition, ())
 
     def is_over(self, group: Group) -> bool:
         """Whether this node should drop its replica.

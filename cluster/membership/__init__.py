@@ -10,6 +10,7 @@ founding       distinguishes one founding of a cluster from another
 recovery       keeps replica names unique across restores and forced recoveries
 erasure        when a node may erase a replica
 copy_plan      which new replicas arrive as tables, and from which peers
+space          whether a disk has space for the next part of a copy
 addresses      finds members that have moved, and rejects unsafe address changes
 placement      initial replica sets and preferred leaders
 liveness       the failure detector

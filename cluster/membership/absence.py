@@ -33,7 +33,7 @@ class RepairReport(NamedTuple):
     unheard: tuple[tuple[str, Natural], ...] = ()
     """Each member that the sender does not hear, with its count in microseconds: 0 if a peer hears it."""
     free_bytes: Natural | None = None
-    """The sender's free space; None if its backend does not know it. Only sent with `led`."""
+    """The free space that copies to the sender may use; None if it is unknown. Only sent with `led`."""
     led: tuple[LedPartition, ...] | None = None
     """The partitions that the sender leads; None unless a decision is near."""
 

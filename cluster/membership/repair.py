@@ -23,6 +23,7 @@ from allsource.cluster.membership.absence import LedPartition, RepairReport, unr
 from allsource.cluster.membership.assignment import assign_control
 from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
 from allsource.cluster.membership.domains import FailureDomains
+from allsource.cluster.membership.space import SMALL_BYTES
 
 READMIT_AFTER_US_MAX = 300_000_000
 """The longest time for which a lost node must stay up before it gets replicas again."""
@@ -42,9 +43,11 @@ class Obstacle(StrEnum):
     DISABLED = "a running member has `reassign_after: never`"
     OUTDATED = "not every running member is known to run 0.11 or later"
     CORDONED = "it is cordoned"
+    STILL_CORDONED = "it is still cordoned"
+    CORDONED_RECEIVERS = "only a cordoned member could take them"
     NO_RECEIVER = "no available member can take them and keep their spread over machines and zones"
     NO_LEADER = "their partitions have no reachable leader to copy from"
-    NO_SPACE = "the copies would take more than half of a receiver's free space"
+    NO_SPACE = "the copies would take more than half of the space that a receiver has for copies"
     OWN_SPACE = "its disk has too little free space"
     UNREACHABLE = "most members cannot reach it"
 
@@ -72,7 +75,7 @@ class Observations:
     @property
     def reassign_after_us(self) -> int:
         """The longest setting; 0 for `never`."""
-        return 0 if 0 in self.settings_us else max(setting or 0 for setting in self.settings_us)
+        return 0 if 0 in self.settings_us else max(filter(None, self.settings_us), default=0)
 
 
 @dataclass(frozen=True)
@@ -127,7 +130,8 @@ class _Repair:
         unfit = {*now.lost, *seen.full, *(n for n in unheard if 2 * unheard[n] >= len(seen.reports))}
         self._unreachable = unreachable(seen.reports)
         unfit |= self._unreachable
-        self._receivers = [node for node in self.staying if node in seen.reports and node not in unfit]
+        self._fit = [node for node in self.staying if node in seen.reports and node not in unfit]
+        self._receivers = [node for node in self._fit if node not in now.cordoned]
 
     # -- a silent node
 
@@ -143,8 +147,10 @@ class _Repair:
         movable = [p for p in held if p != control and self._fitting(p, node, self._receivers)]
         if wait_us:
             return Outlook(wait_us if movable or rows else None)
+        left = sorted({*held} - {*movable, *rows})
+        has_cordoned = any(self._fitting(p, node, self._fit) for p in left if p != control)
         stays = {
-            Obstacle.NO_RECEIVER: sorted({*held} - {*movable, *rows}),
+            Obstacle.CORDONED_RECEIVERS if has_cordoned else Obstacle.NO_RECEIVER: left,
             Obstacle.NO_LEADER: [p for p in movable if p not in seen.led],
         }
         movable = [p for p in movable if p in seen.led]
@@ -192,14 +198,14 @@ class _Repair:
         return rows
 
     def _room(self) -> dict[str, float]:
-        """By machine, half of the free space, less the unfinished copies. Its processes share a disk."""
+        """By machine, half of the space for copies, less the unfinished ones. Processes share a disk."""
         room: dict[str, float] = defaultdict(lambda: float("inf"))
         for node, report in self._seen.reports.items():
             machine = self._domains.machine_of(node)
             if report.led is None:
                 room[machine] = -1  # its next report will tell
             elif report.free_bytes is not None:
-                room[machine] = min(room[machine], report.free_bytes / 2)
+                room[machine] = min(room[machine], max(report.free_bytes / 2, SMALL_BYTES))
         for partition, row in enumerate(self._rows):
             for node in row:
                 if (led := self._seen.led.get(partition)) and node not in led.voters:
@@ -222,6 +228,8 @@ class _Repair:
             return Outlook(wait_us) if wait_us else Outlook(stays={Obstacle.UNREACHABLE: ()})
         if rows := self._unreplaced(node):
             return Outlook(wait_us, decision=Decision(Action.KEEP, node, rows))
+        if node in self._map.cordoned:
+            return Outlook(stays={Obstacle.STILL_CORDONED: ()})
         if wait_us or seen.reports[node].led is None:
             return Outlook(wait_us)
         if not self._has_room_for_its_share(node):
@@ -245,7 +253,7 @@ class _Repair:
         hosts = len((self.staying.keys() - self._map.lost) | local)
         share = sum(led.size * min(hosts, len(led.voters) * len(local)) for led in partitions) / hosts
         held = sum(led.size for led in partitions if local.intersection(led.voters))
-        return free is None or share - held <= free
+        return free is None or share - held <= max(free, SMALL_BYTES)
 
     # -- one exchange
 

@@ -110,7 +110,9 @@ MESSAGES = (
     _layout(10, EchoReply),
 )
 BEAT = _layout(
-    Kind.BEAT, Heartbeat, optional=((), None, 0, None, False, False, 0, False, None, None, None, None, ())
+    Kind.BEAT,
+    Heartbeat,
+    optional=((), None, 0, None, False, False, 0, False, None, None, None, None, (), None),
 )
 
 _beat_values = attrgetter(*BEAT.fields)

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from math import ceil
 from typing import NamedTuple
 
 from allsource.cluster.consensus.messages import GroupStatus
 from allsource.cluster.membership.cluster_map import ClusterMap
 from allsource.cluster.membership.replica_names import generation_of, node_of, replica_name
+from allsource.cluster.membership.space import Shortage
 from allsource.cluster.membership.status import BLOCKED, COPYING, SWITCHING, MoveProgress, Rebalance
 
 WINDOW_S = 30
@@ -84,6 +85,8 @@ class Observation:
     damaged: Mapping[str, Collection[int]]
     item_bytes: float = 0.0
     """The stored size of an average item; 0 if it is unknown."""
+    shortages: Mapping[str, Shortage] = field(default_factory=dict)
+    """By member whose copies wait for disk space."""
 
     def holders(self, partition: int) -> tuple[str, ...]:
         """The nodes that have a voting replica. A voter whose node has replaced it does not count."""
@@ -133,7 +136,18 @@ class Observation:
             return "there is no leader"
         staying = [node for node in wanted if node in holders and not self.fault(node, partition)]
         needed = [node for node in wanted if node not in holders or 2 * len(staying) <= len(wanted)]
-        return "; ".join(filter(None, (self.fault(node, partition) for node in sorted(needed))))
+        faults = (self.fault(node, partition) or self._lack(node, holders) for node in sorted(needed))
+        return "; ".join(filter(None, faults))
+
+    def _lack(self, node: str, holders: Collection[str]) -> str:
+        """The copies that wait for their turn lack the same space as those that have begun."""
+        if node in holders or (shortage := self.shortages.get(node)) is None:
+            return ""
+        free, needed = shortage.free_bytes >> 20, ceil(shortage.needed_bytes / (1 << 20))
+        return (
+            f"{node} lacks disk space: it has {free} MiB free, and needs {needed} MiB plus what is left to"
+            " copy"
+        )
 
 
 class MoveHistory:

@@ -27,6 +27,7 @@ from allsource.cluster.membership.copy_plan import (
     plan_copies,
     quorum_needs_receiver,
 )
+from allsource.cluster.membership.space import SMALL_BYTES
 from allsource.cluster.shell.replica import Replica
 from allsource.node.activity.traffic import Sample
 from allsource.node.copying.download import Downloader
@@ -148,12 +149,13 @@ class Arrivals:
         if is_slow and self._awaits_peers():  # a quorum would seem to need this node
             return CopyPlan([], {})
         stalls_quorum = is_slow and self._is_needed()
+        is_short = self._core.copy_space.spare_bytes() == 0  # only Raft can tell that a copy is small
         plan = plan_copies(
             waiting,
             _holders(self._core, self._map(), {new.partition for new in waiting}) if waiting else {},
             self._senders(),
             capacity=self._capacity,
-            bytes_min=self._bytes_min,
+            bytes_min=max(self._bytes_min, SMALL_BYTES if is_short else 0),
             now_us=self._now_us(),
             stalls_quorum=stalls_quorum,
         )

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
+from allsource.cluster.membership.space import CopySpace
 from allsource.cluster.protocol.requests import OfferRows, ReadRows, RowsOffer, RowsPage
 from allsource.node.copying import jobs
 from allsource.node.copying.workers import CALL_S, Workers
@@ -31,7 +32,9 @@ class Downloader(NamedTuple):
     workers: Workers
     cores: asyncio.Semaphore
     """A worker holds one while it handles a page."""
+    space: CopySpace
     disk_free_bytes_min: int
+    """A worker fails rather than leave less. That needs a page that is far larger than it was when sent."""
 
     async def offer(self, sender: str, partition: int, checkpoint: str) -> Offer:
         """The sender's offer: from this checkpoint if it still has it."""
@@ -41,7 +44,8 @@ class Downloader(NamedTuple):
         return offer
 
     async def fetch(self, sender: str, offer: Offer, folder: Path, report: Callable[[float], None]) -> None:
-        """Fill the folder, and `report` the share that is done after each page."""
+        """Fill the folder, and `report` the share that is done after each page. A page waits for disk
+        space (rule 54)."""
 
         def read(cursor: bytes) -> asyncio.Task[RowsPage]:
             request = ReadRows(offer.partition, offer.checkpoint, cursor)
@@ -57,10 +61,13 @@ class Downloader(NamedTuple):
                         if not batches:
                             raise Corrupt(f"{sender} has sent an empty page before the last one")
                         ahead = read(cursor)
+                    while not self.space.admits(offer.partition, sum(map(len, batches))):  # noqa: ASYNC110
+                        await asyncio.sleep(_RETRY_S)
                     async with self.cores:
                         report(await worker.call(jobs.add_page, folder, batches))
             finally:
                 ahead.cancel()
+                self.space.forget(offer.partition)
             timeout_s = CALL_S + offer.last_index / _VERIFIED_PER_S_MIN
             await worker.call(jobs.finish, folder, timeout_s=timeout_s)
 

@@ -32,12 +32,15 @@ _ADVICE = {
     Obstacle.DISABLED: "Start it, or run `allsource cluster remove {node} --dead`.",
     Obstacle.OUTDATED: "Finish the upgrade, and check that all members reach each other.",
     Obstacle.CORDONED: "Start it, or run `allsource cluster uncordon {node}`.",
+    Obstacle.STILL_CORDONED: "After its maintenance, run `allsource cluster uncordon {node}`.",
     Obstacle.NO_RECEIVER: "Start it, replace it, or add a machine in its zone.",
+    Obstacle.CORDONED_RECEIVERS: "Start it, or uncordon another member.",
     Obstacle.NO_LEADER: "Start it, or another node that has these partitions.",
     Obstacle.NO_SPACE: "Start it, add a node, or free disk space on the other members.",
     Obstacle.OWN_SPACE: "Free disk space on {node}.",
     Obstacle.UNREACHABLE: "Check the address of {node}, and the firewall of its port.",
 }
+_NEEDED_ADVICE = "Start it: some partitions have no leader."
 
 
 class LostNodes:
@@ -50,17 +53,16 @@ class LostNodes:
         reassign_after_us: int,
         *,
         waiting_peers: Collection[str],
-        space: Callable[[], tuple[int, int | None]],
+        stored_bytes: Callable[[], int],
         steady_us: Callable[[], int],
         audit: Audit,
         log: FilteringBoundLogger,
     ) -> None:
-        """`waiting_peers` always holds the peers that wait for their disks. `space` returns the bytes that
-        this node stores, and those that are free if it knows them."""
+        """`waiting_peers` always holds the peers that wait for their disks."""
         self._core = core
         self._map = newest_map
         self._waiting_peers = waiting_peers
-        self._space = space
+        self._stored_bytes = stored_bytes
         self._steady_us = steady_us
         self._audit = audit
         self._log = log
@@ -89,12 +91,14 @@ class LostNodes:
         }
         self._report = RepairReport(self._report.reassign_after_us, counts)
         if (unheard or present.lost) and self._is_needed(self._observe(now)):
-            stored, free = self._space()
-            self._report = self._report._replace(free_bytes=free, led=self._led(stored))
+            free, led = core.copy_space.spare_bytes(), self._led(self._stored_bytes())
+            self._report = self._report._replace(free_bytes=free, led=led)
         core.repair_report = self._report
 
     def _is_in_touch(self) -> bool:
-        return self._core.registry.quorum_is_up(self._map().control)
+        """A removed node runs a little longer, and no member sends it heartbeats."""
+        present, core = self._map(), self._core
+        return present.member(core.node_id) is not None and core.registry.quorum_is_up(present.control)
 
     def _hears(self, node: str, now: int) -> bool:
         """A peer whose disk is full or hangs is down for consensus, but it is not lost."""
@@ -181,7 +185,11 @@ class LostNodes:
 
     def warnings(self) -> Iterator[ClusterWarning]:
         """Why replicas stay. All nodes use the same words, so that each warning is shown once."""
-        control = self._map().control
+        control, advice = self._map().control, _ADVICE
+        leaders = map(self._core.leader_of, range(control))
+        if not all(leader and self._core.registry.is_healthy(leader) for leader in leaders):
+            # A quorum may need the node, so it must not be removed or replaced.
+            advice = advice | dict.fromkeys((Obstacle.DISABLED, Obstacle.NO_RECEIVER), _NEEDED_ADVICE)
         for node, outlook in self._shown().items():
             for obstacle, partitions in outlook.stays.items():
                 count = len({*partitions} - {control})
@@ -191,5 +199,5 @@ class LostNodes:
                 yield ClusterWarning(
                     kind="lost_node",
                     message=f"{node} {state}: {obstacle}",
-                    advice=_ADVICE[obstacle].format(node=node),
+                    advice=advice[obstacle].format(node=node),
                 )

@@ -20,6 +20,7 @@ from allsource.cluster.membership.founding import founding_id
 from allsource.cluster.membership.pauses import MEMORY_US
 from allsource.cluster.membership.recovery import highest_generation
 from allsource.cluster.membership.router import RequestRouter
+from allsource.cluster.membership.space import RESERVES_KEPT, CopySpace, DiskSpace
 from allsource.cluster.protocol.incarnations import LogEnd
 from allsource.cluster.shell.log_reader import LogReader
 from allsource.cluster.shell.replica import Links
@@ -71,7 +72,7 @@ from allsource.node.requests.write.policy import AppendPolicy
 from allsource.node.requests.write.run_clock import RunClock
 from allsource.node.retention.service import Retention
 from allsource.node.retention.stored_errors import StoredErrors
-from allsource.storage.interface import IndexesInSteps, Remote, Storage
+from allsource.storage.interface import IndexesInSteps, OnLocalDisk, Remote, Storage
 from allsource.storage.model.history import ORIGIN, history_id
 from allsource.storage.model.identity import FOUNDING_ID
 from allsource.storage.model.log import PartitionState
@@ -204,6 +205,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
     core = _build_core(context, present, complete, states)
     core.cordon(present.cordoned)
     core.limit_catch_up(present.catch_up_bytes_per_s)
+    core.limit_copies(_build_copy_space(context))
     driver = _build_driver(context, core, states)
     clocks, cluster_clock = context.clocks, ClusterClock()
 
@@ -345,12 +347,12 @@ def _build_copies(
     nodes_here = list(machines.values()).count(machines.get(context.node_id, "")) or 1
     capacity = capacity_of(usable_cores(), usable_memory(), nodes_here)
     cores = asyncio.Semaphore(capacity.cores)
-    reserve = 2 * settings.limits.disk_free_bytes_min  # a copy ends before the node rejects appends
+    reserve = settings.limits.disk_free_bytes_min
     arrivals = Arrivals(
         storage,
         driver.replica,
         local.kept,
-        Downloader(context.network, core.reaches, Workers(), cores, reserve),
+        Downloader(context.network, core.reaches, Workers(), cores, core.copy_space, reserve),
         host=driver.host,
         newest_map=newest_map,
         capacity=capacity,
@@ -362,7 +364,7 @@ def _build_copies(
         core,
         cores,
         bytes_per_s=lambda: newest_map().catch_up_bytes_per_s or settings.storage.catch_up_bytes_per_s,
-        disk_free_bytes_min=reserve,
+        disk_free_bytes_min=RESERVES_KEPT * reserve,
         on_corruption=damage.corruptions.add,
         log=context.log,
     )
@@ -383,17 +385,12 @@ def _build_clock_watch(base: _Base) -> ClockWatch:
 
 def _build_lost_nodes(base: _Base, hung_disks: HungDisks) -> LostNodes:
     context = base.context
-
-    def space() -> tuple[int, int | None]:
-        properties = context.storage.properties()
-        return stored_bytes(properties), properties.get("disk_free_bytes")
-
     return LostNodes(
         base.driver.replica.core,
         lambda: base.reconciler.map,
         context.settings.reassign_after_ms * 1000,
         waiting_peers=hung_disks.waiting_peers,
-        space=space,
+        stored_bytes=lambda: stored_bytes(context.storage.properties()),
         steady_us=context.clocks.steady,
         audit=context.audit,
         log=context.log,
@@ -575,6 +572,20 @@ def _build_core(
         seed=context.seed,
         now=context.clocks.steady(),
     )
+
+
+def _build_copy_space(context: ReplicaContext) -> CopySpace:
+    storage = context.storage
+    if not isinstance(storage, OnLocalDisk):
+        return CopySpace()
+
+    def measure() -> DiskSpace | None:
+        try:
+            return DiskSpace(*storage.disk_space())
+        except OSError:  # if the disk has failed, the next write reports it
+            return None
+
+    return CopySpace(context.settings.limits.disk_free_bytes_min, measure)
 
 
 def _build_requests(

@@ -14,7 +14,8 @@ from allsource.cluster.membership.changes import is_awaited
 from allsource.cluster.membership.cluster_map import ClusterMap
 from allsource.cluster.membership.liveness import DOWN
 from allsource.cluster.membership.replica_names import node_of
-from allsource.cluster.membership.status import BLOCKED, CatchingUp, MoveView, Rebalance
+from allsource.cluster.membership.space import Shortage
+from allsource.cluster.membership.status import BLOCKED, CatchingUp, ClusterWarning, MoveView, Rebalance
 from allsource.cluster.protocol.handshake_frames import Profile
 from allsource.cluster.shell.replica import Replica
 from allsource.config.values import Size
@@ -51,8 +52,31 @@ class MoveWatch:
         newest, self._observed_at = self._map(), self._replica.now()
         unsettled = self._unsettled(newest)
         item_bytes = self._item_bytes() if unsettled else 0.0
-        seen = Observation(newest, unsettled, self._unavailable(newest), self._core.damaged, item_bytes)
+        unavailable, damaged = self._unavailable(newest), self._core.damaged
+        seen = Observation(newest, unsettled, unavailable, damaged, item_bytes, self._shortages())
         return self._history.observe(seen, self._observed_at / 1e6)
+
+    def warnings(self) -> Iterator[ClusterWarning]:
+        """All nodes use the same words, so that each warning is shown once."""
+        for node in self._shortages():
+            yield ClusterWarning(
+                kind="disk_space",
+                message=f"{node} lacks disk space for its new replicas, so their copies wait",
+                advice=f"Free disk space on {node}, or enlarge its disk. `allsource cluster status` shows"
+                " how much it needs.",
+            )
+
+    def _shortages(self) -> dict[str, Shortage]:
+        """By member that is up, and waits with a copy that the map asks for."""
+        core, newest = self._core, self._map()
+        reported = {peer: beat.shortage for peer, beat in core.newest_beats.items() if core.reaches(peer)}
+        reported[core.node_id] = core.copy_space.shortage()
+        return {
+            node: shortage
+            for node, shortage in reported.items()
+            if shortage
+            and any(p < newest.control and node in newest.nodes_of(p) for p in shortage.partitions)
+        }
 
     def rate_of(self, node: str, profiles: Mapping[str, Profile]) -> int | None:
         """The most that a member copies per second, if known. Release 0.10 ignores the map's rate."""

@@ -50,6 +50,12 @@ def database_metrics(database: Database) -> dict[str, int]:
     return metrics
 
 
+def unflushed_bytes(database: Database) -> int:
+    """The size of all write buffers."""
+    name = _OF_A_FAMILY["memtable_bytes"]
+    return sum(int(handle.property_value(name) or 0) for handle in database.families.values())
+
+
 def _wal_bytes(path: Path) -> int:
     """The size of the write-ahead logs; one that RocksDB removes meanwhile counts as gone."""
     size = 0

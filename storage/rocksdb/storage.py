@@ -52,7 +52,7 @@ from allsource.storage.rocksdb.contiguity import count_keys, find_holes
 from allsource.storage.rocksdb.database import Batch, Database, fault_of, named_faults, noted_fault
 from allsource.storage.rocksdb.file_watch import FileWatch
 from allsource.storage.rocksdb.label_backlog import BEHIND_LABELS, LABELS_AT_ONCE, LABELS_MAX, LabelBacklog
-from allsource.storage.rocksdb.metrics import database_metrics
+from allsource.storage.rocksdb.metrics import database_metrics, unflushed_bytes
 from allsource.storage.rocksdb.migration import ConvertedCopy, migrated
 from allsource.storage.rocksdb.opening import open_database
 from allsource.storage.rocksdb.options import RocksOptions
@@ -550,6 +550,10 @@ class RocksStorage(RocksReader):
         with suppress(OSError):  # the other metrics are still useful
             metrics = {**metrics, "disk_free_bytes": free_bytes(self.path)}
         return metrics
+
+    def disk_space(self) -> tuple[int, int]:
+        """See `OnLocalDisk`."""
+        return free_bytes(self.path), unflushed_bytes(self._database)
 
     # -- checkpoints
 

@@ -19,6 +19,7 @@ import structlog
 from allsource.cluster.membership import absence, changes, repair
 from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
 from allsource.cluster.membership.repair import Action, Decision
+from allsource.cluster.membership.space import CopySpace, DiskSpace
 from allsource.node.observe.audit import default_audit
 from allsource.node.reconcile.lost_nodes import LostNodes
 from tests.simulation.history import OK
@@ -31,7 +32,7 @@ if TYPE_CHECKING:
 EPISODES_IN_A_RUN = 3
 REPAIR_SUSPICIONS = 20
 """A repair ends within this many suspicion timeouts after `reassign_after`, and so does a return."""
-STORED_BYTES = 1 << 20
+STORED_BYTES = 1 << 30
 
 
 class Losses:
@@ -45,7 +46,7 @@ class Losses:
         self._suspicion_us = self._plan.consensus.suspicion_us
         self._watches: dict[tuple[str, int], LostNodes] = {}
         """By node and incarnation."""
-        self._free_bytes: int | None = None
+        self._disk: DiskSpace | None = None
         self._outdated = ""
         """The node that behaves like release 0.10."""
         self._decisions: list[Decision] = []
@@ -60,12 +61,13 @@ class Losses:
     def _poll(self, node: SimNode) -> None:
         key, present = (node.name, node.incarnation), self._operator.map
         if key not in self._watches:
+            node.core.limit_copies(CopySpace(0, lambda: self._disk))
             self._watches[key] = LostNodes(
                 node.core,
                 lambda: node.hosting.map,
                 self._after_us,
                 waiting_peers=(),
-                space=lambda: (STORED_BYTES, self._free_bytes),
+                stored_bytes=lambda: STORED_BYTES,
                 steady_us=node.clock,
                 audit=default_audit(),
                 log=structlog.get_logger(),
@@ -213,12 +215,19 @@ class Losses:
         self._demand_repair()
 
     def _without_space(self, victim: SimNode) -> None:
-        self._free_bytes, held = 1, self._held(victim)
+        """The disks have no space before the decision, and again from any step of the repair on."""
+        self._disk, held = DiskSpace(1), self._held(victim)
         victim.crash()
         self._pass(2 * self._after_us)
         if self._held(victim) != held:
             raise Violation("rule 52, copies need space", victim.name)
-        self._free_bytes = None
+        self._disk = None
+        self._decisions.clear()
+        self._lose_until_some_step(victim)
+        self._disk = DiskSpace(1)
+        self._pass(self._after_us)
+        self._demand_writes("a cluster whose copies wait takes writes")
+        self._disk = None
         self._demand_repair()
 
     # -- their steps
@@ -272,9 +281,12 @@ class Losses:
             return not any(map(self._movable, dead)) and all(map(operator.is_committed, whole))
 
         self._wait("the lost nodes' replicas have moved", is_repaired, late)
+        self._demand_writes("a repaired cluster takes writes")
+
+    def _demand_writes(self, what: str) -> None:
         if len(self._running()) > 1:
             writers = self._simulation._write_everywhere(self._running())
-            self._wait("a repaired cluster takes writes", lambda: all(o.outcome == OK for o in writers()))
+            self._wait(what, lambda: all(o.outcome == OK for o in writers()))
 
     def _bring_back(self) -> None:
         operator = self._operator

@@ -13,12 +13,13 @@ from allsource.cluster.membership.absence import LedPartition, RepairReport
 from allsource.cluster.membership.cluster_map import ClusterMap, Member
 from allsource.cluster.membership.recovery import recovered
 from allsource.cluster.membership.repair import Action, Observations, Obstacle, Outlook, outlooks
+from allsource.cluster.membership.space import SMALL_BYTES
 from tests.node.members import settings_for
 from tests.seeds import draw_seed
 
 MINUTE = 60_000_000
 AFTER = settings_for(3).reassign_after_ms * 1000
-SIZE = 100
+SIZE = 100 << 20
 
 
 def founded(nodes, zones="", machines=()):
@@ -116,6 +117,13 @@ def test_2_all_copies_take_at_most_half_of_the_free_space():
     assert list(outlook(after, "n5", "n5", free={"n6": needed - 1}).stays) == [Obstacle.NO_SPACE]
 
 
+@pytest.mark.parametrize(("excess", "stays"), [(0, False), (1, True)])
+def test_2_a_machine_without_space_for_copies_takes_a_few_megabytes_in_all(monkeypatch, excess, stays):
+    now = founded(6, "aabbcc")
+    monkeypatch.setitem(globals(), "SIZE", SMALL_BYTES // hosted(now)["n5"] + excess)
+    assert bool(hosted(decided(now, "n5", free={"n6": 0}))["n5"]) == stays
+
+
 def test_2_unfinished_copies_count_and_processes_share_their_disk():
     now = founded(6, machines=["", "", "", "n3", "n3", "n3"])
     needed = 2 * SIZE * (hosted(now)["n5"] + hosted(now)["n6"])
@@ -158,6 +166,25 @@ def test_3_a_cordoned_node_keeps_its_replicas_until_the_cordon_ends():
     assert decided(now, "n2") is now
     assert list(outlook(now, "n2", "n2").stays) == [Obstacle.CORDONED]
     assert not hosted(decided(changes.cordon(now, "n2", cordoned=False), "n2"))["n2"]
+
+
+def test_3_a_cordoned_node_receives_neither_a_replica_nor_a_vote():
+    now = founded(8)
+    spare = next(member.id for member in now.members if member.id not in now.nodes_of(now.control))
+    after = decided(changes.cordon(now, spare, cordoned=True), "n2")
+    assert (hosted(after)["n2"], hosted(after)[spare]) == (0, hosted(now)[spare])
+    assert spare not in after.nodes_of(now.control)
+
+
+def test_3_replicas_that_only_a_cordoned_node_could_take_stay():
+    now = decided(changes.cordon(founded(6, "aabbcc"), "n6", cordoned=True), "n5")
+    assert list(outlook(now, "n5", "n5").stays) == [Obstacle.CORDONED_RECEIVERS]
+    assert not hosted(decided(changes.cordon(now, "n6", cordoned=False), "n5"))["n5"]
+
+
+def test_3_a_returned_node_is_readmitted_after_its_cordon():
+    lost = changes.cordon(decided(founded(5), "n2"), "n2", cordoned=True)
+    assert outlook(lost, "n2", up_us={"n2": AFTER}) == Outlook(stays={Obstacle.STILL_CORDONED: ()})
 
 
 def test_4_only_the_unfinished_copies_stop_when_the_node_returns():

@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from allsource.cli.members.api import ClusterApi
+from allsource.cluster.membership import space
 from allsource.cluster.membership.copy_plan import ATTEMPTS_MAX
 from allsource.cluster.protocol.requests import OfferRows, ReadRows, RowsPage
 from allsource.cluster.shell.replica import Replica
@@ -29,6 +30,7 @@ from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.copying import incoming
 from allsource.storage.rocksdb.copying.stream import Cursor, Offer
 from allsource.storage.rocksdb.pressure import free_bytes
+from allsource.storage.rocksdb.storage import RocksStorage
 from tests.node.copying.growing import PARTITIONS, STREAMS, Growing, data_of, until
 from tests.support.copying import rows_of
 from tests.support.nodes import DEADLINE_S
@@ -351,13 +353,46 @@ async def test_raft_fills_a_slow_receiver_that_a_quorum_needs(tmp_path, monkeypa
         assert len(nodes.logged("copying a partition")) == len(as_tables)
 
 
-async def test_a_copy_ends_before_either_disk_is_full(tmp_path, monkeypatch):
+@pytest.mark.parametrize("as_tables", [True, False], ids=["tables", "Raft"])
+async def test_a_copy_waits_for_disk_space_and_the_status_says_so(tmp_path, monkeypatch, as_tables):
+    def disk_space(storage):
+        """Something else takes the space when a copy has begun."""
+        has_begun = not as_tables or nodes.logged("copying a partition")
+        return (free if has_begun and storage.identity.node_id == "n2" else 1 << 40), 0
+
+    def blocked(view):
+        return {move["blocked_by"] for move in view["rebalance"]["moves"] if move["state"] == "blocked"}
+
+    async with Growing(tmp_path, copy_bytes_min=0 if as_tables else 1 << 30) as nodes:
+        free = 2 * nodes.settings.limits.disk_free_bytes_min
+        for module in (space.__name__, f"{COPYING}.arrivals"):
+            monkeypatch.setattr(f"{module}.SMALL_BYTES", 1000)
+        monkeypatch.setattr(RocksStorage, "disk_space", disk_space)
+        await nodes.start("n2")
+        for node in ("n1", "n2"):
+            await nodes.shows(
+                node, lambda view: f"n2 lacks disk space: it has {free >> 20}" in str(blocked(view))
+            )
+            await nodes.shows(
+                node, lambda view: "disk_space" in [each["kind"] for each in view["warnings"]]
+            )
+        async with nodes.client("n2") as client:
+            await client.append(STREAMS[0], NewEvent("WhileTheCopyWaits"))
+        assert not any(map(nodes.member("n2").core.votes, range(PARTITIONS)))
+        free *= 2
+        await nodes.filled()
+        assert (copied(nodes), nodes.logged("a copy failed")) == ([0, 1] if as_tables else [], [])
+        await nodes.shows("n1", lambda view: "disk_space" not in str(view["warnings"]))
+
+
+async def test_short_disks_get_small_replicas_by_raft_and_keep_no_checkpoint(tmp_path, monkeypatch):
     async with Growing(tmp_path) as nodes:
         limits = replace(nodes.settings.limits, disk_free_bytes_min=free_bytes(tmp_path) * 2 // 3)
         nodes.settings = replace(nodes.settings, limits=limits)
         await nodes.start("n2")
         await nodes.filled()
         assert copied(nodes) == []
+        await response_to(nodes.member("n1"), "n2", OfferRows(0, ""))
         assert nodes.files_of_copies("n1")
         monkeypatch.setattr(sender, "free_bytes", lambda path: 0)
         await until(lambda: not any(nodes.member("n1").tasks.copies.sender.folder.iterdir()))

@@ -14,8 +14,10 @@ from allsource.cli.members.progress import progress
 from allsource.cli.members.report import missing_replicas
 from allsource.cli.web import web_of
 from allsource.cluster.consensus.messages import Heartbeat
+from allsource.cluster.membership import changes
 from allsource.config.fields import all_settings
 from allsource.storage.model.events import NewEvent
+from allsource.storage.rocksdb.storage import RocksStorage
 from tests.node.members import Cluster, streams_in, until
 from tests.support.nodes import Nodes, _quiet, settings_in
 
@@ -60,6 +62,41 @@ async def test_a_node_that_reports_a_full_or_hung_disk_is_heard(reason):
         cluster.members["n1"].beat("n4", Heartbeat(1 << 40, [], **reason))
         watch.poll()
         assert not watch.outlooks()
+
+
+async def test_a_removed_node_that_hears_no_member_predicts_nothing():
+    async with Cluster(3) as cluster:
+        member = cluster.members["n3"]
+        watch, reconciler = member.placement.controller.lost_nodes, member.placement.reconciler
+        without = changes.take_out(reconciler.map, "n3", living=["n1", "n2"])
+        watch._map, watch._hears, watch._peer_reports = lambda: without, lambda *_: False, lambda _: {}
+        watch.poll()
+        assert (watch.outlooks(), list(watch.warnings())) == ({}, [])
+
+
+async def test_the_repair_is_offered_only_the_space_above_twice_the_reserve(tmp_path, monkeypatch):
+    nodes = Nodes(settings_in(tmp_path, 3, reassign_after_ms=1000))
+    free = 2 * nodes.settings.limits.disk_free_bytes_min + 1000
+    monkeypatch.setattr(RocksStorage, "disk_space", lambda _: (free, 100))
+    try:
+        await nodes.start()
+        await nodes.ready()
+        await nodes.stop("n3")
+        core = nodes.running["n1"].parts.participation.member.core
+        await until(lambda: core.repair_report.led is not None)
+        assert core.repair_report.free_bytes == 900
+    finally:
+        await nodes.stop()
+
+
+async def test_no_warning_advises_removing_a_node_that_a_quorum_needs():
+    async with Cluster(5, reassign_after_ms=0) as cluster:
+        watch = cluster.members["n1"].placement.controller.lost_nodes
+        cluster.kill("n4")
+        await until(lambda: any("--dead" in warning.advice for warning in watch.warnings()))
+        cluster.kill("n5")
+        await until(lambda: len(list(watch.warnings())) == 2)
+        assert [warning for warning in watch.warnings() if "--dead" in warning.advice] == []
 
 
 @pytest.mark.long
