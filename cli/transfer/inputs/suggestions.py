@@ -57,7 +57,7 @@ _MEANINGS = {"stream": "the stream", "type": "the event type"}
 _TIME_OPTIONS = {"date": "--date", "timestamp": "--time"}
 _EVENT_ARRAYS = re.compile(".*events|history|records")
 _EMPTY_ARRAY_NAMES = re.compile(".*(events|history|records|items|results)")
-"""The names for which even an empty array is suggested."""
+"""The names for which even an empty array is a reason to suggest `--events`."""
 _DATES = ("%d.%m.%Y", "%Y/%m/%d", "%d/%m/%Y", "%m/%d/%Y", "%d-%m-%Y", "%m-%d-%Y", "%d.%m.%y", "%Y-%m-%d")
 _CLOCKS = ("", " %H:%M", " %H:%M:%S", " %H:%M:%S.%f", " %I:%M %p", " %I:%M:%S %p")
 _LISTED_MAX = 20
@@ -85,10 +85,15 @@ def suggest_options(
     text, and `under` the value of `--events`. `rows` yields the input's first objects."""
     flat = _flat(fields, given)
     is_event = all(given.get(key) == "" or _candidates(flat, key, given) for key in _MEANINGS)
-    arrays = _event_arrays(document, under, may_be_empty=not is_event)
-    is_named = any(_EVENT_ARRAYS.fullmatch(_letters_of(path)) for path in arrays)
+    arrays = _arrays(document, under)
+    plausible = [
+        path
+        for path, item in arrays.items()
+        if item or (not is_event and _EMPTY_ARRAY_NAMES.fullmatch(_letters_of(path)))
+    ]
+    is_named = any(_EVENT_ARRAYS.fullmatch(_letters_of(path)) for path in plausible)
     # Unfamiliar fields are no reason to doubt the array that the user has chosen.
-    if is_named or (arrays and not is_event and under is None):
+    if is_named or (plausible and not is_event and under is None):
         return _for_arrays(arrays, given, document, under)
     return _for_object(flat, given, "To read another program's data", [], rows)
 
@@ -96,8 +101,11 @@ def suggest_options(
 def suggest_array(beginning: bytes, given: Mapping[str, str], under: str | None) -> str:
     """Say how to read the events in an oversized object; empty if its `beginning` has no array of
     objects."""
-    arrays = _event_arrays(beginning, under)
-    return _for_arrays(arrays, given, beginning, under) if arrays else ""
+    arrays = _arrays(beginning, under)
+    if not any(arrays.values()):
+        return ""
+    advice = _for_arrays(arrays, given, beginning, under)
+    return f"The object may have more arrays, because only its beginning was searched. {advice}"
 
 
 def _flat(fields: Fields, given: Mapping[str, str]) -> Fields:
@@ -106,23 +114,10 @@ def _flat(fields: Fields, given: Mapping[str, str]) -> Fields:
     return dict(islice(scalars(fields).items(), _CONSIDERED_MAX)) | named
 
 
-def _event_arrays(document: bytes, under: str | None, *, may_be_empty: bool = False) -> dict[str, Fields]:
-    """The arrays that look most like events, with their first items. An empty array has an empty item."""
+def _arrays(document: bytes, under: str | None) -> dict[str, Fields]:
+    """The arrays that `--events` can name, with their first items. An empty array has an empty item."""
     prefix = f"{under}." if under else ""
-    arrays = {
-        prefix + path: item
-        for path, item in first_items(document).items()
-        if _fits_command_line(path)
-        and (item or (may_be_empty and _EMPTY_ARRAY_NAMES.fullmatch(_letters_of(path))))
-    }
-    # Prefer the arrays that are named like events, and among those the ones whose item has a type.
-    with_type = {path for path, item in arrays.items() if _candidates(_flat(item, {}), "type", {})}
-    named = [path for path in arrays if _EVENT_ARRAYS.fullmatch(_letters_of(path))]
-    best = named or list(arrays)
-    best = [path for path in best if path in with_type] or best
-    # Without such a name, `orders.lines` may be only a field of the events in `orders`, so offer both.
-    outer = [] if named else [path for path in arrays if any(each.startswith(f"{path}.") for each in best)]
-    return {path: arrays[path] for path in [*outer, *best]}
+    return {prefix + path: item for path, item in first_items(document).items() if _fits_command_line(path)}
 
 
 def _for_arrays(
@@ -131,7 +126,9 @@ def _for_arrays(
     """The advice for events inside an array: `--events`, and the options for its items if there is only one
     array."""
     if len(arrays) > 1:
-        return f"To read the events in one of its arrays, pass {_alternatives('--events', list(arrays))}"
+        options = _alternatives("--events", sorted(arrays, key=lambda path: path.count(".")))
+        rest = f", or name one of {len(arrays) - _LISTED_MAX} more" if len(arrays) > _LISTED_MAX else ""
+        return f"To read the events in one of its arrays, pass {options}{rest}"
     ((path, item),) = arrays.items()
     purpose, option = f"To read the events in the array {path!r}", _alternatives("--events", [path])
     # Items in allsource's own format and CloudEvents (`specversion`) need no other option.

@@ -25,7 +25,6 @@ _EMPTY_ARRAY = re.compile(rb"\[\s*+\]")
 _KEY_BYTES_MAX = 1 << 16
 _ARRAYS_MAX = 20
 """How many arrays may enclose the events, and how deep they are searched."""
-_SEARCHED_TOKENS = 500_000
 _CUT_OFF = "the input is cut off"
 
 
@@ -222,7 +221,7 @@ def first_items(text: bytes) -> dict[str, Fields]:
     """For each open bracket: the bracket, its offset, and the keys that lead to it."""
     seen: set[tuple[bytes, ...]] = set()
     key = b'""'
-    for token in islice(_TOKEN.finditer(text), _SEARCHED_TOKENS):
+    for token in _TOKEN.finditer(text):
         if token["string"]:
             key = token["string"] if token["colon"] else key
         elif token[0] in b"[{":

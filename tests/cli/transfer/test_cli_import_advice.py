@@ -69,6 +69,26 @@ def test_an_array_inside_the_events_does_not_hide_them(cli):
     assert "--events data or --events data.details" in refused(cli, lines({"data": items}))
 
 
+@pytest.mark.parametrize("first", ["sites", "events"])
+@pytest.mark.parametrize("items", [[{"id": 1, "code": "Opened"}], []])
+def test_the_suggestion_names_every_array_and_chooses_none(cli, first, items):
+    printed = refused(cli, lines({"feed": {first: [{"name": "north"}]}, "live": {"event": items}}))
+    assert re.findall(r"(--\w+) ([\w.]+)", printed) == [
+        ("--events", f"feed.{first}"),
+        ("--events", "live.event"),
+    ]
+
+
+def test_the_suggestion_finds_an_array_after_a_long_one(cli):
+    text = lines({"sites": [{"name": "north"}, [[]] * 250_000], "live": [{"code": "Opened"}]})
+    assert re.findall(r"--events (\w+)", refused(cli, text)) == ["sites", "live"]
+
+
+def test_the_suggestion_counts_the_arrays_that_it_does_not_list(cli):
+    printed = refused(cli, lines({f"day{number}": [{"code": "Opened"}] for number in range(50)}))
+    assert printed.count("--events") + int(re.search(r"(\d+) more", printed)[1]) == 50
+
+
 @pytest.mark.parametrize("run", ["load", "pipe"])
 def test_rows_without_ids_that_join_another_input_get_a_warning(cli, run):
     assert cli.load(table(1, 2), *NAMED) == (0, "4 events imported\n")

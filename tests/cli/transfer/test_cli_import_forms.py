@@ -93,10 +93,11 @@ def test_an_object_with_an_array_stays_one_event_without_the_option(cli):
 def test_the_error_suggests_the_key_also_for_a_large_document(cli, monkeypatch, limit, options):
     monkeypatch.setattr(importing, "text_bytes_max", lambda _: limit)
     items = [{"orderId": "s", "eventType": "T", "n": n, "at": "2021-03-04"} for n in range(9)]
-    text = lines({"links": [{"href": "x"}], "the result": {"events": items}})
+    text = lines({"links": {"href": "x"}, "the result": {"events": items}})
     for run in (cli.pipe, cli.load):
         status, printed = run(text, *options)
         assert (status, suggested(printed)[:2]) == (1, ["--events", "the result.events"])
+        assert ("only its beginning" in printed) == (limit < len(text))
     assert cli.load(text, *suggested(printed))[0] == 0
     assert cli.data() == items
 
