@@ -13,10 +13,11 @@ import pytest
 
 from allsource.cli.app import cli
 from allsource.cli.output import markdown_table, plain_table
+from allsource.config.version import VERSION
 from scripts.benchmarks import shared
 from scripts.benchmarks.manual import command, readme, views
 from scripts.benchmarks.manual.blocks import block, markers, replace_block
-from scripts.benchmarks.manual.page import DETAILS, MACHINE, PAGE, Page
+from scripts.benchmarks.manual.page import DETAILS, MACHINE, PAGE, Page, facts
 from scripts.benchmarks.manual.sections import SECTIONS, Section
 from scripts.benchmarks.manual.tables import rows_of, tables
 from scripts.benchmarks.peers.report import Results, section
@@ -24,7 +25,7 @@ from scripts.benchmarks.peers.workloads import WORKLOADS
 from scripts.benchmarks.shared import ROOT
 from scripts.benchmarks.sizing import table_bytes
 
-FACTS = {"commit": "abc", "processor": "Z80", "disk": "ext4; fdatasync of 4 KiB 1 ms"}
+FACTS = {"release": "0.1.0", "processor": "Z80", "disk": "ext4; fdatasync of 4 KiB 1 ms"}
 REPLAY = "workload  result            cost\nreplay    123,456 events/s  2 us\n"
 
 
@@ -64,6 +65,12 @@ def test_only_the_text_between_the_markers_is_replaced():
 def test_the_manual_has_each_block_once_and_in_order():
     found = re.findall(r"<!-- (begin|end): (.+) -->", PAGE.read_text() + DETAILS.read_text())
     assert found == [(edge, name) for name in (MACHINE, *SECTIONS) for edge in ("begin", "end")]
+
+
+def test_a_run_records_its_release_and_the_facts_that_the_page_has():
+    now = facts()
+    assert now["release"] == VERSION
+    assert list(now) == [row["run"] for row in rows_of(Page(PAGE).read(MACHINE))]
 
 
 def test_the_readme_has_the_figures_of_the_manual():
@@ -241,7 +248,7 @@ async def test_an_interrupted_run_keeps_what_it_finished_and_no_old_table(manual
 
 @pytest.mark.parametrize(
     ("change", "remark"),
-    [({"disk": "ext4; fdatasync of 4 KiB 2 ms"}, ""), ({"commit": "def"}, "Commit: def.")],
+    [({"disk": "ext4; fdatasync of 4 KiB 2 ms"}, ""), ({"release": "0.2.0"}, "Release: 0.2.0.")],
 )
 async def test_a_section_that_is_redone_names_what_differs_from_the_recorded_run(manual, change, remark):
     await manual.run()

@@ -17,6 +17,7 @@ import yaml
 from allsource.cli.app import cli
 from scripts.generators import cli_reference
 from tests.examples import DOCS, README, fenced, page
+from tests.releases.builds import RELEASES
 
 ROOT = README.parent
 MANUAL = sorted(DOCS.rglob("*.md"))
@@ -135,6 +136,18 @@ def test_the_pages_that_source_files_name_exist() -> None:
         if not (ROOT / name).exists()
     ]
     assert missing == []
+
+
+def test_pages_cite_only_the_commits_of_releases() -> None:
+    """Any other commit can be rebased, and is then missing from the repository."""
+    commit = re.compile(r"(?<![\w-])(?=\d*[a-f])(?=[a-f]*\d)[0-9a-f]{8}(?![\w-])")
+    cited = {
+        found
+        for path in (*ROOT.glob("*.md"), *MANUAL)
+        for found in commit.findall(re.sub("`.*?`", "", prose(path)))
+    }
+    assert cited
+    assert cited <= set(RELEASES)
 
 
 def example_programs() -> list[str]:

@@ -6,7 +6,7 @@ Each section is written when it has finished, and the README's figures follow th
 chosen sections are removed first, so an interrupted run leaves no old figures. A section that fails or
 lacks a program says so on the page, and makes the exit status 1.
 
---only     Redo these sections. If the commit or the machine is not the page's, each section says so.
+--only     Redo these sections. If the release or the machine is not the page's, each section says so.
 --long     More rounds and more data.
 --quick    The smallest sizes, to check the commands. It writes to a copy, and accepts pure Python.
 --into     Write to copies of the pages and the README in this directory.

@@ -1,17 +1,17 @@
-"""The manual's generated blocks of figures, and the machine and commit that they were measured on.
+"""The manual's generated blocks of figures, and the machine and release that they were measured on.
 
 The headline results are in docs/performance.md, and the others in docs/reference/benchmarks.md.
 """
 
 from __future__ import annotations
 
-import subprocess
 import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 
 from allsource.cli.bench.measure import machine_facts
 from allsource.config.load import load_settings
+from allsource.config.version import VERSION
 from scripts.benchmarks.manual import readme
 from scripts.benchmarks.manual.blocks import block, has_block, replace_block
 from scripts.benchmarks.manual.tables import markdown, tables
@@ -23,26 +23,13 @@ MACHINE = "machine"
 """The block that describes the run of all sections."""
 
 
-def commit() -> str:
-    """The checkout's commit. Changes to pages do not count, because the run makes them."""
-
-    def git(*arguments: str) -> str:
-        return subprocess.check_output(["git", *arguments], cwd=ROOT, text=True).strip()
-
-    try:
-        changes = git("status", "--porcelain", "--", ".", ":!docs", ":!*.md")
-        return git("rev-parse", "--short=8", "HEAD") + (" with uncommitted changes" if changes else "")
-    except (OSError, subprocess.CalledProcessError):
-        return "unknown"
-
-
 def facts() -> dict[str, str]:
     """What a figure that is measured now depends on."""
     found = machine_facts(load_settings(THREE_NODES), Path(tempfile.gettempdir()), 0)
     python = found["python"].replace(" started from here", "").partition(" (")[0]
     software = f"{found['system'].split()[0]}, {python}"
     return {
-        "commit": commit(),
+        "release": VERSION,  # a commit's hash would not survive a rebase
         "processor": found["processor"],
         "software": software,
         "disk": found["disk"],
@@ -85,7 +72,7 @@ class Page:
         self.write(MACHINE, markdown({"run": name, "value": value} for name, value in now.items()))
 
     def differences(self, now: Mapping[str, str]) -> list[str]:
-        """A paragraph for figures that are not from the recorded commit and machine, or else nothing."""
+        """A paragraph for figures that are not from the recorded release and machine, or else nothing."""
         page = self.path.read_text()
         found = tables(block(page, MACHINE)) if has_block(page, MACHINE) else []
         recorded = {row.get("run"): row.get("value", "") for rows in found for row in rows}
