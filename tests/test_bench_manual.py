@@ -154,10 +154,13 @@ def test_the_readme_keeps_the_weaker_systems_apart_and_qualifies_kafka():
         ]
         return readme.figures(with_blocks("peers", text=section(results, "run")))
 
-    kafka, redis = figures(("Kafka, no fsync", 9), ("Redis", 2), ("Redis, other", 3)).splitlines()[-2:]
-    assert "9, 9 and 9" in kafka
-    assert "3, 3 and 3" in redis
-    assert "understates" in kafka
+    text = figures(("Kafka, no fsync", 9), ("Redis", 2), ("Redis, other", 3))
+    stronger, weaker = tables(text)
+    assert weaker == [
+        {"three servers": row["three servers"], "Kafka": "9", "Redis": "3"} for row in stronger
+    ]
+    assert "understates" in text
+    assert len(tables(figures())) == 1
     assert "understates" in figures()
 
 

@@ -62,36 +62,33 @@ def _peers(page: str) -> str:
     return f"{markdown(rows)}\n\nWith one writer, {who} ahead of allsource."
 
 
-def _best_weaker(page: str, system: str) -> str:
-    """The best rates of a system's variants in the table of weaker guarantees."""
-    rows = {row["workload"]: row for row in tables(block(page, "peers"))[1]}
-    batches, many, one = (
-        shown(max(number(cell) for name, cell in rows[workload].items() if name.startswith(system)))
-        for workload in _WORKLOADS
-    )
-    return f"{batches}, {many} and {one}"
+def _weaker(page: str) -> str:
+    """The best rates of each system's variants in the table of weaker guarantees."""
+    measured = {row.pop("workload"): row for row in tables(block(page, "peers"))[1]}
+    rows = []
+    for workload, title in _WORKLOADS.items():
+        best: dict[str, float] = {}
+        for variant, cell in measured[workload].items():
+            system = variant.partition(",")[0]
+            best[system] = max(best.get(system, 0), number(cell))
+        rows.append({"three servers": title} | {system: shown(rate) for system, rate in best.items()})
+    return f"Without waiting for a replica's fsync, in each system's fastest setup:\n\n{markdown(rows)}"
 
 
 def _kafka(page: str) -> str:
-    line = ""
-    with suppress(LookupError, ValueError):
-        line = f" Without fsync, its default, it reaches {_best_weaker(page, 'Kafka')}."
-    if not line and "Kafka" not in rows_of(block(page, "peers"))[0]:
+    if "Kafka" not in rows_of(block(page, "peers"))[0]:
         raise LookupError("Kafka")
-    return f"- Kafka checks no versions, and this setup understates it.{line}"
-
-
-def _redis(page: str) -> str:
-    rates = _best_weaker(page, "Redis")
-    return f"- Redis, which waits for no replica's fsync, reaches at best {rates} in those rows."
+    return "- Kafka checks no versions, and this setup understates it. By default it does not fsync."
 
 
 def _lists(page: str) -> str:
     rows = {row["workload"]: row for row in rows_of(block(page, "three-nodes"))}
     share = rows["lists of 1000 `NewEvent`, eight in flight"]["rate, relative to `EventBatch`"]
-    return _line(
-        page, "three-nodes", f"Batches use `EventBatch`. Lists of `NewEvent` reach {share} of that rate"
+    text = (
+        f"allsource's batches use `EventBatch`. Lists of `NewEvent` reach {share} times the events/s of"
+        " `EventBatch`"
     )
+    return _line(page, "three-nodes", text)
 
 
 def _in_memory(page: str) -> str:
@@ -137,6 +134,6 @@ def _recorded(page: str, *parts: Callable[[str], str]) -> Iterator[str]:
 
 def figures(page: str) -> str:
     """The README's block. It leaves out what the page has no figure for."""
-    lines = "\n".join(_recorded(page, _kafka, _redis, _lists, _in_memory, _replay, _growth, _replacement))
-    results = "\n\n".join([*_recorded(page, _peers), lines]).strip()
+    lines = "\n".join(_recorded(page, _kafka, _lists, _in_memory, _replay, _growth, _replacement))
+    results = "\n\n".join([*_recorded(page, _peers, _weaker), lines]).strip()
     return "\n\n".join([*_recorded(page, _machine), results]) if results else "Not measured."
