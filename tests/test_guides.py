@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import re
+import shlex
+import shutil
 import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -19,9 +21,9 @@ from aiohttp.test_utils import TestServer as Server
 
 import allsource.client
 from allsource.cli.app import run as run_command
-from allsource.client import Backoff, Client, Context, Event, NewEvent
+from allsource.client import AccessDenied, Backoff, BlockingClient, Client, Context, Event, NewEvent
 from allsource.testing.node import MemoryNode
-from tests.examples import fenced, page, replaced, run
+from tests.examples import README, fenced, page, replaced, run
 
 Load = Callable[[str, str], ModuleType]
 
@@ -36,6 +38,16 @@ async def names() -> AsyncIterator[dict[str, Any]]:
 
 def snippets(guide: str) -> list[str]:
     return fenced(page(f"guides/{guide}"), "python")
+
+
+def add_user(
+    name: str, capsys: pytest.CaptureFixture[str], replacements: dict[str, str] | None = None
+) -> tuple[Path, str]:
+    """Run a page's `users add` in the current directory. Returns the users file and the token."""
+    shutil.copy(README.parent / "config/three-nodes.yaml", "allsource.yaml")
+    (command,) = re.findall(r"\$ allsource (users add .*?) > \w+\.token", page(name), re.DOTALL)
+    assert run_command(shlex.split(replaced(command, replacements or {}).replace("\\\n", ""))) == 0
+    return Path("users/three-nodes.yaml").absolute(), capsys.readouterr().out.strip()
 
 
 async def types_of(client: Client, stream: str) -> list[str]:
@@ -216,6 +228,57 @@ async def test_a_schedule(names: dict[str, Any], load: Load, capsys: pytest.Capt
     assert capsys.readouterr().out.splitlines() == [f"report for {e.json()['due']}" for e in page.events]
 
 
+@pytest.fixture
+def run_reports(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> Callable[[dict[str, str], dict[str, str]], None]:
+    """Runs the guide's worker for a day as the guide's user, with changes to the grant and the code."""
+    monkeypatch.chdir(tmp_path)
+
+    def run_reports(in_grant: dict[str, str], in_code: dict[str, str]) -> None:
+        users, token = add_user("guides/timers", capsys, in_grant)
+        monkeypatch.setenv("ALLSOURCE_SECRET", token)
+        with MemoryNode(partitions=2, users_file=users) as node:
+            reports: dict[str, Any] = {}
+            exec(replaced(snippets("timers")[3], {"127.0.0.1:7101": node.address, **in_code}), reports)
+            with node.working([reports["nightly"], reports["report"]], timeout_s=60) as app:
+                app.advance(timedelta(hours=26))
+
+    return run_reports
+
+
+def test_a_schedule_and_its_consumer_need_only_the_documented_grant(
+    run_reports: Any, capsys: pytest.CaptureFixture[str]
+) -> None:
+    run_reports({}, {})
+    assert "report for" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("in_grant", "in_code", "advice"),
+    [({"report*": "report"}, {}, r"\*"), ({}, {"prefix=nightly.stream, ": ""}, "prefix")],
+)
+def test_a_consumer_that_reads_beyond_its_grant_is_told_what_to_change(
+    run_reports: Any, in_grant: dict[str, str], in_code: dict[str, str], advice: str
+) -> None:
+    with pytest.raises(AccessDenied, match=advice):
+        run_reports(in_grant, in_code)
+
+
+async def test_a_repeated_job_keeps_its_first_result(names: dict[str, Any], load: Load) -> None:
+    reports, client, node = load("reports", "".join(snippets("timers")[3:])), names["client"], names["node"]
+    async with reports.client:
+        async with node.working([reports.nightly, reports.count]) as app:
+            await app.advance(timedelta(hours=26))
+        first = (await client.read_stream("order-counts")).events
+        await client.append("order-1", NewEvent.json("OrderPlaced"))
+        await client.group("counts").reset("beginning")
+        async with node.working(reports.count) as app:
+            await app.settle()
+    assert first[0].json() == {"orders": 0}
+    assert list((await client.read_stream("order-counts")).events) == list(first)
+
+
 async def test_a_report_that_keeps_failing_does_not_hold_back_the_next(
     names: dict[str, Any], load: Load, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -326,3 +389,29 @@ async def test_labels(names: dict[str, Any], capsys: pytest.CaptureFixture[str])
     for snippet in snippets("labels"):
         await run(snippet, names)
         assert capsys.readouterr().out.splitlines() == re.findall(r"print\(.*\)  # (.*)", snippet)
+
+
+def test_the_documented_grant_makes_an_erasure_by_label_complete(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    users, token = add_user("operating/deploy", capsys)
+    labels, event = ["customer:7"], NewEvent.json("Noted")
+    with (
+        MemoryNode(partitions=2, users_file=users) as node,
+        BlockingClient(node.address, secret=token, timeout_s=60) as shop,
+    ):
+        assert shop.erase_by_label(labels).is_restricted
+    (grant,) = fenced(page("guides/labels"), "yaml")
+    users.write_text(replaced(users.read_text(), {"  grants:\n": grant}))
+    with (
+        MemoryNode(partitions=2, users_file=users) as node,
+        BlockingClient(node.address, secret=token, timeout_s=60) as shop,
+        node.blocking_client(timeout_s=60) as other,
+    ):
+        shop.append("order-17", event, labels=labels)
+        erased = shop.erase_by_label(labels)
+        assert (erased.events, erased.is_restricted, erased.skips_ended_timers) == (1, False, False)
+        other.append("payment-3", NewEvent.json("Noted"), labels=labels)
+        with pytest.raises(AccessDenied):
+            shop.erase_by_label(labels)

@@ -65,6 +65,8 @@ class MissingGrant(NamedTuple):
     what: str = ""
     """The kind of name, such as `stream`. Empty for a role that is not granted on names."""
     name: str = ""
+    advice: str = ""
+    """What to do, if the missing grant does not show it."""
 
     def __str__(self) -> str:
         name = f" {self.name[:STREAM_ID_BYTES_MAX]!r}" if self.name else ""
@@ -94,10 +96,8 @@ def scoped(user: User, request: FindEvents) -> FindEvents:
 
 def denied(user: User, lack: MissingGrant) -> AccessDenied:
     """The error for a missing grant. It says what an operator would have to grant."""
-    return AccessDenied(
-        f"user {user.name} may not do this: it needs {lack}, which the users file does not grant",
-        role=lack.role,
-    )
+    problem = f"user {user.name} may not do this: it needs {lack}, which the users file does not grant"
+    return AccessDenied(f"{problem}. {lack.advice}" if lack.advice else problem, role=lack.role)
 
 
 def _append(rights: Rights, request: AppendRequest) -> MissingGrant | None:
@@ -224,11 +224,9 @@ def _read_prefix(rights: Rights, prefix: str) -> MissingGrant | None:
         return _read_all_own(rights, prefix)
     if rights.read_streams.covers_all(prefix):
         return None
-    return (
-        MissingGrant("read", "all streams that begin with", prefix)
-        if prefix
-        else MissingGrant("read", "all streams")
-    )
+    if prefix:
+        return MissingGrant("read", "all streams that begin with", prefix, "Such a grant ends in *")
+    return MissingGrant("read", "all streams", advice="To need less, select the streams with a prefix")
 
 
 def _read_all_own(rights: Rights, prefix: str) -> MissingGrant | None:
