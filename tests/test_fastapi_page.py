@@ -13,10 +13,14 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
+from uuid import uuid4
 
+import httpx
 import pytest
 
+from allsource import NewEvent
 from allsource.cli.control.ports import free_ports
+from allsource.testing.node import MemoryNode
 from tests.examples import README, fenced, page, replaced
 from tests.storage.postgres_server import PostgresServer
 from tests.waiting import DEADLINE_S
@@ -91,3 +95,48 @@ def test_the_commands(monkeypatch: pytest.MonkeyPatch) -> None:
         invoices = f"{requests.splitlines()[0]}; curl -s $ada/invoices"
         until(lambda: [each["cents"] for each in json.loads(shell(invoices))] == [900])
         shell("python -m alembic check")
+
+
+def test_the_feed_resumes_and_lets_uvicorn_stop(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """uvicorn runs without `--timeout-graceful-shutdown`, so only the feed's own end lets it stop."""
+    (port,), subscription = free_ports(1), uuid4()
+    url, stream = (
+        f"http://127.0.0.1:{port}/subscriptions/{subscription}/feed",
+        f"subscription-{subscription}",
+    )
+    with (
+        MemoryNode(partitions=2) as node,
+        node.blocking_client(timeout_s=60) as client,
+        ExitStack() as stack,
+    ):
+        monkeypatch.setenv("DATABASE_URL", f"sqlite+aiosqlite:///{tmp_path}/billing.db")
+        monkeypatch.setenv("ALLSOURCE_NODES", node.address)
+        monkeypatch.setenv("ALLSOURCE_SECRET", node.secret)
+        command = ["uvicorn", "api:app", "--port", str(port)]
+        server = stack.enter_context(
+            subprocess.Popen(command, cwd=BILLING, stderr=subprocess.PIPE, text=True)
+        )
+        stack.callback(server.kill)
+        until(lambda: shell(f"curl -s localhost:{port}/docs || true"))
+        http = stack.enter_context(httpx.Client(timeout=DEADLINE_S, trust_env=False))
+        assert http.get(url, headers={"Last-Event-ID": "nonsense"}).status_code == 400
+
+        def next_message(cursor: str) -> dict[str, str]:
+            """Reconnects as a browser does, and leaves the last response open."""
+            while True:
+                response = stack.enter_context(http.stream("GET", url, headers={"Last-Event-ID": cursor}))
+                stack.callback((lines := response.iter_lines()).close)
+                for line in lines:
+                    if line.startswith("id: "):
+                        return dict(each.split(": ", 1) for each in (line, next(lines), next(lines)))
+
+        client.append(stream, [NewEvent.json("Started", 1), NewEvent.json("Changed", 2)])
+        first = next_message("")
+        second = next_message(first["id"])
+        assert [(each["event"], each["data"]) for each in (first, second)] == [
+            ("Started", "1"),
+            ("Changed", "2"),
+        ]
+        server.terminate()
+        _, log = server.communicate(timeout=DEADLINE_S)
+    assert ("Application shutdown complete" in log, "ERROR" in log) == (True, False), log

@@ -1,10 +1,15 @@
 """The endpoints. They have no authentication, so serve them on loopback only."""
 
+from asyncio import wait_for
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from time import monotonic
 from typing import Annotated, Any
 from uuid import UUID
 
-from events import Plan
+from events import Plan, subscription_stream
 from fastapi import Body, Header, Response
+from fastapi.responses import StreamingResponse
 from pydantic import AwareDatetime
 from service import Subscription
 from tables import invoices
@@ -14,6 +19,7 @@ Text = Annotated[str, Body(min_length=1, max_length=320, embed=True)]
 ChosenPlan = Annotated[Plan, Body(embed=True)]
 Since = Annotated[AwareDatetime | None, Body()]
 Key = Annotated[str, Header(alias="Idempotency-Key", min_length=1)]
+Cursor = Annotated[str, Header()]
 ETag = Annotated[str, Header(alias="If-Match", pattern=r'^"[0-9]{1,9}"$')]
 
 
@@ -42,12 +48,31 @@ async def show(billing: Service, subscription: UUID, response: Response) -> Subs
     return state
 
 
+@app.get("/subscriptions/{subscription}/feed")
+async def feed(billing: Service, subscription: UUID, last_event_id: Cursor = "") -> StreamingResponse:
+    stream = subscription_stream(subscription)
+
+    async def messages() -> AsyncIterator[str]:
+        async with billing.client.subscribe(stream=stream, after=last_event_id) as events:
+            yield ""
+            yield "retry: 100\n\n"  # the browser reconnects after 100 ms
+            unread, end = aiter(events), monotonic() + 5
+            with suppress(TimeoutError):
+                while event := await wait_for(anext(unread), end - monotonic()):
+                    yield f"id: {events.cursor}\nevent: {event.type}\ndata: {event.data.decode()}\n\n"
+
+    await anext(body := messages())  # subscribes now, so that a bad cursor gets status 400
+    return StreamingResponse(body, media_type="text/event-stream")
+
+
 @app.patch("/subscriptions/{subscription}", status_code=204)
-async def change_plan(billing: Service, subscription: UUID, key: Key, etag: ETag, plan: ChosenPlan) -> None:
-    version = int(etag.strip('"'))
-    await billing.change(
-        subscription, lambda state: state.change_plan(plan), version, f"change {key}", plan
+async def change_plan(
+    billing: Service, subscription: UUID, key: Key, etag: ETag, plan: ChosenPlan, response: Response
+) -> None:
+    version = await billing.change(
+        subscription, lambda state: state.change_plan(plan), int(etag.strip('"')), f"change {key}", plan
     )
+    response.headers["ETag"] = f'"{version}"'
 
 
 @app.delete("/subscriptions/{subscription}", status_code=204)

@@ -127,9 +127,12 @@ class Billing:
         version: int,
         key: str,
         body: str = "",
-    ) -> None:
-        stream = subscription_stream(subscription)
-        await self.subscriptions.update(stream, decide, expected_version=version, key=key, fingerprint=body)
+    ) -> int:
+        """Returns the version that the change has given the subscription."""
+        result = await self.subscriptions.update(
+            subscription_stream(subscription), decide, expected_version=version, key=key, fingerprint=body
+        )
+        return result.streams[0].last_version if result else version
 
     async def issue(self, subscription: UUID, since: datetime, month: int) -> None:
         """Issue the invoice of a month, counted from 1, and set the timer for the next."""

@@ -93,11 +93,11 @@ async def test_a_change_needs_the_current_version(api, worker):
     subscription = await subscribe(api)
     await worker.settle()
     seen = {"If-Match": (await api.get(subscription)).headers["ETag"]}
-    for key, status in [("upgrade", 204), ("upgrade", 204), ("stale", 412)]:
+    for key, status, etag in [("upgrade", 204, '"2"'), ("upgrade", 204, '"2"'), ("stale", 412, None)]:
         response = await api.patch(
             subscription, json={"plan": "pro"}, headers={**seen, "Idempotency-Key": key}
         )
-        assert response.status_code == status
+        assert (response.status_code, response.headers.get("ETag")) == (status, etag)
     other = await api.patch(
         subscription, json={"plan": "basic"}, headers={**seen, "Idempotency-Key": "upgrade"}
     )
