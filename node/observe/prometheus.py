@@ -165,7 +165,9 @@ METRICS: Table = {
         _FOLLOWER,
     ),
     "partition_follower_replicating": Gauge(
-        "On the leader: 1 while it reaches the follower and knows where their logs match.", _FOLLOWER
+        "On the leader: 1 while it reaches the follower and knows where their logs match."
+        " Never 0 for a non-voter: its series are absent then.",
+        _FOLLOWER,
     ),
     "partitions_without_owner": Gauge(
         "Partitions with a replica on this node for which it knows no leader."
