@@ -391,7 +391,8 @@ def wait(target: Target, name: str, within_s: float) -> int:
 def pause(target: Target, name: str) -> int:
     """Pause a group.
 
-    Its members finish the events that they are handling and start no new ones.
+    When the command returns, the members start no new events. They finish those that they are handling. It
+    waits for a member that does not respond for 10 seconds at most, and then prints a warning.
     """
     _ask(target, name, lambda group: group.pause())
     say(f"group {name} is paused; resume it with `{to_type('groups', 'resume', name)}`")

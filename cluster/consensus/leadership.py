@@ -61,6 +61,7 @@ class Leadership:
     def __init__(self, term: int, log: RaftLog, environment: Environment, replica: str, now: int) -> None:
         """`replica` is the leader's own replica name."""
         self.term = term
+        self.began_us = now
         self.first_index = log.last_index + 1
         self.progress: dict[str, Progress] = {}
         """By replica."""

@@ -1095,6 +1095,12 @@ class MultiRaft(Environment):
         group = self.groups.get(partition)
         return group.term if group is not None else self.registry.term_of(partition)
 
+    def leading_since(self, partition: int) -> int:
+        """When this node became the partition's leader; `NEVER` if it is not the leader."""
+        group = self.groups.get(partition)
+        leadership = group.leadership if group is not None else None
+        return NEVER if leadership is None else leadership.began_us
+
     def is_handing_over(self, partition: int) -> bool:
         """Whether this node leads the partition and is transferring the leadership."""
         group = self.groups.get(partition)

@@ -23,6 +23,8 @@ from typing import NamedTuple
 SESSION_US = 10_000_000
 SETTLING_US = 2_500_000
 """Long enough for more than two heartbeats from every member."""
+OUTAGE_US = 60_000_000
+"""Up to this length, a pause takes the silence of all members for an outage of the store."""
 MEMBERS_MAX = 1024
 """The most members in one group."""
 GROUPS_MAX = 4096
@@ -138,7 +140,7 @@ class GroupCoordinator:
         if is_ordered and staying:
             staying = [self._active_among(staying, name)]
         assigned = assign_partitions(staying, self._holders, self._partitions)
-        is_settled = now >= self._settled_at
+        is_settled = not self.is_settling(now)
         share = [
             partition
             for partition, whose in sorted(assigned.items())
@@ -197,6 +199,20 @@ class GroupCoordinator:
         silent = {name for name, member in self._members.items() if _is_silent(member, now)}
         return MemberAssignment((), tuple([held for held in self._all_holders() if held[1] not in silent]))
 
+    def is_settling(self, now: int) -> bool:
+        """Whether there may be members that have not reported to this coordinator yet."""
+        return now < self._settled_at
+
+    def waits_us(self, now: int) -> tuple[tuple[str, int], ...]:
+        """Each member, and how much longer a pause waits for it: 0 if it starts no more events."""
+        holders = set(self._holders.values())
+        after_silence = SETTLING_US if SETTLING_US < now - self._heard <= OUTAGE_US else 0
+        waits = []
+        for name, member in self._members.items():
+            if left := max(0, member.heard + SESSION_US - now) or after_silence:
+                waits.append((name, left if name in holders and not member.leaves else 0))
+        return tuple(waits)
+
     def _all_holders(self) -> tuple[tuple[int, str], ...]:
         return tuple(sorted(self._holders.items()))
 
@@ -215,6 +231,11 @@ class GroupCoordinator:
     def _remove(self, name: str) -> None:
         self._members.pop(name, None)
         self._holders = {partition: whose for partition, whose in self._holders.items() if whose != name}
+
+
+def may_have_members(leading_us: int) -> bool:
+    """Whether a group may have members, although none has reported to a node that has led for this time."""
+    return leading_us < SETTLING_US
 
 
 def _is_silent(member: _Member, now: int) -> bool:

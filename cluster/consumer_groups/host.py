@@ -25,6 +25,7 @@ from allsource.cluster.consumer_groups.coordinator import (
     SESSION_US,
     GroupCoordinator,
     GroupMetrics,
+    may_have_members,
 )
 from allsource.cluster.protocol.requests import GroupHeartbeat, MemberShare, ReadStream, of_types
 from allsource.storage.model.errors import NotFound, Overloaded
@@ -44,17 +45,31 @@ class _HostedGroup(NamedTuple):
     definition: Definition = Definition()
 
 
+def observed(name: str, group: GroupCoordinator, version: int, now: int, *, is_paused: bool) -> MemberShare:
+    """The response to a caller that is not a member."""
+    share = MemberShare(name, is_paused, version, (), group.observe(now).holders)
+    if not is_paused:
+        return share
+    return share._replace(waits_us=group.waits_us(now), is_settling=group.is_settling(now))
+
+
 class GroupHost:
-    """Routes heartbeats to their group's coordinator. `partitions` is the cluster's partition count, and
-    `term_of` returns a partition's current term."""
+    """Routes heartbeats to their group's coordinator. `partitions` is the cluster's partition count.
+    `term_of` returns a partition's current term, and `leading_since` when this node became its leader."""
 
     def __init__(
-        self, pages: LogReader, partitions: int, term_of: Callable[[int], int], now_us: Callable[[], int]
+        self,
+        pages: LogReader,
+        partitions: int,
+        term_of: Callable[[int], int],
+        now_us: Callable[[], int],
+        leading_since: Callable[[int], int] = lambda partition: 0,
     ) -> None:
         self._pages = pages
         self._partitions = partitions
         self._term_of = term_of
         self._now_us = now_us
+        self._leading_since = leading_since
         self._groups: dict[str, _HostedGroup] = {}
         self._groups_of: Counter[str] = Counter()
         """The number of groups of each user."""
@@ -69,17 +84,19 @@ class GroupHost:
             self._forget_silent(now)
         is_paused = newest_type == PAUSED
         hosted = self._groups.get(beat.group)
+        group = hosted.group if hosted is not None and hosted.term == term else None
         if not beat.member:
-            holders = (
-                hosted.group.observe(now).holders if hosted is not None and hosted.term == term else ()
-            )
-            return MemberShare(beat.group, is_paused, version, (), holders)
-        if hosted is None or hosted.term != term:
+            if group is not None:
+                return observed(beat.group, group, version, now, is_paused=is_paused)
+            if not is_paused:
+                return MemberShare(beat.group, False, version, (), ())
+            has_past = term > 1 and version > 1  # an earlier coordinator, and more than this pause
+            is_settling = has_past and may_have_members(now - self._leading_since(partition))
+            return MemberShare(beat.group, True, version, (), (), (), is_settling)
+        if group is None:
             group = self._begin(
                 beat.group, term, GroupCoordinator(self._partitions, now, is_new=not version), user
             )
-        else:
-            group = hosted.group
         if not group.has_room_for(beat.member):
             raise Overloaded(f"group {beat.group!r} has {MEMBERS_MAX} members, which is the limit")
         stored = self._definition(beat.group, version, partition, bound)

@@ -71,10 +71,10 @@ class ReadMark(NamedTuple):
 class GroupHeartbeat(NamedTuple):
     """The heartbeat of a consumer group's member.
 
-    The member `holds` these partitions, and lags by `behind` positions in them. With `leaves` it is
-    shutting down and takes no more partitions. Without a `member`, the request only asks which member holds
-    which partition. `ordered` and `has_prefixes` (several of them) describe the member: a group that has
-    stored either gives no partitions to a member without it.
+    The member `holds` these partitions, and lags by `behind` positions in them. With `leaves` it takes
+    no more partitions and starts no more events. Without a `member`, the request only asks which member
+    holds which partition. `ordered` and `has_prefixes` (several of them) describe the member: a group that
+    has stored either gives no partitions to a member without it.
 
     The group's coordinator responds: the leader of the partition of the group's stream.
     """
@@ -294,6 +294,10 @@ class MemberShare(NamedTuple):
 
     If the group is `paused`, no member is assigned any. `version` is that of the group's stream. When it
     changes, the marks have been modified, and members check that their claims still hold.
+
+    The response to a query of a paused group has `waits_us`: each member, and how much longer the group
+    waits for it. That is 0 for a member that starts no more events. With `is_settling`, the coordinator is
+    new, and may not know all members yet.
     """
 
     group: str
@@ -301,6 +305,8 @@ class MemberShare(NamedTuple):
     version: Natural
     partitions: _Rows[Natural]
     holders: _Rows[tuple[Natural, str]]
+    waits_us: _Rows[tuple[str, Natural]] | None = None
+    is_settling: bool = False
 
 
 class StreamsPage(NamedTuple):

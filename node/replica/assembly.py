@@ -630,7 +630,7 @@ def _build_requests(
     reads = Reads(
         driver,
         pages,
-        GroupHost(pages, settings.partitions, core.term_of, clocks.steady),
+        GroupHost(pages, settings.partitions, core.term_of, clocks.steady, core.leading_since),
         instruments,
         retry=wait_queue.retry,
         now_us=clocks.steady,

@@ -21,6 +21,7 @@ from allsource.client import arguments
 from allsource.client.client import Client
 from allsource.client.consuming.consumer import Consumer
 from allsource.client.consuming.group import ConsumerGroup
+from allsource.client.consuming.release import check_held
 from allsource.client.consuming.running_calls import BLOCKING_DEADLINE, CallThreads
 from allsource.client.read_models.blocking_tables import TableThreads
 from allsource.client.read_models.threads import START_GREENLET
@@ -156,9 +157,13 @@ def _in_a_thread(
             BLOCKING_DEADLINE.reset(token)
             del running[own]
 
+    def call_if_held(*arguments: Any) -> None:
+        check_held()
+        call(*arguments)
+
     @wraps(handler)
     async def handle(*arguments: Any) -> None:
-        await threads.call_handler(partial(call, *arguments))
+        await threads.call_handler(partial(call_if_held, *arguments))
 
     @wraps(handler)
     async def handle_here(*arguments: Any) -> None:

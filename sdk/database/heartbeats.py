@@ -21,6 +21,7 @@ from typing import Any
 import msgspec
 
 from allsource.cluster.consumer_groups.coordinator import GroupCoordinator, MemberAssignment, SavedGroup
+from allsource.cluster.consumer_groups.host import observed
 from allsource.cluster.protocol.requests import GroupHeartbeat, MemberShare
 from allsource.database.queues import CallQueue, Tasks
 from allsource.database.store import Store
@@ -121,7 +122,9 @@ class Heartbeats:
             (row,) = await self._store.fetch(_BEAT, *arguments)
         group, response = replayed(row["value"], self._store.partition_count)
         self._compactions[request.group] = row["value"], msgspec.json.encode(group.saved())
-        return MemberShare(request.group, row["is_paused"], row["version"], *response)
+        return MemberShare(
+            request.group, row["is_paused"], row["version"], response.partitions, response.holders
+        )
 
     async def _share(self, arguments: tuple[Any, ...]) -> Any:
         """The group's row from a shared statement, or None if the heartbeat needs its own."""
@@ -141,4 +144,4 @@ class Heartbeats:
     async def _observe(self, request: GroupHeartbeat) -> MemberShare:
         ((now_us, is_paused, version, log),) = await self._store.fetch(_OBSERVE, *_keys(request.group))
         group, _ = replayed(log, self._store.partition_count)
-        return MemberShare(request.group, is_paused, version, *group.observe(now_us))
+        return observed(request.group, group, version, now_us, is_paused=is_paused)

@@ -2,6 +2,7 @@
 
 Modules
     group_control    a group's state, and the operations that change it
+    pause_wait       waits until the members have confirmed a pause
     group_records    reads a group's parked events, failures and retries
     stream_standing  where a group stands with one stream
     listing          the states and standings of many groups, with a bound on counting their lag

@@ -35,6 +35,7 @@ from allsource.storage.groups.group_records import (
 )
 from allsource.storage.groups.parked_index import ParkedIndex
 from allsource.storage.groups.partition_reads import PartitionReads, naming_own_partition
+from allsource.storage.groups.pause_wait import Assignment
 from allsource.storage.groups.stream_standing import (
     GroupFacts,
     NoticesAbout,
@@ -103,19 +104,6 @@ class PartitionEnds(Protocol):
     def partition_count(self) -> int: ...
 
     async def newest(self, source: EventSource) -> int: ...
-
-
-class Assignment(Protocol):
-    """What the group's coordinator knows (`MemberShare`)."""
-
-    @property
-    def paused(self) -> bool: ...
-
-    @property
-    def version(self) -> int: ...
-
-    @property
-    def holders(self) -> tuple[tuple[int, str], ...]: ...
 
 
 Write = Callable[[], Awaitable[object]]
@@ -366,8 +354,8 @@ class GroupControl:
         )
         return await standing_of(store, stream, facts, notices)
 
-    async def pause(self) -> None:
-        """Make all members finish their events in progress and then wait until `resume`."""
+    async def _begin_pause(self) -> None:
+        """Store a pause. The members learn of it from their next heartbeats."""
         await self._record(PAUSED)
 
     async def resume(self) -> None:

@@ -140,7 +140,7 @@ class NodeCode(RequestHandler):
         reads = Reads(
             shell,
             pages,
-            GroupHost(pages, node.plan.partitions, node.core.term_of, node.clock),
+            GroupHost(pages, node.plan.partitions, node.core.term_of, node.clock, node.core.leading_since),
             instruments,
             retry=wait_queue.retry,
             now_us=node.clock,

@@ -172,10 +172,10 @@ class Batches:
             )
         return self._current
 
-    def is_current(self, batch: Batch) -> bool:
-        """Whether this batch is out, and has all its partitions."""
+    def current_batch(self) -> Batch | None:
+        """The batch that is out, if it has all its partitions."""
         self._drop_if_lost()
-        return self._current is batch
+        return self._current
 
     def _drop_if_lost(self) -> None:
         if self._current is not None and any(call.result.done() for call in self._current.calls):

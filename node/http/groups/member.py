@@ -141,13 +141,20 @@ class HostedMember:
             self.renew()
             self._abandon_released()
             self._store.feed.poll()
+            repeated = self.batches.current_batch()
             batch = self.batches.fetch()
             if batch is not None and not await self._is_current(batch, is_connected):
+                continue
+            if batch is not None and batch is not repeated and self._is_released(batch):
+                self.batches.take_back()
                 continue
             if batch is not None or self.warnings.count or self._now() >= end:
                 return batch
             await pause(min(POLL_S, end - self._now()), self._changed)
         return None
+
+    def _is_released(self, batch: Batch) -> bool:
+        return any(is_releasing(self._consumer, partition) for partition in batch.generations)
 
     async def _is_current(self, batch: Batch, is_connected: Callable[[], bool]) -> bool:
         """Whether the batch may be delivered. Its events were prefetched, perhaps before an erasure or a
@@ -167,7 +174,7 @@ class HostedMember:
             for check in checks.values():
                 check.cancel()
         outdated = [partition for (_, partition), check in checks.items() if not check.result()]
-        if self.is_ending or not self.batches.is_current(batch):
+        if self.is_ending or self.batches.current_batch() is not batch:
             return False
         for partition in outdated:
             release(self._consumer, partition)

@@ -17,6 +17,7 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET
 
+from allsource.client.consuming.retry import persist
 from allsource.client.consuming.waiting import Appended, Wait
 from allsource.client.errors import EventNotHandled, WaitTimeout
 from allsource.cluster.protocol.listing import MergedStreams
@@ -56,6 +57,7 @@ from allsource.storage.groups.group_records import (
 )
 from allsource.storage.groups.listing import standings_of, states_of
 from allsource.storage.groups.parked_index import ParkedIndex
+from allsource.storage.groups.pause_wait import PauseWait
 from allsource.storage.model.answers import parse_token
 from allsource.storage.model.errors import (
     HistoryChanged,
@@ -96,6 +98,8 @@ _AFTER = Parameter(
     schemas.PLACE,
 )
 _READ = (CONSISTENCY[0], *TIMEOUTS)
+_PAUSE_SHARE = 0.8
+"""A pause waits for this part of its timeout, so that the caller still gets the response."""
 _CHANGE_ERRORS = (*APPENDS, *WITH_BODY, NotFound, OutcomeUnknown)
 _TO_READ = "If the cluster has a users file, this requires the role `ops`, or `consume` on the group."
 _TO_CHANGE = "If the cluster has a users file, this requires the role `consume` on the group."
@@ -251,7 +255,13 @@ class GroupRoutes(ServiceRoutes):
     @Operation(
         "POST /v1/groups/{name}/pause",
         "pauseGroup",
-        {200: Returns("The group is paused.", shapes.GroupPaused, {"group": "billing", "paused": True})},
+        {
+            200: Returns(
+                "The group is paused.",
+                shapes.PauseConfirmed,
+                {"group": "billing", "paused": True, "confirmed": True, "unconfirmed": []},
+            )
+        },
         errors=_CHANGE_ERRORS,
         parameters=(*GROUP_NAME, *TIMEOUTS),
         note=_TO_CHANGE,
@@ -259,9 +269,20 @@ class GroupRoutes(ServiceRoutes):
     async def pause(self, request: web.Request) -> web.Response:
         """Pause a consumer group.
 
-        The members finish their events in progress, and start no others.
+        It waits, within the request's timeout, until no member starts another event. Events in progress
+        continue.
         """
-        return await self._set_paused(request, paused=True)
+        store, name, wait = self._store(request), group_in(request), PauseWait()
+        await check_empty(request)
+        async with self._changing(request, store, name) as group:
+            await group._begin_pause()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_PAUSE_SHARE * store.left_ms() / 1000):
+                await wait.run(partial(persist, partial(store.beat, name)))
+        result = shapes.PauseConfirmed(
+            group=name, paused=True, confirmed=wait.is_confirmed, unconfirmed=list(wait.unconfirmed)
+        )
+        return respond(request, result)
 
     @Operation(
         "POST /v1/groups/{name}/resume",
@@ -277,7 +298,11 @@ class GroupRoutes(ServiceRoutes):
     )
     async def resume(self, request: web.Request) -> web.Response:
         """Resume a consumer group."""
-        return await self._set_paused(request, paused=False)
+        store, name = self._store(request), group_in(request)
+        await check_empty(request)
+        async with self._changing(request, store, name) as group:
+            await group.resume()
+        return respond(request, shapes.GroupPaused(group=name, paused=False))
 
     @Operation(
         "POST /v1/groups/{name}/replay",
@@ -385,13 +410,6 @@ class GroupRoutes(ServiceRoutes):
         return respond(
             request, shapes.Skipped(group=name, partition=partition, position=position, skipped=skipped)
         )
-
-    async def _set_paused(self, request: web.Request, *, paused: bool) -> web.Response:
-        store, name = self._store(request), group_in(request)
-        await check_empty(request)
-        async with self._changing(request, store, name) as group:
-            await (group.pause() if paused else group.resume())
-        return respond(request, shapes.GroupPaused(group=name, paused=paused))
 
     def _check_partition(self, partition: int) -> None:
         if partition >= self.partitions:

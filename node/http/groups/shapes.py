@@ -151,10 +151,18 @@ class ParkedList(TypedDict):
 
 
 class GroupPaused(TypedDict):
-    """The result of a pause or a resume."""
+    """The result of a resume."""
 
     group: str
     paused: bool
+
+
+class PauseConfirmed(GroupPaused):
+    """The result of a pause. With `confirmed`, no member starts another event. `unconfirmed` has the
+    members that have not responded in time."""
+
+    confirmed: bool
+    unconfirmed: list[str]
 
 
 class Replay(msgspec.Struct, forbid_unknown_fields=True):

@@ -3,6 +3,9 @@
 Once a second it sends the coordinator a heartbeat with the partitions that it holds, and receives its
 assignment. It claims new partitions and releases those that it has lost. A handler may take any amount of
 time: a member keeps its partitions as long as it sends heartbeats.
+
+A heartbeat with `leaves` promises that the member starts no more events. So a member whose calls are still
+in progress confirms a pause with it.
 """
 
 from __future__ import annotations
@@ -27,6 +30,7 @@ from allsource.client.consuming.ordered_worker import OrderedWorker
 from allsource.client.consuming.outages import ProbedConnections
 from allsource.client.consuming.partition_worker import PartitionWorker
 from allsource.client.consuming.positions import EventCalls, Positions, mark_positions
+from allsource.client.consuming.release import check_held
 from allsource.client.consuming.retry import RetryAbandoned, aligned, pause, persist
 from allsource.client.consuming.shared_names import checking_group_name
 from allsource.client.consuming.shared_state import Backlog, SharedState
@@ -401,6 +405,7 @@ class Consumer(Generic[_H]):
         except RetryAbandoned:
             return
         version, previous, unchanged = share.version, share, 0
+        confirms = False
         while True:
             previous, unchanged = share, unchanged + 1 if share == previous else 0
             if share.version != version:  # the group was changed, and perhaps its marks
@@ -419,16 +424,22 @@ class Consumer(Generic[_H]):
             self._take_up(
                 share if check.may_work and not self._stop.is_set() else share._replace(partitions=())
             )
+            if confirms != self._owes_confirmation(share):  # a pause waits for it, or a resume for its end
+                self._wakeup.set()
             is_steady = unchanged >= _STEADY_BEATS and bool(share.partitions)
             await pause(aligned(BEAT_S) if is_steady else BEAT_S, self._wakeup)
             self._reap_workers()
+            confirms = self._owes_confirmation(share)
             try:
-                share = await self._beat(check)
+                share = await self._beat(check, confirms=confirms)
             except ClientClosed:
                 raise
             except (Unavailable, OutcomeUnknown):  # no coordinator: keep the current partitions
                 share = share._replace(partitions=self.partitions)
                 check.lost_contact()
+
+    def _owes_confirmation(self, share: MemberShare) -> bool:
+        return share.paused and bool(self._worker_tasks)
 
     async def _store_start(self) -> None:
         """Store the end of every partition in which the group is new. The first assignment can take
@@ -470,14 +481,18 @@ class Consumer(Generic[_H]):
     async def _has_filter(self) -> bool:
         return (await read_definition(self._access.store, self._options.group)).filter is not None
 
-    async def _beat(self, check: FilterCheck) -> MemberShare:
+    async def _beat(self, check: FilterCheck, *, confirms: bool = False) -> MemberShare:
+        leaves = confirms or self._stop.is_set() or not check.may_work
+        if leaves:
+            for worker in self._held.values():
+                worker.give_up()
         behind = sum([worker.behind for worker in self._held.values()])
         beat = self._access.beat(
             self._options.group,
             self.member,
             self.partitions,
             behind=behind,
-            leaves=self._stop.is_set() or not check.may_work,
+            leaves=leaves,
             ordered=self._options.ordered,
             has_prefixes=bool(self._options.filter.prefixes),
         )
@@ -581,6 +596,7 @@ class Consumer(Generic[_H]):
             return HandlerCall(context.group, context.partition, events, *flags)
 
         async def batch(events: list[Event], context: Context) -> None:
+            check_held()
             with batch_handler(), only(CONTEXT.get() or NO_CONTEXT), call_of(events, context) as call:
                 try:
                     running[call] = work = handler(events, context)
@@ -597,6 +613,7 @@ class Consumer(Generic[_H]):
                     LOG.get().error("group %s: %s", context.group, _OVERLAP_CAUGHT)
 
         async def singly(events: list[Event], context: Context) -> None:
+            check_held()
             token = CONTEXT.set(_context_of(events[0], options))  # `only` would add a microsecond
             call = call_of(events, context)
             try:

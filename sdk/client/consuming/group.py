@@ -11,6 +11,7 @@ from functools import partial
 
 from allsource.client.consuming.bound_store import BoundStore
 from allsource.client.consuming.catching_up import CatchUp
+from allsource.client.consuming.log import LOG
 from allsource.client.consuming.outbox_wait import OutboxAppend, OutboxWait
 from allsource.client.consuming.retry import persist
 from allsource.client.consuming.store import Access
@@ -22,6 +23,7 @@ from allsource.storage.groups.group_control import UnavailablePartition as Unava
 from allsource.storage.groups.group_records import DiscardedEvent as DiscardedEvent
 from allsource.storage.groups.group_records import ParkedEvent as ParkedEvent
 from allsource.storage.groups.group_records import read_definition
+from allsource.storage.groups.pause_wait import PauseWait, unconfirmed_warning
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.arguments import describe_value, seconds
 from allsource.storage.model.entry import Mark
@@ -46,6 +48,20 @@ class ConsumerGroup(GroupControl):
     def __init__(self, access: Access, name: str) -> None:
         super().__init__(name, access.store, access.feed, access.beat, access.count_lag, persist)
         self._access = access
+
+    async def pause(self) -> tuple[str, ...]:
+        """Pause the group until `resume`. When the call returns, no member starts another event. Calls in
+        progress continue, and their members stay in `state().members` until they have ended.
+
+        It waits for a member that does not respond for 10 seconds at most. It returns the names of such
+        members, and logs a warning.
+        """
+        await self._begin_pause()
+        wait = PauseWait()
+        await wait.run(partial(persist, partial(self._beat, self.name)))
+        if wait.unconfirmed:
+            LOG.get().warning("%s", unconfirmed_warning(self.name, wait.unconfirmed))
+        return wait.unconfirmed
 
     async def wait_for(self, append: AppendResult | OutboxAppend, *, timeout_s: float = 5.0) -> None:
         """Return when the group has handled the events of an append, or its filter passes over them. With a
@@ -112,7 +128,7 @@ class ConsumerGroup(GroupControl):
             or (await self._beat(self.name)).paused
         ):
             return False
-        await self.pause()
+        await self._begin_pause()
         return True
 
     async def _writer(self, partition: int) -> BoundStore:

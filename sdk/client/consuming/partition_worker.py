@@ -44,7 +44,7 @@ from allsource.client.consuming.options import Handle, Options
 from allsource.client.consuming.parking import Parking
 from allsource.client.consuming.positions import ClaimPosition
 from allsource.client.consuming.prefetch import BoundedFeed, size_of, stage_bytes
-from allsource.client.consuming.release import Reason, Release
+from allsource.client.consuming.release import GIVEN_UP, Reason, Release
 from allsource.client.consuming.retry import FIRST_S, RetryAbandoned, aligned, pause, persist
 from allsource.client.consuming.retry_reports import RetryReports
 from allsource.client.consuming.shared_state import SharedState
@@ -344,6 +344,7 @@ class PartitionWorker:
         self.progress = HandledPositions(self._claim.position)
         # After a crash or a skip, a table can be ahead of the mark.
         self._marked = 0 if self._shared.positions.are_transactional else self._claim.position
+        GIVEN_UP.set(self._given_up)
         try:
             async with asyncio.TaskGroup() as work:
                 CANCELLED_WITH.set(idle := work.create_task(asyncio.Event().wait()))

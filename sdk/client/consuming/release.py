@@ -3,9 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+from contextvars import ContextVar
 from enum import Enum
 
 from allsource.client.consuming.log import LOG
+from allsource.client.consuming.retry import RetryAbandoned
+
+GIVEN_UP: ContextVar[asyncio.Event] = ContextVar("allsource.given_up")
+"""`Release.given_up` of the claim for which a task or a thread works."""
+
+
+def check_held() -> None:
+    """Raise `RetryAbandoned` if the claim was given up while a call waited for a lock or a thread."""
+    if GIVEN_UP.get().is_set():
+        raise RetryAbandoned
 
 
 class Reason(Enum):

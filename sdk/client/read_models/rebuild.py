@@ -48,7 +48,7 @@ async def rebuild(
         await check_nothing_deleted(access, options)
     group, share = ConsumerGroup(access, name), await access.beat(name)
     before = await table.generation(name)
-    await group.pause()
+    await group._begin_pause()
     with suppress(TimeoutError):
         async with asyncio.timeout(release_s):
             while (await access.beat(name)).holders:  # noqa: ASYNC110 (the coordinator sends nothing)

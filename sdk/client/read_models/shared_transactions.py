@@ -146,7 +146,11 @@ class SharedTransactions:
         while taken := self._take():
             calls, shares = list(taken), list(taken.values())
             transaction = Transaction(
-                self._table, shares, self._call_handler, waits_briefly=bool(self._blocked)
+                self._table,
+                shares,
+                self._call_handler,
+                self._calls.is_releasing,
+                waits_briefly=bool(self._blocked),
             )
             running = self._start(transaction)
             self._current = calls, transaction, running

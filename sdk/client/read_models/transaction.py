@@ -114,9 +114,16 @@ class Transaction:
     """Its shares all move rows of one name. After `run`, its attributes tell how far it has got."""
 
     def __init__(
-        self, table: TableRows, shares: Sequence[Share], call: CallHandler, *, waits_briefly: bool
+        self,
+        table: TableRows,
+        shares: Sequence[Share],
+        call: CallHandler,
+        is_releasing: Callable[[int], bool],
+        *,
+        waits_briefly: bool,
     ) -> None:
         self._table, self._shares, self._call = table, shares, call
+        self._is_releasing = is_releasing
         self._row, self._waits_briefly = shares[0].context.row, waits_briefly
         self._settings: Sequence[str] = ()
         """The role and the search path before the handler."""
@@ -181,6 +188,8 @@ class Transaction:
                 deadlock_ms = (await opened.send((_GIVE_WAY,))).rows[0][0]
                 self.gives_way, calls_s = True, CALLS_S * min(1, deadlock_ms / 1000)
             if number and (time.monotonic() >= began + calls_s or not opened.can_share()):
+                return
+            if self._is_releasing(event.partition):
                 return
             self.calling = at
             await self._call(opened, event, self._shares[at].context)

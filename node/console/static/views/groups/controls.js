@@ -15,8 +15,9 @@ export function controlsOf(id, onChange) {
   const ifIdle = () => ({ paused: " when the group is resumed", stopped: " when a worker starts" })[group.status] ?? "";
 
   async function setPaused(isPaused) {
-    await post(isPaused ? "pause" : "resume");
-    toast(isPaused ? "The group is paused." : "The group is resumed.");
+    const { confirmed } = await post(isPaused ? "pause" : "resume");
+    if (confirmed === false) toast("The group is paused, but a worker that has not responded may still start events.", "warn");
+    else toast(isPaused ? "The group is paused." : "The group is resumed.");
   }
 
   /** Replay the parked events of one stream, or of all. */
