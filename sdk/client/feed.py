@@ -78,7 +78,7 @@ class ClientFeed(ClusterFeed):
         try:
             page, call = await fetch(partial(self._poll, source.partition), read)
         except NotFound as missing:
-            return span_of_missing(missing, first)
+            return span_of_missing(missing.with_traceback(None), first)
         return self._span_of(page, call, first, selection)
 
     async def deletion_records(
@@ -94,10 +94,10 @@ class ClientFeed(ClusterFeed):
     async def _poll(self, partition: int, read: PageRead) -> tuple[Page, Call]:
         call = self._dispatcher().watch(read, partition, WAIT_S)
         try:
-            page: Page = await call.future
+            return await call.future, call
         finally:
             call.future.cancel()  # the caller is gone, so do not retry at another node
-        return page, call
+            del call  # it holds its error, whose traceback holds this frame and the subscription
 
     async def _read_event(self, source: EventSource, number: int, history: int | None = None) -> Page:
         selection = Selection(prefix=self._prefix, notices=True)

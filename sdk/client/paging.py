@@ -186,7 +186,11 @@ async def collect(
 async def search_page(start: Send, read: Search) -> Found:
     """One page of a read by label."""
     call = await start(read)
-    page = await call.future
+    try:
+        page = await call.future
+    except BaseException:
+        del call  # it holds its error, whose traceback holds this frame and the search
+        raise
     if (number := read.from_number) and page.next_from:
         check_advance(*((number, page.next_from) if read.forward else (page.next_from, number)))
     return Found.of(read, page, unpacked_events(page, call))

@@ -27,8 +27,11 @@ async def for_each(items: Collection[_T], act: Callable[[_T], Awaitable[None]]) 
                 errors.append(error)
 
     await asyncio.gather(*(work() for _ in range(min(len(items), IN_FLIGHT))))
-    if errors:
-        raise errors[0]
+    try:
+        if errors:
+            raise errors[0]
+    finally:
+        errors.clear()  # their tracebacks hold this list, and whatever `act` has read
 
 
 def has_ended_elsewhere(task: asyncio.Task[None]) -> bool:

@@ -60,11 +60,14 @@ class OrderedReader:
         self._ready: Delivery | None = None
         self._was_complete = False
         self._failure: Exception | None = None
+        self._is_closed = False
 
     async def peek(self) -> Delivery:
         """Wait for the next delivery, which stays the next one until `pop`. It is safe to cancel. Raises
         the error of a failed read."""
         while self._ready is None:
+            if self._is_closed:
+                raise InvalidRequest("this subscription was closed")
             if self._failure is not None:
                 raise self._failure
             self._changed.clear()
@@ -137,8 +140,9 @@ class OrderedReader:
         self._on_late(self.late)
 
     async def close(self) -> None:
-        """Cancel the reads. A `peek` that waits raises `InvalidRequest`."""
-        self._failure, self._ready = InvalidRequest("this subscription was closed"), None
+        """Cancel the reads, and free the events. A `peek` that waits raises `InvalidRequest`."""
+        self._is_closed, self._failure, self._ready = True, None, None
+        self.merge.discard()  # the tracebacks of errors and of cancelled reads can keep the reader
         self._changed.set()
         if self._timer is not None:
             self._timer.cancel()

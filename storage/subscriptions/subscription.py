@@ -283,15 +283,23 @@ class Subscription:
         self.is_closed = True
         self._stops += 1
         self._changed.set()
-        await self._stop()
+        try:
+            await self._stop()
+        finally:
+            self._discard_buffer()
+            self._failure = None  # its traceback holds this subscription
 
     async def pause(self) -> None:
         """Stop fetching until `resume`, and discard the buffered events."""
         self._stops += 1
         await self._stop()
+        self._at_end.clear()
+        self._discard_buffer()
+
+    def _discard_buffer(self) -> None:
+        self._at_end.difference_update([source for source, _, _ in self._ready])
         self._ready.clear()
         self._begun = None
-        self._at_end.clear()
         self._held = 0
         self._has_capacity.set()
 
@@ -550,7 +558,7 @@ class Subscription:
                 unreadable += isinstance(error, Corrupt)
                 if self._feed.is_closed or unreadable > _UNREADABLE_MAX:
                     raise
-                self.trouble = error
+                self.trouble = error.with_traceback(None)
             else:
                 self.trouble = None
                 if not (failures and waits and span.events) or self._selection.ordered:
@@ -586,6 +594,7 @@ class Subscription:
                     source, first, self._selection, limit, waits=waits, history=history
                 )
             except HistoryChanged as changed:
+                changed.__traceback__ = None  # a cycle in the feed may keep it, and so these frames
                 # A replica that lags may list fewer forks than the subscription knows.
                 lineage = lineage_in(changed.details) if history == ORIGIN else ()
             else:

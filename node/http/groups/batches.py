@@ -134,7 +134,10 @@ class Batches:
         result = asyncio.get_running_loop().create_future()
         self._waiting.append(_Call(events, reports, attempt, attempt > 1, result, is_single))
         self._arrived()
-        await result
+        try:
+            await result
+        finally:
+            del result  # it holds its error, whose traceback holds this frame and the events
 
     def _reports_of(self, context: Context, events: list[Event]) -> _Reports:
         own = {event.position: event for event in events if event.partition == context.partition}

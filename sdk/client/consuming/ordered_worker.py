@@ -221,6 +221,7 @@ class OrderedWorker:
                 if not await self._handle(some):
                     return False
             except PartlyHandled as partly:
+                partly.__traceback__ = None  # its frames hold it, and the events
                 some = some[: partly.count]
                 for event in some:
                     self._partitions[event.partition].progress.reach(event.position)

@@ -24,6 +24,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, Coroutine
 from contextlib import aclosing, suppress
 from functools import partial
+from traceback import clear_frames
 from typing import Any
 
 from allsource.client.consuming.attempts import AHEAD as AHEAD
@@ -260,6 +261,8 @@ class PartitionWorker:
             raise
         finally:
             self._reports.close()
+            for stream_queue in self._stream_queues.values():  # its parts hold this worker in a cycle
+                stream_queue.clear()
             self._isolation.unchecked.discard(self)
 
     async def fence(self) -> None:
@@ -483,6 +486,9 @@ class PartitionWorker:
             pass
         except EventsDeleted as error:
             deleted = error
+        except asyncio.CancelledError as cancelled:
+            clear_frames(cancelled.__traceback__)  # a `TaskGroup` keeps it in a cycle, and they hold events
+            raise
         while self._tasks:
             await asyncio.wait(self._tasks)
         if deleted is not None and self.progress.is_idle:
@@ -562,6 +568,7 @@ class PartitionWorker:
                 if self._given_up.is_set() or not await self.attempts.handle(some):
                     return False
             except PartlyHandled as partly:
+                partly.__traceback__ = None  # its frames hold it, and the events
                 some = [event for event in some if event.position < partly.next.position]
             at += len(some)
             for event in some:

@@ -139,8 +139,11 @@ class SharedTransactions:
                 running.cancel()
                 await asyncio.wait([running])
             raise
-        if call.error is not None:
-            raise call.error
+        try:
+            if call.error is not None:
+                raise call.error
+        finally:
+            call.error = None  # its traceback holds the call
 
     async def _work(self) -> None:
         while taken := self._take():

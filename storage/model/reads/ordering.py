@@ -157,6 +157,11 @@ class OrderedMerge:
         self._page_bytes = max(1, bytes_max // (2 * max(1, len(firsts))))
         self._round = 0
 
+    def discard(self) -> None:
+        """Free the held events. The merge must not be used afterwards."""
+        for partition in self._all:
+            partition.pages.clear()
+
     # -- reading
 
     def begin_round(self) -> list[Fetch]:
