@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from math import inf
@@ -22,7 +23,7 @@ from allsource.cli.options import (
     start_of,
     yes_option,
 )
-from allsource.cli.output import echo_json, echo_table, say, to_type
+from allsource.cli.output import echo_json, echo_table, note, say, to_type
 from allsource.cli.targets import DurationOption, Target, target_options
 from allsource.client import (
     Client,
@@ -36,10 +37,12 @@ from allsource.client import (
     Unavailable,
 )
 from allsource.client.client import partition_count
+from allsource.client.consuming.log import LOG
 from allsource.client.group_names import group_names
 from allsource.storage.groups.group_records import newest_type, subjects_of
 from allsource.storage.groups.listing import COUNTING_S, standings_of, states_of
 from allsource.storage.groups.partition_reads import PartitionReads, naming_own_partition
+from allsource.storage.groups.pause_wait import unconfirmed_warning
 from allsource.storage.model.printable import pluralize, printable
 from allsource.storage.model.stream_names.groups import check_group, group_exists
 
@@ -394,7 +397,13 @@ def pause(target: Target, name: str) -> int:
     When the command returns, the members start no new events. They finish those that they are handling. It
     waits for a member that does not respond for 10 seconds at most, and then prints a warning.
     """
-    _ask(target, name, lambda group: group.pause())
+    LOG.get().addHandler(silent := logging.NullHandler())  # the command prints the warning itself
+    try:
+        unconfirmed = _ask(target, name, lambda group: group.pause())
+    finally:
+        LOG.get().removeHandler(silent)
+    if unconfirmed:
+        note(f"warning: {printable(unconfirmed_warning(name, unconfirmed))}")
     say(f"group {name} is paused; resume it with `{to_type('groups', 'resume', name)}`")
     return 0
 

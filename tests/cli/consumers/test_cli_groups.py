@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import threading
 from collections.abc import Callable, Iterator
@@ -13,6 +14,7 @@ import pytest
 from allsource.cli.app import run
 from allsource.cli.nodes import status as ask
 from allsource.client import Backoff, Context, Event, HandlerFailed, NewEvent
+from allsource.cluster.consumer_groups import coordinator, host
 from allsource.storage.model.stream_names.groups import FAILED, failures_stream
 from allsource.storage.model.times import TIME_FORMS
 from allsource.testing.node import MemoryNode
@@ -38,6 +40,25 @@ def groups(node: MemoryNode, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Cap
         return said.out if status == 0 else said.err
 
     return groups
+
+
+def test_pause_warns_of_a_member_that_does_not_respond(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(coordinator, "SESSION_US", 100_000)
+    monkeypatch.setattr(coordinator, "SETTLING_US", 50_000)
+    monkeypatch.setattr(host, "SESSION_US", 600_000_000)  # the node keeps the silent group
+
+    async def join(node: MemoryNode) -> None:
+        async with node.client() as client:
+            await client._beat("g", "silent")
+            await client.group("g").resume()
+
+    with MemoryNode(partitions=1) as node:
+        asyncio.run(join(node))
+        monkeypatch.setenv("ALLSOURCE_SECRET", node.secret)
+        assert run(["groups", "pause", "g", "--node", node.address]) == 0
+    assert "have not confirmed it: silent" in capsys.readouterr().err
 
 
 def test_a_parked_notice_names_the_deleted_stream(node: MemoryNode, groups: Run) -> None:

@@ -37,9 +37,9 @@ def gate_heartbeats(member):
     """The member notices nothing while the returned event is clear."""
     is_open, beat = asyncio.Event(), member._beat
 
-    async def gated(check):
+    async def gated(check, **options):
         await is_open.wait()
-        return await beat(check)
+        return await beat(check, **options)
 
     member._beat = gated
     is_open.set()

@@ -290,6 +290,8 @@ RESULTS: list[Result | AllsourceError] = [
     IdsPage(3, 1, (FoundAppend(7, 8, 9, (AppendedStream("order-1", 4, 5),), 2, 6, ((0, 4, 5),)),), True),
     RowsOffer(b"an offer"),
     RowsPage((b"a batch", b"another"), b"a cursor"),
+    MemberShare("billing", True, 3, (), ((0, "a member"),), (("a member", 9), ("another", 0)), True),
+    MemberShare("billing", True, 3, (), (), ()),
 ]
 
 

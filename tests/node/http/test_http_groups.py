@@ -178,13 +178,25 @@ async def test_pause_holds_events_back_until_resume(api, client):
     async with Running() as running:
         running.start(member(client, (), handled))
         await api.until("/g", status="running")
-        assert await api.post("/g/pause") == {"group": "g", "paused": True}
-        await api.until("/g", status="paused", members=[])
+        paused = await api.post("/g/pause")
+        assert paused == {"group": "g", "paused": True, "confirmed": True, "unconfirmed": []}
         await client.append("s", NewEvent.json("T", 1))
+        await api.until("/g", status="paused", members=[])
         assert (await api.get("/g"))["lag"] > 0
         assert handled == []
         assert await api.post("/g/resume", {}) == {"group": "g", "paused": False}
         await until(lambda: handled == [1])
+
+
+async def test_a_pause_names_the_members_that_have_not_responded_within_its_timeout(
+    api, client, monkeypatch
+):
+    monkeypatch.setattr(coordinator, "SESSION_US", 600_000_000)
+    monkeypatch.setattr(routes, "_PAUSE_SHARE", 0.02)
+    await client._beat("g", "silent")
+    await create(client, "g")
+    paused = await api.post("/g/pause")
+    assert paused == {"group": "g", "paused": True, "confirmed": False, "unconfirmed": ["silent"]}
 
 
 async def test_parked_events_are_paged_and_replayed(api, client):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import threading
 from collections import Counter, defaultdict
 from contextlib import asynccontextmanager
 from functools import partial
@@ -634,6 +635,38 @@ async def test_a_pause_withdraws_the_events_that_were_not_fetched(client, http):
     assert (await member.fetch("1ms"))["events"] == []
     await client.group("g").resume()
     assert await member.take(1) == [1]
+
+
+async def test_after_a_pause_a_worker_gets_only_the_batch_that_it_already_has(client, http):
+    member = await join(http, batch=1)
+    await fill(client, "s-1", 1, 2)
+    fetched = await member.next()
+    assert (await call(http, "POST", "/v1/groups/g/pause", timeout="60s"))["confirmed"]
+    assert (await member.fetch("1ms"))["batch"] == fetched["batch"]
+    await member.send("ack", fetched)
+    assert (await member.fetch("100ms"))["events"] == []
+    await client.group("g").resume()
+    assert await member.take(1) == [2]
+
+
+async def test_a_pause_withdraws_a_batch_whose_events_are_being_checked(client, http, monkeypatch):
+    is_checking, may_end = threading.Event(), threading.Event()
+
+    async def still_has(*_):
+        is_checking.set()
+        return await asyncio.to_thread(may_end.wait, DEADLINE_S)
+
+    monkeypatch.setattr(hosted.HostedMember, "_still_has", still_has)
+    member = await join(http)
+    await fill(client, "s-1", 1)
+    fetching = asyncio.create_task(member.next())
+    assert await asyncio.to_thread(is_checking.wait, DEADLINE_S)
+    assert await client.group("g").pause() == ()
+    may_end.set()
+    await until_members(client, 0)
+    assert not fetching.done()
+    await client.group("g").resume()
+    assert data_of(await fetching) == [1]
 
 
 async def test_an_ordered_group_delivers_causes_first(client, http):
