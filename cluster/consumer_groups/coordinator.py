@@ -20,6 +20,8 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
+from allsource.cluster.protocol.requests import MemberShare
+
 SESSION_US = 10_000_000
 SETTLING_US = 2_500_000
 """Long enough for more than two heartbeats from every member."""
@@ -231,6 +233,14 @@ class GroupCoordinator:
     def _remove(self, name: str) -> None:
         self._members.pop(name, None)
         self._holders = {partition: whose for partition, whose in self._holders.items() if whose != name}
+
+
+def observed(name: str, group: GroupCoordinator, version: int, now: int, *, is_paused: bool) -> MemberShare:
+    """The response to a caller that is not a member."""
+    share = MemberShare(name, is_paused, version, (), group.observe(now).holders)
+    if not is_paused:
+        return share
+    return share._replace(waits_us=group.waits_us(now), is_settling=group.is_settling(now))
 
 
 def may_have_members(leading_us: int) -> bool:

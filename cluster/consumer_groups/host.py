@@ -26,6 +26,7 @@ from allsource.cluster.consumer_groups.coordinator import (
     GroupCoordinator,
     GroupMetrics,
     may_have_members,
+    observed,
 )
 from allsource.cluster.protocol.requests import GroupHeartbeat, MemberShare, ReadStream, of_types
 from allsource.storage.model.errors import NotFound, Overloaded
@@ -43,14 +44,6 @@ class _HostedGroup(NamedTuple):
     version: int = 0
     """The version of the group's stream at which `definition` was read."""
     definition: Definition = Definition()
-
-
-def observed(name: str, group: GroupCoordinator, version: int, now: int, *, is_paused: bool) -> MemberShare:
-    """The response to a caller that is not a member."""
-    share = MemberShare(name, is_paused, version, (), group.observe(now).holders)
-    if not is_paused:
-        return share
-    return share._replace(waits_us=group.waits_us(now), is_settling=group.is_settling(now))
 
 
 class GroupHost:

@@ -20,8 +20,12 @@ from typing import Any
 
 import msgspec
 
-from allsource.cluster.consumer_groups.coordinator import GroupCoordinator, MemberAssignment, SavedGroup
-from allsource.cluster.consumer_groups.host import observed
+from allsource.cluster.consumer_groups.coordinator import (
+    GroupCoordinator,
+    MemberAssignment,
+    SavedGroup,
+    observed,
+)
 from allsource.cluster.protocol.requests import GroupHeartbeat, MemberShare
 from allsource.database.queues import CallQueue, Tasks
 from allsource.database.store import Store

@@ -5,8 +5,8 @@ from allsource.cluster.consumer_groups.coordinator import (
     SESSION_US,
     SETTLING_US,
     GroupCoordinator,
+    observed,
 )
-from allsource.cluster.consumer_groups.host import observed
 from allsource.storage.groups.pause_wait import PauseWait
 
 

@@ -311,6 +311,9 @@ def test_every_sample_survives_the_translation() -> None:
         if getattr(result, "labels", ()):  # an older reader gets the events without them
             assert Connection().reply(result)[1] == result._replace(labels=())
             continue
+        if getattr(result, "waits_us", None) is not None:  # an older client's pause does not wait
+            assert Connection().reply(result)[1] == result._replace(waits_us=None, is_settling=False)
+            continue
         connection = Connection()
         connection.request(ListStreams(3))
         received = connection.reply(result)[1]
