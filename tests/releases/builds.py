@@ -46,6 +46,8 @@ RELEASE_0_9 = "1c08dd98"
 """The first release that has `read_model` and `allsource serve`."""
 RELEASE_0_10 = "4ab2e036"
 """The first release that has schedules, and the last that keeps the replicas of a lost node."""
+RELEASE_0_11 = "e31815ed"
+"""The first release that replaces the replicas of a lost node."""
 RELEASES = (
     FORMAT_1,
     FORMAT_2,
@@ -57,6 +59,7 @@ RELEASES = (
     RELEASE_0_8,
     RELEASE_0_9,
     RELEASE_0_10,
+    RELEASE_0_11,
 )
 WITH_TABLES = RELEASES[RELEASES.index(FORMAT_5) :]
 """The releases that have an outbox."""

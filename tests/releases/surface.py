@@ -42,7 +42,7 @@ PUBLIC_MODULES = {
 PUBLIC_MODULES["ba217a2f"] = PUBLIC_MODULES["74fe1e89"] = PUBLIC_MODULES["103af6a"]
 PUBLIC_MODULES["a15e9f0e"] = f"{PUBLIC_MODULES['ba217a2f']} django outbox testing.node worker"
 PUBLIC_MODULES |= dict.fromkeys(
-    ["f6e622ea", "dcec6c95", "95ad15bc", "1c08dd98", "4ab2e036"], PUBLIC_MODULES["a15e9f0e"]
+    ["f6e622ea", "dcec6c95", "95ad15bc", "1c08dd98", "4ab2e036", "e31815ed"], PUBLIC_MODULES["a15e9f0e"]
 )
 
 _EVENTS = [
