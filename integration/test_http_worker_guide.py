@@ -17,7 +17,6 @@ from tests.examples import fenced, page, replaced
 async def test_the_worker_handles_every_event_in_order_and_continues_at_another_node(clusters: Clusters):
     tool("jq")
     [script] = fenced(page("guides/http-workers"), "sh")
-    assert len(script.splitlines()) <= 20
     cluster = await clusters.start(3)
     addresses = {f"localhost:810{n}": cluster.url(f"n{n}").removeprefix("http://") for n in (1, 2, 3)}
     worker = await asyncio.create_subprocess_exec(

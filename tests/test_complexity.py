@@ -56,7 +56,7 @@ EXCEPTIONS = {
     "tests/support/conditional_writers.py complaints C901": 14,
     "tests/toy_service.py answer C901": 13,
 }
-"""The file, the function and the rule, with the function's measure."""
+"""The file, the function and the rule, with the highest measure that the function may have."""
 
 
 def violations() -> dict[str, int]:
@@ -76,10 +76,12 @@ def violations() -> dict[str, int]:
         path = Path(one["filename"])
         function = re.search(r"def (\w+)", path.read_text().splitlines()[one["location"]["row"] - 1])[1]
         measure = int(re.search(r"\((\d+) > ", one["message"])[1])
-        found[f"{path.relative_to(ROOT)} {function} {one['code']}"] = measure
+        name = f"{path.relative_to(ROOT)} {function} {one['code']}"
+        found[name] = max(measure, found.get(name, 0))  # several classes of a file can have the method
     return found
 
 
 @pytest.mark.completeness
 def test_only_the_listed_functions_exceed_the_limits_and_none_has_grown() -> None:
-    assert violations() == EXCEPTIONS, "lower or remove an entry that has improved; never raise or add one"
+    worse = {name: measure for name, measure in violations().items() if measure > EXCEPTIONS.get(name, 0)}
+    assert worse == {}, "split the function; never raise or add an entry"

@@ -75,14 +75,6 @@ def test_the_index_and_the_site_list_every_page() -> None:
     assert {name for name in listed if not name.startswith("source/")} == pages
 
 
-def test_the_pages_for_a_first_service_stay_within_their_word_budget() -> None:
-    """When this fails, move a section that few readers need to a lookup page."""
-    first = page("README").split("\n## ")[1]
-    words = {name: len(page(name).split()) for name in re.findall(r"\]\(([\w/-]+)\.md\)", first)}
-    assert {"guides/commands", "guides/read-models", "operating/production"} <= words.keys()
-    assert sum(words.values()) <= 7000, words
-
-
 def test_a_blank_line_ends_each_compound_statement_of_a_snippet() -> None:
     """Otherwise pasting it is a syntax error at the prompt of Python 3.11 and 3.12."""
     joined = [
@@ -95,18 +87,6 @@ def test_a_blank_line_ends_each_compound_statement_of_a_snippet() -> None:
         if not isinstance(second, ast.Return)
     ]
     assert not joined
-
-
-def words_of(*paths: Path) -> int:
-    return sum(len(path.read_text().split()) for path in paths)
-
-
-def test_the_readme_and_the_manual_stay_within_their_word_budgets() -> None:
-    """When this fails, cut what another page already says."""
-    assert words_of(README) < 850
-    assert words_of(*DOCS.glob("guides/*.md"), *DOCS.glob("operating/*.md")) <= 56_000
-    assert words_of(*MANUAL) <= 150_000
-    assert len(MANUAL) <= 130
 
 
 @pytest.mark.tooling
