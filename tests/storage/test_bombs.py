@@ -46,14 +46,14 @@ def array(length: int) -> bytes:
 
 
 BOMBS = {
-    "empty arrays": array(10_000) + b"\x90" * (8 * MIB),
-    "an array of empty arrays": b"\x91" + array(8 * MIB) + b"\x90" * (8 * MIB),
-    "an event of arrays": b"\x91\x95" + array(8 * MIB) + b"\x90" * (8 * MIB),
-    "data of arrays": b"\x91" + ONE[:20] + array(8 * MIB) + b"\x90" * (8 * MIB),
-    "data of maps": b"\x91" + ONE[:20] + b"\xdf\x00\x40\x00\x00" + b"\x00\x80" * (4 * MIB),
-    "nested arrays": b"\x91" * (8 * MIB),
-    "claims within claims": array(10_000) * 1_000_000,
-    "a good event, then arrays": array(9_999) + ONE + b"\x90" * (8 * MIB),
+    "empty arrays": lambda: array(10_000) + b"\x90" * (8 * MIB),
+    "an array of empty arrays": lambda: b"\x91" + array(8 * MIB) + b"\x90" * (8 * MIB),
+    "an event of arrays": lambda: b"\x91\x95" + array(8 * MIB) + b"\x90" * (8 * MIB),
+    "data of arrays": lambda: b"\x91" + ONE[:20] + array(8 * MIB) + b"\x90" * (8 * MIB),
+    "data of maps": lambda: b"\x91" + ONE[:20] + b"\xdf\x00\x40\x00\x00" + b"\x00\x80" * (4 * MIB),
+    "nested arrays": lambda: b"\x91" * (8 * MIB),
+    "claims within claims": lambda: array(10_000) * 1_000_000,
+    "a good event, then arrays": lambda: array(9_999) + ONE + b"\x90" * (8 * MIB),
 }
 
 
@@ -65,7 +65,8 @@ def small(bomb: bytes, count: int) -> bytes:
 @pytest.mark.parametrize("name", BOMBS)
 @pytest.mark.parametrize("codec", [PLAIN, ZSTD])
 def test_a_chunk_bomb_is_rejected_using_little_memory(name: str, codec: int) -> None:
-    for count, raw in ((1, BOMBS[name]), (200, small(BOMBS[name], 200))):
+    bomb = BOMBS[name]()
+    for count, raw in ((1, bomb), (200, small(bomb, 200))):
         data = raw if codec == PLAIN else zstandard.ZstdCompressor(level=1).compress(raw)
         chunk = Chunk(count, len(raw), codec, data)
         unpacked = 0 if codec == PLAIN else len(raw)  # unpacked only once
@@ -116,47 +117,48 @@ def with_part(at: int, value: bytes) -> bytes:
 
 HEADS = {
     **BOMBS,
-    "more appends than there are": array(APPENDS_MAX + 1) + b"\x92\x90\x90" * (APPENDS_MAX + 1),
-    "a claim of appends": array(APPENDS_MAX),
-    "a claim of parts": b"\x91\x92" + array(2**32 - 1),
-    "parts of nothing": b"\x91\x92" + array(8 * MIB) + b"\x90" * (8 * MIB) + b"\x90",
-    "a claim of marks": b"\x91\x92\x90" + array(2**32 - 1),
-    "marks of nothing": b"\x91\x92\x90" + array(8 * MIB) + b"\x90" * (8 * MIB),
-    "a claim of types": with_part(5, array(2**32 - 1)),
-    "types of nothing": with_part(5, array(8 * MIB) + b"\xa0" * (8 * MIB)),
-    "a claim of chunks": with_part(6, array(2**32 - 1)),
-    "chunks of nothing": with_part(6, array(8 * MIB) + b"\x90" * (8 * MIB)),
-    "a long name": with_part(0, b"\xdb" + struct.pack(">I", 8 * MIB) + b"s" * (8 * MIB)),
-    "a long id": with_part(3, b"\xc6" + struct.pack(">I", 8 * MIB) + bytes(8 * MIB)),
-    "a large number": with_part(1, b"\xd8" + bytes(17)),
-    "no value": b"\xc0",
-    "no heads": b"",
+    "more appends than there are": lambda: array(APPENDS_MAX + 1) + b"\x92\x90\x90" * (APPENDS_MAX + 1),
+    "a claim of appends": lambda: array(APPENDS_MAX),
+    "a claim of parts": lambda: b"\x91\x92" + array(2**32 - 1),
+    "parts of nothing": lambda: b"\x91\x92" + array(8 * MIB) + b"\x90" * (8 * MIB) + b"\x90",
+    "a claim of marks": lambda: b"\x91\x92\x90" + array(2**32 - 1),
+    "marks of nothing": lambda: b"\x91\x92\x90" + array(8 * MIB) + b"\x90" * (8 * MIB),
+    "a claim of types": lambda: with_part(5, array(2**32 - 1)),
+    "types of nothing": lambda: with_part(5, array(8 * MIB) + b"\xa0" * (8 * MIB)),
+    "a claim of chunks": lambda: with_part(6, array(2**32 - 1)),
+    "chunks of nothing": lambda: with_part(6, array(8 * MIB) + b"\x90" * (8 * MIB)),
+    "a long name": lambda: with_part(0, b"\xdb" + struct.pack(">I", 8 * MIB) + b"s" * (8 * MIB)),
+    "a long id": lambda: with_part(3, b"\xc6" + struct.pack(">I", 8 * MIB) + bytes(8 * MIB)),
+    "a large number": lambda: with_part(1, b"\xd8" + bytes(17)),
+    "no value": lambda: b"\xc0",
+    "no heads": lambda: b"",
 }
 
 
 @pytest.mark.parametrize("name", HEADS)
 def test_a_record_bomb_is_corrupt_and_uses_little_memory(name: str) -> None:
-    whole = record(HEADS[name], EVENTS)
+    heads = HEADS[name]()
+    whole = record(heads, EVENTS)
     # The heads are copied once, and a long name or id is copied before it is measured.
     with at_most(2 * len(whole) + 2 * MIB), pytest.raises(Corrupt, match=r"1/1"):
         decode_entry(whole)
     with at_most(MIB), pytest.raises(Corrupt):
-        Configuration.decode(HEADS[name])
+        Configuration.decode(heads)
 
 
 SMALLEST = {
-    "marks": b"\x91\x92\x90" + array(100_000) + msgpack.packb(["m", 9000, 9000]) * 100_000,
-    "appends of a mark": array(100_000) + msgpack.packb([[], [["m", 9000, 9000]]]) * 100_000,
-    "parts": b"\x91\x92" + array(100_000) + msgpack.packb(PART) * 100_000 + b"\x90",
-    "types": with_part(5, array(200_000) + b"\xa2ab" * 200_000),
-    "chunks": with_part(6, array(200_000) + msgpack.packb([9, 9, 9, 1, 9]) * 200_000),
+    "marks": lambda: b"\x91\x92\x90" + array(100_000) + msgpack.packb(["m", 9000, 9000]) * 100_000,
+    "appends of a mark": lambda: array(100_000) + msgpack.packb([[], [["m", 9000, 9000]]]) * 100_000,
+    "parts": lambda: b"\x91\x92" + array(100_000) + msgpack.packb(PART) * 100_000 + b"\x90",
+    "types": lambda: with_part(5, array(200_000) + b"\xa2ab" * 200_000),
+    "chunks": lambda: with_part(6, array(200_000) + msgpack.packb([9, 9, 9, 1, 9]) * 200_000),
 }
 
 
 @pytest.mark.parametrize("name", SMALLEST)
 def test_decoded_heads_take_at_most_about_thirty_times_their_size(name: str) -> None:
     """The worst case, valid or not: as many minimal values as fit."""
-    heads = SMALLEST[name]
+    heads = SMALLEST[name]()
     whole = record(heads, EVENTS)
     with at_most(35 * len(heads)):
         if name == "appends of a mark":

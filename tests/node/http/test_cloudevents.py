@@ -331,17 +331,17 @@ async def test_quoted_headers_of_older_senders_are_understood(http: Http) -> Non
 
 
 BOMBS = {
-    "a million attributes": b"{" + b",".join(b'"e%x":1' % i for i in range(MIB)) + b"}",
-    "an attribute of megabytes": b'{"e":"' + b"\\\\" * (6 * MIB) + b'"}',
-    "a name of megabytes": b'{"' + b"\\\\" * (6 * MIB) + b'":1}',
-    "lists in an attribute": b'{"e":[' + b"[]," * (4 * MIB) + b"[]]}",
+    "a million attributes": lambda: b"{" + b",".join(b'"e%x":1' % i for i in range(MIB)) + b"}",
+    "an attribute of megabytes": lambda: b'{"e":"' + b"\\\\" * (6 * MIB) + b'"}',
+    "a name of megabytes": lambda: b'{"' + b"\\\\" * (6 * MIB) + b'":1}',
+    "lists in an attribute": lambda: b'{"e":[' + b"[]," * (4 * MIB) + b"[]]}",
 }
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", BOMBS)
 def test_a_bomb_is_rejected_in_bounded_memory(name: str) -> None:
-    body = BOMBS[name]
+    body = BOMBS[name]()
     for mode, text in ((Mode.STRUCTURED, body), (Mode.BATCHED, b"[%b]" % body)):
         with at_most(4 * len(body) + 4 * MIB), pytest.raises(InvalidRequest) as caught:
             cloud_events(mode, (), text, 10_000)

@@ -41,43 +41,43 @@ def array(length: int) -> bytes:
 
 
 JSON_BOMBS = {
-    "empty lists": b"[" + b"[]," * (4 * MIB) + b"[]]",
-    "events that are lists": b'{"events":[' + b"[]," * (4 * MIB) + b"[]]}",
-    "events that are numbers": b'{"events":[' + b"1," * (6 * MIB) + b"1]}",
-    "a million keys": b"{" + b",".join(b'"%x":1' % i for i in range(MIB)) + b"}",
-    "one key a million times": b"{" + b'"events":[],' * MIB + b'"events":[]}',
-    "more events than are taken": b'{"events":[' + b",".join([TINY] * 600_000) + b"]}",
-    "more streams than are taken": b'{"streams":[' + b",".join([STREAM] * 400_000) + b"]}",
-    "more marks than are taken": b'{"marks":[' + b",".join([MARK] * 400_000) + b"]}",
-    "depth": b"[" * (12 * MIB),
-    "depth in data": around(b"[" * (12 * MIB)),
-    "white space": b" " * (12 * MIB),
-    "a key of megabytes": b'{"' + b"\\\\" * (6 * MIB) + b'":1}',
-    "half pairs": around(b'"' + b"\\ud800" * (2 * MIB) + b'"'),
+    "empty lists": lambda: b"[" + b"[]," * (4 * MIB) + b"[]]",
+    "events that are lists": lambda: b'{"events":[' + b"[]," * (4 * MIB) + b"[]]}",
+    "events that are numbers": lambda: b'{"events":[' + b"1," * (6 * MIB) + b"1]}",
+    "a million keys": lambda: b"{" + b",".join(b'"%x":1' % i for i in range(MIB)) + b"}",
+    "one key a million times": lambda: b"{" + b'"events":[],' * MIB + b'"events":[]}',
+    "more events than are taken": lambda: b'{"events":[' + b",".join([TINY] * 600_000) + b"]}",
+    "more streams than are taken": lambda: b'{"streams":[' + b",".join([STREAM] * 400_000) + b"]}",
+    "more marks than are taken": lambda: b'{"marks":[' + b",".join([MARK] * 400_000) + b"]}",
+    "depth": lambda: b"[" * (12 * MIB),
+    "depth in data": lambda: around(b"[" * (12 * MIB)),
+    "white space": lambda: b" " * (12 * MIB),
+    "a key of megabytes": lambda: b'{"' + b"\\\\" * (6 * MIB) + b'":1}',
+    "half pairs": lambda: around(b'"' + b"\\ud800" * (2 * MIB) + b'"'),
 }
 
 
 @pytest.mark.parametrize("name", JSON_BOMBS)
 @pytest.mark.parametrize("read", [json_bodies.one_stream, json_bodies.several_streams])
 def test_a_json_bomb_is_rejected_in_bounded_memory(name: str, read: Any) -> None:
-    body = JSON_BOMBS[name]
+    body = JSON_BOMBS[name]()
     with at_most(2 * len(body) + 4 * MIB), pytest.raises(InvalidRequest) as caught:
         read(body, EVENTS_MAX)
     assert len(caught.value.message) < 1000
 
 
 DATA = {
-    "lists": b"[" + b"[]," * (2 * MIB) + b"[]]",
-    "keys": b"{" + b",".join(b'"%x":1' % i for i in range(MIB // 2)) + b"}",
-    "digits": b"1" * (8 * MIB),
-    "backslashes": b'"' + b"\\\\" * (4 * MIB) + b'"',
-    "wide characters": b'"' + "😀".encode() * (2 * MIB) + b'"',
+    "lists": lambda: b"[" + b"[]," * (2 * MIB) + b"[]]",
+    "keys": lambda: b"{" + b",".join(b'"%x":1' % i for i in range(MIB // 2)) + b"}",
+    "digits": lambda: b"1" * (8 * MIB),
+    "backslashes": lambda: b'"' + b"\\\\" * (4 * MIB) + b'"',
+    "wide characters": lambda: b'"' + "😀".encode() * (2 * MIB) + b'"',
 }
 
 
 @pytest.mark.parametrize("name", DATA)
 def test_data_is_validated_without_building_objects(name: str) -> None:
-    data = DATA[name]
+    data = DATA[name]()
     with at_most(4 * len(data) + 4 * MIB):  # the body, the stored data, and the depth check
         [draft] = json_bodies.one_stream(around(data), EVENTS_MAX).streams
         assert draft.events[0].data.raw == data
@@ -86,23 +86,25 @@ def test_data_is_validated_without_building_objects(name: str) -> None:
 
 EVENTS = b"\x81\xa6events"
 MSGPACK_BOMBS = {
-    "empty lists": array(8 * MIB) + b"\x90" * (8 * MIB),
-    "only empty lists": b"\x90" * (8 * MIB),
-    "events that are lists": EVENTS + array(EVENTS_MAX) + b"\x90" * (8 * MIB),
-    "claimed events": EVENTS + array(2**32 - 1),
-    "data of lists": EVENTS + b"\x91\x82\xa4type\xa1T\xa4data" + array(8 * MIB) + b"\x90" * (8 * MIB),
-    "keys that are lists": b"\xdf\x00\x40\x00\x00" + b"\x90\x90" * (4 * MIB),
-    "a stream that is a list": b"\x81\xa7streams\x91\x81\xa6stream" + b"\x91" * (8 * MIB),
-    "claimed marks": b"\x81\xa5marks" + array(2**32 - 1),
-    "marks that are lists": b"\x81\xa5marks" + array(1024) + b"\x90" * (8 * MIB),
-    "claims in claims": array(2**32 - 1) * MIB,
+    "empty lists": lambda: array(8 * MIB) + b"\x90" * (8 * MIB),
+    "only empty lists": lambda: b"\x90" * (8 * MIB),
+    "events that are lists": lambda: EVENTS + array(EVENTS_MAX) + b"\x90" * (8 * MIB),
+    "claimed events": lambda: EVENTS + array(2**32 - 1),
+    "data of lists": lambda: (
+        EVENTS + b"\x91\x82\xa4type\xa1T\xa4data" + array(8 * MIB) + b"\x90" * (8 * MIB)
+    ),
+    "keys that are lists": lambda: b"\xdf\x00\x40\x00\x00" + b"\x90\x90" * (4 * MIB),
+    "a stream that is a list": lambda: b"\x81\xa7streams\x91\x81\xa6stream" + b"\x91" * (8 * MIB),
+    "claimed marks": lambda: b"\x81\xa5marks" + array(2**32 - 1),
+    "marks that are lists": lambda: b"\x81\xa5marks" + array(1024) + b"\x90" * (8 * MIB),
+    "claims in claims": lambda: array(2**32 - 1) * MIB,
 }
 
 
 @pytest.mark.parametrize("name", MSGPACK_BOMBS)
 @pytest.mark.parametrize("read", [msgpack_bodies.one_stream, msgpack_bodies.several_streams])
 def test_a_msgpack_bomb_is_rejected_in_bounded_memory(name: str, read: Any) -> None:
-    body = MSGPACK_BOMBS[name]
+    body = MSGPACK_BOMBS[name]()
     with at_most(2 * len(body) + 4 * MIB), pytest.raises(InvalidRequest):
         read(body, EVENTS_MAX)
 
