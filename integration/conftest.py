@@ -13,7 +13,7 @@ import pytest
 from integration.forking import forking_popen
 from integration.harness import Clusters
 from tests.orphans import _leaves_no_process, _session_leaves_no_process
-from tests.storage.conftest import url_of
+from tests.storage.postgres_fixtures import url_of
 from tests.storage.postgres_server import PostgresServer
 from tests.support.http_servers import OnDatabase, OnNodes, Servers
 

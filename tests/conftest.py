@@ -12,8 +12,25 @@ import structlog
 from tests.addresses import impostors, names
 from tests.load_tolerant_loop import LoadTolerantLoop
 from tests.orphans import _leaves_no_process, _session_leaves_no_process
+from tests.storage.postgres_fixtures import (
+    own_url,
+    postgres_own_schemas,
+    postgres_schemas,
+    postgres_server,
+    postgres_url,
+)
 
-__all__ = ["_leaves_no_process", "_session_leaves_no_process", "impostors", "names"]
+__all__ = [
+    "_leaves_no_process",
+    "_session_leaves_no_process",
+    "impostors",
+    "names",
+    "own_url",
+    "postgres_own_schemas",
+    "postgres_schemas",
+    "postgres_server",
+    "postgres_url",
+]
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -22,7 +22,7 @@ _PR_SET_CHILD_SUBREAPER = 36
 _ENDING_S = 20.0
 """How long a process may take to exit on a busy machine after it was told to."""
 _SHARED = ("postgres", "initdb")
-"""Server programs that the whole session shares. A leak of these is detected when the session ends."""
+"""Server programs that several tests share. A leak of these is detected when the session ends."""
 
 
 def adopt_orphans() -> None:

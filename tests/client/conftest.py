@@ -8,10 +8,9 @@ import pytest
 
 from allsource.client import Client
 from tests.client.fake_node import SECRET, FakeCluster
-from tests.storage.conftest import postgres_own_schemas, postgres_schemas, postgres_server, postgres_url
 from tests.support.stores import new_store
 
-__all__ = ["new_store", "postgres_own_schemas", "postgres_schemas", "postgres_server", "postgres_url"]
+__all__ = ["new_store"]
 
 
 @pytest.fixture

@@ -18,11 +18,10 @@ from allsource.client import (
 )
 from allsource.storage.concurrency.lazy_thread import Attempt, LazyThread
 from allsource.testing.node import MemoryNode
-from tests.storage.conftest import postgres_own_schemas, postgres_schemas, postgres_server, postgres_url
 from tests.support.stores import new_store
 from tests.waiting import DEADLINE_S
 
-__all__ = ["new_store", "postgres_own_schemas", "postgres_schemas", "postgres_server", "postgres_url"]
+__all__ = ["new_store"]
 
 
 @pytest.fixture

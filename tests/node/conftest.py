@@ -7,11 +7,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.storage.conftest import postgres_own_schemas, postgres_schemas, postgres_server
 from tests.support.http_servers import SERVE, OnDatabase, OnNodes, Servers
 from tests.support.samples import slow_unless_sampled
-
-__all__ = ["postgres_own_schemas", "postgres_schemas", "postgres_server"]
 
 
 @pytest.fixture(scope="module")

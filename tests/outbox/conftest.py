@@ -9,11 +9,10 @@ import pytest
 from allsource.client import Client
 from allsource.testing.node import MemoryNode
 from tests.outbox.shop import Shop
-from tests.storage.conftest import postgres_own_schemas, postgres_schemas, postgres_server, postgres_url
 from tests.storage.postgres_server import PostgresServer
 from tests.support.stores import new_store, sample_on_a_database
 
-__all__ = ["new_store", "postgres_own_schemas", "postgres_schemas", "postgres_server", "postgres_url"]
+__all__ = ["new_store"]
 
 _NUMBERS = count()
 
@@ -24,7 +23,7 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     sample_on_a_database(item, "shop", "postgres")
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def server() -> Iterator[PostgresServer]:
     with PostgresServer() as started:
         yield started

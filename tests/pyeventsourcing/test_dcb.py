@@ -21,11 +21,9 @@ from allsource.eventsourcing.sharing import Lease
 from allsource.storage.model.labels import LABELS_MAX
 from allsource.storage.repository import EventStreamRepository
 from tests.pyeventsourcing import stores
-from tests.storage.conftest import postgres_own_schemas, postgres_schemas, postgres_server, postgres_url
 
 pytestmark = pytest.mark.long
 
-__all__ = ("postgres_own_schemas", "postgres_schemas", "postgres_server", "postgres_url")  # fixtures
 
 dcb = SimpleNamespace(
     **{name[3:]: value for name, value in (vars(api) | vars(tests)).items() if name[:3].lower() == "dcb"}

@@ -10,11 +10,8 @@ from allsource.eventsourcing import AllsourceProcessRecorder
 from allsource.eventsourcing.library import IntegrityError
 from allsource.eventsourcing.sharing import Lease
 from tests.pyeventsourcing.events import stored, tracking
-from tests.storage.conftest import postgres_own_schemas, postgres_schemas, postgres_server, postgres_url
 
 pytestmark = pytest.mark.postgres
-
-__all__ = ("postgres_own_schemas", "postgres_schemas", "postgres_server", "postgres_url")  # fixtures
 
 
 @pytest.fixture

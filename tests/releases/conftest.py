@@ -6,18 +6,12 @@ from itertools import count
 import pytest
 
 from tests.releases.stores import execute, unpack
-from tests.storage.conftest import (  # noqa: F401
-    postgres_own_schemas,
-    postgres_schemas,
-    postgres_server,
-    postgres_url,
-)
 
 _databases = count()
 
 
 @pytest.fixture
-def load_dump(postgres_server, tmp_path) -> Callable:  # noqa: F811
+def load_dump(postgres_server, tmp_path) -> Callable:
     """Loads a release's dump into a new database, and returns the database's URL."""
 
     async def load(commit, name):

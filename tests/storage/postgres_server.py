@@ -40,6 +40,7 @@ _SETTINGS = {
     "listen_addresses": "",
     "max_connections": "120",
     "shared_buffers": "32MB",
+    "dynamic_shared_memory_type": "mmap",  # a killed server would leave its segments in /dev/shm
     "deadlock_timeout": "30ms",
     "log_line_prefix": "%m [%p] ",
 }

@@ -9,8 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.dependencies import git
 from tests.storage import postgres_server
 from tests.storage.postgres_server import BIN_VARIABLE, PostgresServer, find_binaries
+from tests.support.checkout import ROOT
 
 
 @pytest.fixture
@@ -101,3 +103,11 @@ def test_each_server_has_its_own_system_identifier_and_data():
             assert first.psql(question) != second.psql(question)
             found = [server.psql("SELECT to_regclass('only_here')").strip() for server in (first, second)]
             assert found == ["only_here", ""]
+
+
+@pytest.mark.completeness
+def test_only_one_conftest_offers_the_shared_server():
+    """Each further import or definition of the fixture would start another server."""
+    pattern = r"^def postgres_server\(|^from tests\.storage\.postgres_fixtures import"
+    found = git(ROOT, "grep", "-lE", pattern, "--", "tests", ":!tests/test_tiers.py").split()
+    assert found == ["tests/conftest.py", "tests/storage/postgres_fixtures.py"]

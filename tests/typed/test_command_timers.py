@@ -15,12 +15,11 @@ from allsource import (
     open_repository,
 )
 from allsource.typed import Aggregate, Decision, Typed
-from tests.storage.conftest import postgres_own_schemas, postgres_schemas, postgres_server, postgres_url
 from tests.support.snapshots import Sum
 from tests.support.stores import new_store, on_a_node
 from tests.typed.orders import OrderPaid, order_types
 
-__all__ = ["new_store", "postgres_own_schemas", "postgres_schemas", "postgres_server", "postgres_url"]
+__all__ = ["new_store"]
 
 STREAM = "order-{t}"
 FEE = Timer("fee", timedelta(days=30), OrderPaid(100))

@@ -7,11 +7,10 @@ import pytest
 
 from allsource import ConditionFailed, InvalidRequest, Match, NewEvent, OutcomeUnknown, open_repository
 from allsource.typed import BlockingTyped, Decision, EventTypes, KeyReused, Typed, matching_events
-from tests.storage.conftest import postgres_own_schemas, postgres_schemas, postgres_server, postgres_url
 from tests.support.stores import new_store
 from tests.typed.orders import OrderPaid, OrderPlaced, order_types
 
-__all__ = ["new_store", "postgres_own_schemas", "postgres_schemas", "postgres_server", "postgres_url"]
+__all__ = ["new_store"]
 
 A, B = Match(["a"]), Match(["b"])
 

@@ -12,7 +12,6 @@ from allsource.cluster.consumer_groups import coordinator
 from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import caught_up, running
 from tests.node.users import grant, listed, token_of, write_users
-from tests.storage.postgres_server import PostgresServer
 from tests.support.read_model import clear, names_of, write_chains
 from tests.waiting import until
 
@@ -126,12 +125,6 @@ async def test_a_rebuild_needs_a_table_and_the_right_kind_of_function(client, mo
         with pytest.raises(InvalidRequest):
             await member.rebuild(given)
     assert not (await client.group("g").state()).paused
-
-
-@pytest.fixture(scope="module")
-def postgres_server():
-    with PostgresServer() as server:
-        yield server
 
 
 @pytest.mark.postgres
