@@ -3,6 +3,9 @@
 The pytest process becomes a child subreaper (Linux), so it adopts every orphaned descendant, even one that
 started its own session. Any child that exists after a test but did not before it was leaked. The conftest
 files import both fixtures.
+
+For the same reason, every process that a test has started remains a descendant. `os.kill` and `os.killpg`
+refuse any other, because an id from a port, a status or a log may belong to another program.
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Container, Iterator
+from collections.abc import Callable, Container, Iterator
 from pathlib import Path
 
 import pytest
@@ -100,6 +103,29 @@ def _is_shared(command: str) -> bool:
     return program in _SHARED
 
 
+def _is_foreign(pid: int) -> bool:
+    """Whether the id is that of a live process that does not descend from this one, or of several."""
+    if pid <= 1:
+        return True
+    try:
+        stat = Path(f"/proc/{pid}/stat").read_bytes()
+    except (FileNotFoundError, ProcessLookupError):
+        return False
+    parent = int(stat.rpartition(b")")[2].split()[1])
+    return parent != os.getpid() and _is_foreign(parent)
+
+
+def only_to_descendants(send: Callable[[int, int], None], *, or_self: bool) -> Callable[[int, int], None]:
+    """Guard `os.kill` or `os.killpg`. The signal 0 only asks whether a process exists."""
+
+    def guarded(pid: int, number: int) -> None:
+        is_allowed = number == 0 or (or_self and pid == os.getpid()) or not _is_foreign(pid)
+        assert is_allowed, f"no test has started process {pid}, so it gets no signal"
+        send(pid, number)
+
+    return guarded
+
+
 @pytest.fixture(autouse=True)
 def _leaves_no_process() -> Iterator[None]:
     """Fail a test that leaks a process."""
@@ -111,9 +137,12 @@ def _leaves_no_process() -> Iterator[None]:
 
 @pytest.fixture(autouse=True, scope="session")
 def _session_leaves_no_process() -> Iterator[None]:
-    """Fail the session if it leaks a shared server."""
+    """Fail the session if it leaks a shared server, and guard the signals that it sends."""
     adopt_orphans()
     before = _child_ids()
-    yield
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(os, "kill", only_to_descendants(os.kill, or_self=True))
+        patch.setattr(os, "killpg", only_to_descendants(os.killpg, or_self=False))
+        yield
     left = kill_leaked(before, shared=True)
     assert not left, "left running: " + "; ".join(left)

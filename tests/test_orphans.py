@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import os
+import signal
 import subprocess
 import sys
 
 import pytest
 
 from tests import orphans
-from tests.orphans import children, kill_leaked
+from tests.orphans import children, kill_leaked, only_to_descendants
 
 SLEEPER = [sys.executable, "-c", "import time; print('up', flush=True); time.sleep(600)"]
 FLEES = f"import subprocess; subprocess.Popen({SLEEPER!r}, start_new_session=True)"
@@ -44,3 +46,18 @@ def test_an_exiting_process_is_waited_for() -> None:
     ending = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(0.05)"])
     assert kill_leaked(before) == []
     assert ending.wait() == 0
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_only_a_descendant_gets_a_signal() -> None:
+    sent = []
+    send = only_to_descendants(lambda pid, _: sent.append(pid), or_self=False)
+    for pid in (-1, 0, 1, os.getppid(), os.getpid()):
+        with pytest.raises(AssertionError, match="gets no signal"):
+            send(pid, signal.SIGTERM)
+    command = ["sh", "-c", "sh -c 'echo $$; read line'; true"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
+        grandchild = int(child.stdout.readline())
+        send(child.pid, signal.SIGTERM)
+        send(grandchild, signal.SIGTERM)
+    assert sent == [child.pid, grandchild]
