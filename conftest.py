@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import gc
 import os
 import signal
@@ -14,6 +15,7 @@ pytest_plugins = [
     "tests.tiers",
     "tests.stack_dumps",
     "tests.costs",
+    "tests.monitor",
     "tests.repeated_cases",
     "tests.resume",
     "tests.changed",
@@ -47,9 +49,13 @@ def pytest_collection() -> Generator[None, object, object]:
 @pytest.fixture(autouse=True, scope="module")
 def _survivors_frozen() -> None:
     """Hide from the garbage collector what has outlived the earlier modules. Otherwise a full collection
-    takes seconds late in a run, which costs time and makes in-process nodes miss their heartbeats."""
+    takes seconds late in a run, which costs time and makes in-process nodes miss their heartbeats.
+
+    Also return the freed memory to the system, or each worker would keep that of its largest test."""
     gc.collect()
     gc.freeze()
+    if trim := getattr(ctypes.CDLL(None), "malloc_trim", None):  # only glibc has it
+        trim(0)
 
 
 @pytest.hookimpl(trylast=True)  # after the terminal reporter's hook

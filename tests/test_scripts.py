@@ -9,8 +9,11 @@ import signal
 import stat
 import subprocess
 import sys
+import time
 import tomllib
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -193,7 +196,7 @@ def test_what_is_checked(checkout: Checkout, arguments: list[str], calls: list[s
     done = checkout.run("test", checkout.python(), *arguments)
     assert done.stdout.splitlines() == [*CHECKS, *calls], done.stderr
     assert done.returncode == 0
-    assert list((checkout.root.parent / "temporary").iterdir()) == [], "coverage's files are left behind"
+    assert list(checkout.temporary.iterdir()) == [], "coverage's files are left behind"
 
 
 @pytest.mark.parametrize(
@@ -237,7 +240,7 @@ def test_a_full_run_reports_its_costs_and_only_all_ends_the_sampling(
             f'echo "all=${ALL_VARIABLE}."; [ "$1" = --collect-only ] || echo costs >>"${{1#*=}}"\n'
         )
     assert f"all={everything}." in checkout.run("test", python, option).stdout
-    assert checkout.calls()[-1] == "-m tests.costs build/costs.tsv"
+    assert "-m tests.costs build/costs.tsv" in checkout.calls()
     whole = (checkout.root / "build/costs.tsv").read_text()
     for _ in range(2):
         checkout.run("test", python, "--stage", "unit")
@@ -250,7 +253,7 @@ def test_a_full_run_ends_with_a_summary(checkout: Checkout, option: str, markers
     done = checkout.run("test", checkout.python(), option)
     assert (done.returncode, commands(done)) == (0, list(stages(markers).values())), done.stderr
     assert results(done) == dict.fromkeys([*stages(), "build"], "passed")
-    assert list((checkout.root.parent / "temporary").iterdir()) == []
+    assert list(checkout.temporary.iterdir()) == []
 
 
 @pytest.mark.parametrize(
@@ -310,7 +313,7 @@ def test_ci_also_ends_after_a_failure_in_the_background(checkout: Checkout) -> N
     python = checkout.python()
     checkout.run("test", python, "--stage", "newest")
     add_to_stage(checkout, "simulation", FAIL)
-    add_to_stage(checkout, "integration/shared", 'until [ -e "$TMPDIR"/*/failed ]; do sleep 0.01; done')
+    add_to_stage(checkout, "integration/shared", 'until [ -e "$TMPDIR"/failed ]; do sleep 0.01; done')
     done = checkout.run("test", python, "--fail-fast")
     found = results(done)
     assert (done.returncode, found["simulation"], found["integration/alone"]) == (1, "FAILED", NOT_RUN)
@@ -412,35 +415,103 @@ def test_a_wrong_stage_is_refused(checkout: Checkout, arguments: list[str]) -> N
     assert done.stderr.startswith("test: --stage ")
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
-def test_an_interrupted_run_ends_the_tests_in_the_background(checkout: Checkout) -> None:
-    """Those would run for ten minutes, and the check for leaked processes would find them."""
-    python = checkout.python()
-    checkout.run("tool", python, "ruff")
-    with (checkout.root / ".venv/bin/pytest").open("a") as script:
-        script.write("""
-            case "$*" in
-            *--timeout*) touch "started.$$"; exec sleep 600 ;;
-            *integration\\ *)
-                until [ "$(ls | grep -c ^started)" = 1 ]; do sleep 0.01; done
-                kill $(cut -d " " -f 4 /proc/$PPID/stat) ;; # the script, above the stage's subshell
-            esac
-        """)
-    assert checkout.run("test", python, "--full").returncode == -signal.SIGTERM
-    assert list((checkout.root.parent / "temporary").iterdir()) == []
+@contextmanager
+def hanging(checkout: Checkout, names: list[str], *arguments: str) -> Iterator[subprocess.Popen[str]]:
+    """A run in which `HANG` has begun under each of these names."""
+    with checkout.start("test", checkout.python(), *arguments) as run:
+        try:
+            while not all((checkout.root / name).exists() for name in names):
+                assert run.poll() is None, run.communicate()
+                time.sleep(0.01)
+            yield run
+        finally:
+            run.terminate()
+
+
+HANG = 'echo "$TMPDIR" >{0}.new; mv {0}.new {0}; exec sleep 600'
+"""The check for leaked processes finds a fake tool that survives its run."""
+
+
+def folder_of(checkout: Checkout, name: str) -> Path:
+    return Path((checkout.root / name).read_text().strip())
+
+
+@pytest.mark.skipif(shutil.which("pgrep") is None, reason="needs pgrep")
+@pytest.mark.parametrize("hung", [["unit"], ["simulation", "integration/shared"]])
+def test_a_terminated_run_leaves_no_process_and_no_folder(checkout: Checkout, hung: list[str]) -> None:
+    checkout.run("tool", checkout.python(), "ruff")
+    names = [Path(stage).name for stage in hung]
+    for stage, name in zip(hung, names, strict=True):
+        add_to_stage(checkout, stage, HANG.format(name))
+    with hanging(checkout, names, "--full") as run:
+        run.terminate()
+        run.communicate()
+    assert run.returncode == -signal.SIGTERM
+    assert list(checkout.temporary.iterdir()) == []
+    assert not folder_of(checkout, names[0]).exists()
 
 
 def test_ctrl_c_ends_the_quick_run_while_the_types_are_checked(checkout: Checkout) -> None:
+    checkout.run("tool", checkout.python(), "ruff")
+    for tool in ("mypy", "pytest"):
+        with (checkout.root / ".venv/bin" / tool).open("a") as script:
+            script.write(HANG.format(tool))
+    with hanging(checkout, ["mypy", "pytest"]) as run:
+        os.killpg(run.pid, signal.SIGINT)
+        assert run.wait() == 130
+
+
+@pytest.mark.skipif(shutil.which("flock") is None, reason="needs flock")
+def test_a_run_removes_the_folders_of_killed_runs_and_no_others(checkout: Checkout) -> None:
     python = checkout.python()
     checkout.run("tool", python, "ruff")
-    endings = {
-        "mypy": "touch started; exec sleep 600",
-        "pytest": "until [ -e started ]; do sleep 0.01; done; kill -INT $PPID; exit 2",
-    }
-    for tool, ending in endings.items():
-        with (checkout.root / ".venv/bin" / tool).open("a") as script:
-            script.write(ending)
-    assert checkout.run("test", python).returncode == 130
+    add_to_stage(checkout, "unit", HANG.format("unit"))
+    foreign = checkout.temporary / "tests.own"
+    foreign.mkdir()
+    with hanging(checkout, ["unit"], "--stage", "unit") as run:
+        folders = {folder_of(checkout, "unit"), *checkout.temporary.iterdir()}
+        checkout.run("test", python, "--stage", "lint")
+        assert all(map(Path.exists, folders))
+        os.killpg(run.pid, signal.SIGKILL)
+        run.communicate()
+    assert len(list(checkout.temporary.iterdir())) == 2
+    while set(filter(Path.exists, folders)) != {foreign}:  # a killed process closes its files one by one
+        checkout.run("test", python, "--stage", "lint")
+        assert foreign.exists()
+
+
+def test_temporary_files_stay_on_the_disk_if_memory_is_short(checkout: Checkout) -> None:
+    python = checkout.python()
+    python.write_text(python.read_text().removesuffix("exit 0\n") + '[ "$3" != has-free ]')
+    checkout.run("tool", python, "ruff")
+    add_to_stage(checkout, "unit", 'echo "$TMPDIR" >unit')
+    assert checkout.run("test", python, "--stage", "unit").returncode == 0
+    assert folder_of(checkout, "unit").parent == checkout.temporary
+
+
+def test_a_failed_run_keeps_the_ends_of_its_logs(checkout: Checkout) -> None:
+    python = checkout.python()
+    checkout.run("tool", python, "ruff")
+    writes = 'cd "$TMPDIR"; mkdir test; seq 200000 >test/n1.log; touch test/data'
+    add_to_stage(checkout, "integration/alone", f"{writes}; exit 1")
+    assert checkout.run("test", python, "--stage", "integration").returncode == 1
+    (kept,) = (checkout.root / "build/failed/test").iterdir()
+    assert (kept.stat().st_size, kept.read_text().split()[-1]) == (1_000_000, "200000")
+    assert list(checkout.temporary.iterdir()) == []
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_a_full_run_reports_its_memory_at_once_and_its_peak_at_the_end(checkout: Checkout) -> None:
+    python = checkout.python()
+    real = f'[ "$3" != watch ] || exec "{sys.executable}" -P "{ROOT}/tests/monitor.py" watch "$4"\n'
+    python.write_text(python.read_text().removesuffix("exit 0\n") + real)
+    checkout.run("tool", python, "ruff")
+    add_to_stage(checkout, "simulation", "until [ -e seen ]; do sleep 0.01; done")
+    with hanging(checkout, [], "--stage", "simulation") as run:
+        assert any("GB free" in line for line in run.stderr)
+        (checkout.root / "seen").touch()
+        assert re.search(r"^peak memory: \d+\.\d GB", run.stderr.read(), re.MULTILINE)
+        assert run.wait() == 0
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root installs the programs")

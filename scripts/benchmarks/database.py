@@ -42,7 +42,13 @@ from scripts.benchmarks.database_sides import (
 from scripts.benchmarks.shared import ONE_NODE, child, temporary
 from tests.storage.postgres_server import PostgresServer
 
-DEFAULTS = {"fsync": "on", "full_page_writes": "on", "shared_buffers": "128MB", "deadlock_timeout": "1s"}
+DEFAULTS = {
+    "fsync": "on",
+    "full_page_writes": "on",
+    "shared_buffers": "128MB",
+    "deadlock_timeout": "1s",
+    "dynamic_shared_memory_type": "posix",
+}
 """PostgreSQL's own values, which the server of the tests changes."""
 GROUPS = 3
 GROUP_RATES = (10, 100)

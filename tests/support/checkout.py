@@ -51,6 +51,7 @@ class Checkout:
     def __init__(self, root: Path) -> None:
         self.root = root
         self.log = root.parent / "log"
+        self.temporary = root.parent / "temporary"
         shutil.copytree(ROOT / "scripts", root / "scripts")
         shutil.copy(ROOT / "pyproject.toml", root)
         ignored = shutil.ignore_patterns("*.py", "*.so", "__pycache__")
@@ -67,18 +68,24 @@ class Checkout:
         return self.run("launch", python, "a.yaml", "--json")
 
     def run(self, script: str, python: Path | str, *arguments: str) -> subprocess.CompletedProcess[str]:
-        """Run a script from another directory; its temporary files go to `temporary` there."""
-        temporary = self.root.parent / "temporary"
-        temporary.mkdir(exist_ok=True)
-        environment = {"PATH": os.environ["PATH"], "PYTHON": str(python), "TMPDIR": str(temporary)}
+        with self.start(script, python, *arguments) as process:
+            output, errors = process.communicate()
+        return subprocess.CompletedProcess(process.args, process.returncode, output, errors)
+
+    def start(self, script: str, python: Path | str, *arguments: str) -> subprocess.Popen[str]:
+        """Start a script from another directory, in a process group of its own."""
+        self.temporary.mkdir(exist_ok=True)
+        environment = {"PATH": os.environ["PATH"], "PYTHON": str(python), "TMPDIR": str(self.temporary)}
         environment["NEWEST_PYTHON"] = str(python)
-        return subprocess.run(
+        return subprocess.Popen(
             [self.root / "scripts" / script, *arguments],
             cwd=self.root.parent,
             env=environment,
-            capture_output=True,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
             text=True,
-            check=False,
+            process_group=0,
         )
 
     def calls(self) -> list[str]:

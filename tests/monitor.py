@@ -1,0 +1,129 @@
+"""Reports the memory that a run of `scripts/test` uses, and the tests that are running.
+
+    python -m tests.monitor watch FOLDER    reports twice a minute, and keeps the peak in FOLDER/peak
+    python -m tests.monitor has-free GB     fails unless that much memory is free
+
+`watch` measures its parent's descendants, and ends with its parent. It also counts the growth of the
+machine's shared memory, which includes the files in a tmpfs. Only Linux has these figures.
+
+As a pytest plugin, this module writes the id of the running test to a file in the folder `$RUNNING_TESTS`.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+import time
+from collections.abc import Generator, Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+GB = 10**9
+SAMPLE_S = 2.0
+REPORT_S = 30.0
+_RUNNING = os.environ.get("RUNNING_TESTS")
+_CGROUP_FILES = {
+    "": ("memory.max", "memory.current", "inactive_file", "active_file"),
+    "memory": (
+        "memory.limit_in_bytes",
+        "memory.usage_in_bytes",
+        "total_inactive_file",
+        "total_active_file",
+    ),
+}
+"""By controller, which version 2 leaves empty: the files of the limit and the usage, and the page cache's
+fields in `memory.stat`."""
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    if not _RUNNING:
+        return (yield)
+    path = Path(_RUNNING, str(os.getpid()))
+    path.write_text(item.nodeid)
+    try:
+        return (yield)
+    finally:
+        path.unlink(missing_ok=True)
+
+
+def _read(path: Path) -> str:
+    """Empty if the process has ended, or if this system lacks the file."""
+    try:
+        return path.read_text()
+    except OSError:
+        return ""
+
+
+def _sizes(path: Path) -> dict[str, int]:
+    """The lines of the forms "Name: 12 kB" and "name 12288", in bytes."""
+    lines = re.findall(r"^(\w+):? +(\d+)( kB)?$", _read(path), re.MULTILINE)
+    return {name: int(number) * (1024 if unit else 1) for name, number, unit in lines}
+
+
+def free_memory(root: Path = Path("/")) -> int:
+    """The bytes that are available on the machine, and under the limit of each cgroup of this process."""
+    return min([_sizes(root / "proc/meminfo").get("MemAvailable", 0), *_free_in_cgroups(root)])
+
+
+def _free_in_cgroups(root: Path) -> Iterator[int]:
+    for controller, name in re.findall(r"^\d+:(memory|):/(.*)$", _read(root / "proc/self/cgroup"), re.M):
+        limit_file, usage_file, *caches = _CGROUP_FILES[controller]
+        for group in (Path(name), *Path(name).parents):  # a container may see its own group at the top
+            folder = root / "sys/fs/cgroup" / controller / group
+            with suppress(ValueError):  # it has no limit
+                free = int(_read(folder / limit_file)) - int(_read(folder / usage_file))
+                yield free + sum(_sizes(folder / "memory.stat").get(cache, 0) for cache in caches)
+
+
+def _memory_of_tree(pid: str) -> int:
+    """The proportional set size of a process and its descendants, without their shared memory."""
+    process = Path("/proc", pid)
+    sizes = _sizes(process / "smaps_rollup")
+    children = []
+    with suppress(OSError):  # it has just ended
+        children = [
+            one for task in (process / "task").iterdir() for one in _read(task / "children").split()
+        ]
+    return sizes.get("Pss", 0) - sizes.get("Pss_Shmem", 0) + sum(map(_memory_of_tree, children))
+
+
+def _shared_memory() -> int:
+    return _sizes(Path("/proc/meminfo")).get("Shmem", 0)
+
+
+def _running_tests(folder: Path) -> str:
+    """A line for each. The file of a worker that has crashed remains."""
+    paths = [path for path in folder.glob("running/*") if Path("/proc", path.name).exists()]
+    return "".join(f"    {test[:200]}\n" for test in sorted(map(_read, paths)) if test)
+
+
+def watch(folder: Path) -> None:
+    parent, began, shared_before = os.getppid(), time.monotonic(), _shared_memory()
+    peak = reports = 0
+    while os.getppid() == parent:
+        seconds = int(time.monotonic() - began)
+        clock = f"{seconds // 60}:{seconds % 60:02}"
+        shared = max(_shared_memory() - shared_before, 0)
+        used = _memory_of_tree(str(parent)) + shared
+        usage = f"{used / GB:.1f} GB, of which {shared / GB:.1f} GB in tmpfs"
+        tests = _running_tests(folder)
+        if used > peak:
+            peak = used
+            (folder / "peak.new").write_text(f"peak memory: {usage}, at {clock}\n{tests}")
+            (folder / "peak.new").replace(folder / "peak")
+        if seconds >= reports * REPORT_S:
+            reports = seconds // REPORT_S + 1
+            sys.stderr.write(f"\n[{clock}] {free_memory() / GB:.1f} GB free; the run uses {usage}\n{tests}")
+        time.sleep(SAMPLE_S)
+
+
+if __name__ == "__main__":
+    command, argument = sys.argv[1:]
+    if command == "has-free":
+        sys.exit(free_memory() < float(argument) * GB)
+    if sys.platform == "linux":
+        watch(Path(argument))
