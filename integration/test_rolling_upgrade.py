@@ -32,7 +32,9 @@ pytestmark = pytest.mark.tooling
 LOAD = ROOT / "tests" / "releases" / "programs" / "load_103af6a.py"
 
 
-@pytest.fixture(params=slow_after(2, [FORMAT_2, RELEASES[-1], FORMAT_3, FORMAT_5, RELEASE_0_7, RELEASE_0_10]))
+@pytest.fixture(
+    params=slow_after(2, [FORMAT_2, RELEASES[-1], FORMAT_3, FORMAT_5, RELEASE_0_7, RELEASE_0_10])
+)
 def release(request: pytest.FixtureRequest) -> Build:
     return build_of(request.param)
 

@@ -15,27 +15,23 @@ import os
 import re
 import sys
 import time
-from collections.abc import Generator, Iterator
+from collections.abc import Generator
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
+from allsource.config.resources import _groups
+
 GB = 10**9
 SAMPLE_S = 2.0
 REPORT_S = 30.0
 _RUNNING = os.environ.get("RUNNING_TESTS")
-_CGROUP_FILES = {
-    "": ("memory.max", "memory.current", "inactive_file", "active_file"),
-    "memory": (
-        "memory.limit_in_bytes",
-        "memory.usage_in_bytes",
-        "total_inactive_file",
-        "total_active_file",
-    ),
-}
-"""By controller, which version 2 leaves empty: the files of the limit and the usage, and the page cache's
-fields in `memory.stat`."""
+_CGROUP_FILES = (
+    ("memory.max", "memory.current", ""),
+    ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_"),
+)
+"""For cgroups of version 2 and 1: the limit, the usage, and the prefix of the sums in `memory.stat`."""
 
 
 @pytest.hookimpl(wrapper=True)
@@ -64,19 +60,16 @@ def _sizes(path: Path) -> dict[str, int]:
     return {name: int(number) * (1024 if unit else 1) for name, number, unit in lines}
 
 
-def free_memory(root: Path = Path("/")) -> int:
+def free_memory(proc: Path = Path("/proc")) -> int:
     """The bytes that are available on the machine, and under the limit of each cgroup of this process."""
-    return min([_sizes(root / "proc/meminfo").get("MemAvailable", 0), *_free_in_cgroups(root)])
-
-
-def _free_in_cgroups(root: Path) -> Iterator[int]:
-    for controller, name in re.findall(r"^\d+:(memory|):/(.*)$", _read(root / "proc/self/cgroup"), re.M):
-        limit_file, usage_file, *caches = _CGROUP_FILES[controller]
-        for group in (Path(name), *Path(name).parents):  # a container may see its own group at the top
-            folder = root / "sys/fs/cgroup" / controller / group
-            with suppress(ValueError):  # it has no limit
-                free = int(_read(folder / limit_file)) - int(_read(folder / usage_file))
-                yield free + sum(_sizes(folder / "memory.stat").get(cache, 0) for cache in caches)
+    free = _sizes(proc / "meminfo").get("MemAvailable", 0)
+    for group in _groups("memory", proc / "self"):
+        sizes = _sizes(group / "memory.stat")
+        for limit, usage, prefix in _CGROUP_FILES:
+            page_cache = sizes.get(f"{prefix}inactive_file", 0) + sizes.get(f"{prefix}active_file", 0)
+            with suppress(ValueError):  # the group has no such limit
+                free = min(free, int(_read(group / limit)) - int(_read(group / usage)) + page_cache)
+    return free
 
 
 def _memory_of_tree(pid: str) -> int:

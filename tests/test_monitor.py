@@ -14,20 +14,20 @@ from tests.monitor import free_memory
 from tests.support.checkout import ROOT
 
 V2 = {
-    "proc/self/cgroup": "0::/outer/inner",
-    "sys/fs/cgroup/outer/inner/memory.max": "max",
-    "sys/fs/cgroup/outer/inner/memory.current": "100",
-    "sys/fs/cgroup/outer/memory.max": "5000",
-    "sys/fs/cgroup/outer/memory.current": "4000",
-    "sys/fs/cgroup/outer/memory.stat": "shmem 900\ninactive_file 20\nactive_file 3",
+    "self/cgroup": "0::/outer/inner",
+    "v2/outer/inner/memory.max": "max",
+    "v2/outer/inner/memory.current": "100",
+    "v2/outer/memory.max": "5000",
+    "v2/outer/memory.current": "4000",
+    "v2/outer/memory.stat": "shmem 900\ninactive_file 20\nactive_file 3",
 }
 V1_IN_A_CONTAINER = {
-    "proc/self/cgroup": "5:cpu:/other\n4:memory:/docker/hidden\n0::/",
-    "sys/fs/cgroup/memory/memory.limit_in_bytes": "3000",
-    "sys/fs/cgroup/memory/memory.usage_in_bytes": "2500",
-    "sys/fs/cgroup/memory/memory.stat": "inactive_file 1\ntotal_inactive_file 40",
+    "self/cgroup": "5:cpu:/other\n4:memory:/docker/own\n0::/",
+    "v1/memory.limit_in_bytes": "3000",
+    "v1/memory.usage_in_bytes": "2500",
+    "v1/memory.stat": "inactive_file 1\ntotal_inactive_file 40",
 }
-HIGH_LIMIT = V2 | {"sys/fs/cgroup/outer/memory.max": "99000"}
+HIGH_LIMIT = V2 | {"v2/outer/memory.max": "99000"}
 
 WAITING_TEST = """
 import time
@@ -45,7 +45,10 @@ WATCH = "from tests import monitor as m; m.SAMPLE_S, m.REPORT_S = 0.2, 1; m.watc
     ("files", "free"), [({}, 8192), (V2, 1023), (V1_IN_A_CONTAINER, 540), (HIGH_LIMIT, 8192)]
 )
 def test_the_lowest_limit_decides_how_much_memory_is_free(tmp_path: Path, files: dict, free: int) -> None:
-    for name, text in {"proc/meminfo": "MemTotal:  99 kB\nMemAvailable:    8 kB", **files}.items():
+    mounts = f"1 1 0:1 / {tmp_path}/v2 rw - cgroup2 none rw\n"
+    mounts += f"2 1 0:2 /docker/own {tmp_path}/v1 rw - cgroup none rw,memory"
+    machine = {"meminfo": "MemTotal:  99 kB\nMemAvailable:    8 kB", "self/mountinfo": mounts}
+    for name, text in (machine | files).items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"{text}\n")
     assert free_memory(tmp_path) == free
