@@ -3,8 +3,8 @@
     python -m tests.monitor watch FOLDER    reports twice a minute, and keeps the peak in FOLDER/peak
     python -m tests.monitor has-free GB     fails unless that much memory is free
 
-`watch` measures its parent's descendants, and ends with its parent. It also counts the growth of the
-machine's shared memory, which includes the files in a tmpfs. Only Linux has these figures.
+`watch` measures its parent's descendants, and ends with its parent. It adds the files in the
+run's folders that are on a tmpfs: FOLDER, and the one that FOLDER/memory links to. It needs Linux.
 
 As a pytest plugin, this module writes the id of the running test to a file in the folder `$RUNNING_TESTS`.
 """
@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import os
 import re
+import subprocess
 import sys
 import time
 from collections.abc import Generator
@@ -73,7 +74,7 @@ def free_memory(proc: Path = Path("/proc")) -> int:
 
 
 def _memory_of_tree(pid: str) -> int:
-    """The proportional set size of a process and its descendants, without their shared memory."""
+    """The proportional set size of a process and its descendants."""
     process = Path("/proc", pid)
     sizes = _sizes(process / "smaps_rollup")
     children = []
@@ -81,11 +82,16 @@ def _memory_of_tree(pid: str) -> int:
         children = [
             one for task in (process / "task").iterdir() for one in _read(task / "children").split()
         ]
-    return sizes.get("Pss", 0) - sizes.get("Pss_Shmem", 0) + sum(map(_memory_of_tree, children))
+    return sizes.get("Pss", 0) + sum(map(_memory_of_tree, children))
 
 
-def _shared_memory() -> int:
-    return _sizes(Path("/proc/meminfo")).get("Shmem", 0)
+def _output(*command: str) -> str:
+    """A file may vanish while the command reads its folder, so its status means nothing."""
+    return subprocess.run(command, capture_output=True, text=True, check=False).stdout
+
+
+def _size_of(folders: list[str]) -> int:
+    return sum(int(line.split()[0]) for line in _output("du", "-sk", *folders).splitlines()) * 1024
 
 
 def _running_tests(folder: Path) -> str:
@@ -95,14 +101,17 @@ def _running_tests(folder: Path) -> str:
 
 
 def watch(folder: Path) -> None:
-    parent, began, shared_before = os.getppid(), time.monotonic(), _shared_memory()
+    parent, began = os.getppid(), time.monotonic()
+    in_memory = [f"{folder}/memory/"]
+    if _output("stat", "-f", "-c", "%T", str(folder)) == "tmpfs\n":
+        in_memory.append(str(folder))
     peak = reports = 0
     while os.getppid() == parent:
         seconds = int(time.monotonic() - began)
         clock = f"{seconds // 60}:{seconds % 60:02}"
-        shared = max(_shared_memory() - shared_before, 0)
-        used = _memory_of_tree(str(parent)) + shared
-        usage = f"{used / GB:.1f} GB, of which {shared / GB:.1f} GB in tmpfs"
+        files = _size_of(in_memory)
+        used = _memory_of_tree(str(parent)) + files
+        usage = f"{used / GB:.1f} GB, of which {files / GB:.1f} GB in tmpfs"
         tests = _running_tests(folder)
         if used > peak:
             peak = used

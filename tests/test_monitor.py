@@ -58,6 +58,9 @@ def test_the_lowest_limit_decides_how_much_memory_is_free(tmp_path: Path, files:
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_the_report_has_a_workers_test_and_memory_and_ends_with_the_run(tmp_path: Path) -> None:
     (tmp_path / "running").mkdir()
+    (tmp_path / "files").mkdir()
+    (tmp_path / "files/data").write_bytes(b"x" * 60_000_000)
+    (tmp_path / "memory").symlink_to("files")
     (tmp_path / "test_it.py").write_text(WAITING_TEST)
     script = '"$0" -c "$1" & "$0" -m pytest -p xdist -p tests.monitor -n 1 >output'
     variables = {"PYTHONPATH": str(ROOT), "RUNNING_TESTS": "running", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
@@ -71,9 +74,10 @@ def test_the_report_has_a_workers_test_and_memory_and_ends_with_the_run(tmp_path
         try:
             for _ in range(2):
                 assert "    test_it.py::test_waiting\n" in run.stderr
-            while float(re.search(r"[\d.]+", (tmp_path / "peak").read_text())[0]) < 0.2:
+            while float(re.search(r"[\d.]+", (tmp_path / "peak").read_text())[0]) < 0.3:
                 assert run.stderr.readline()
         finally:
             (tmp_path / "seen").touch()
         run.stderr.read()  # until the monitor has ended
+    assert "of which 0.1 GB in tmpfs" in (tmp_path / "peak").read_text()
     assert (run.returncode, list((tmp_path / "running").iterdir())) == (0, [])
