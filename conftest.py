@@ -6,6 +6,7 @@ import ctypes
 import gc
 import os
 import signal
+import sys
 from collections.abc import Generator
 
 import pytest
@@ -52,6 +53,9 @@ def _survivors_frozen() -> None:
     takes seconds late in a run, which costs time and makes in-process nodes miss their heartbeats.
 
     Also return the freed memory to the system, or each worker would keep that of its largest test."""
+    # aiohttp caches 1024 handlers with their applications, and so the stopped nodes that these belong to.
+    if cached := getattr(sys.modules.get("aiohttp.web_app"), "_cached_build_middleware", None):
+        cached.cache_clear()
     gc.collect()
     gc.freeze()
     if trim := getattr(ctypes.CDLL(None), "malloc_trim", None):  # only glibc has it
