@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from contextvars import Context
+from typing import Any
 
 from allsource.client.consuming.log import LOG
 from allsource.storage.appending.causes import resume_call
@@ -16,3 +18,17 @@ def run_hook(context: Context, hook: Callable[[], object]) -> None:
         context.run(resume_call, hook)
     except Exception:
         LOG.get().exception("a hook has failed after a read model's transaction, and is not repeated")
+
+
+@contextmanager
+def without_hooks(target: Any, *events: str) -> Iterator[None]:
+    """Skip the listeners of these events, in this session or connection of SQLAlchemy only."""
+    dispatch = target.dispatch
+    skipped = {name: listeners for name in events if (listeners := getattr(dispatch, name))}
+    for name in skipped:
+        setattr(dispatch, name, lambda *_: None)
+    try:
+        yield
+    finally:
+        for name, listeners in skipped.items():
+            setattr(dispatch, name, listeners)

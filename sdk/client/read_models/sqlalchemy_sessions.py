@@ -14,23 +14,23 @@ of earlier events, so such an event gets its own transaction. The other connecti
 can repeat its writes, and never loses them.
 
 A *variant* of the table's engine differs only in its `schema_translate_map`, so it uses the transaction's
-connection. A connection has one map. Once a handler has needed two, variants count as other engines for
-handlers. A rebuild's `clear` changes the map for each statement instead, because it may use more schemas
-than the pool has connections, and several connections could wait for each other's locks.
+connection. That gets the map once in a call, so a map that the application sets on it stays. Once a handler
+has needed two maps, variants count as other engines for handlers. A `clear` gets `sqlalchemy_aliases`.
 """
 
 from __future__ import annotations
 
 import sys
 import weakref
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from contextvars import Context, copy_context
+from copy import copy
 from functools import cached_property, partial
 from typing import Any
 
 from allsource.client.consuming.log import LOG
-from allsource.client.read_models.hooks import run_hook
+from allsource.client.read_models.hooks import run_hook, without_hooks
 from allsource.client.read_models.open_transaction import CannotShare, Handler, ended_by_handler, is_refusal
 from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.errors import InvalidRequest
@@ -107,10 +107,15 @@ class SessionFactory:
         }
 
     @property
-    def schemas(self) -> Any:
-        """The `schema_translate_map` of the engine that the table's connection replaces."""
+    def bind(self) -> Any:
+        """The blocking engine that the table's connection replaces, if any."""
         bind = self._maker.kw.get("bind")
-        return bind and _schemas_of(bind.engine)
+        return bind and getattr(bind.engine, "sync_engine", bind.engine)
+
+    @property
+    def schemas(self) -> Any:
+        """The `schema_translate_map` of `bind`."""
+        return (bind := self.bind) and _schemas_of(bind)
 
     def warn_of(self, other: Any) -> None:
         """Report once that a session has used another engine."""
@@ -127,23 +132,28 @@ class Sessions:
     """The sessions of one transaction. For an `AsyncEngine`, `end_failed` and `end` need `run_sync`."""
 
     def __init__(self, factory: SessionFactory, connection: Any) -> None:
-        """`connection` is the blocking one."""
+        """`connection` is the blocking one, and has not begun."""
         self._factory, self._connection = factory, connection
         self._failed: list[tuple[Context, _JoinedSession]] = []
         self._suspended: list[tuple[Context, _JoinedSession]] = []
-        self._calls, self._must_repeat, self._is_clear = 0, False, False
+        self._calls, self._must_repeat = 0, False
+        self._aliases: Any = ()
+        """Only a `clear` has them."""
         self._schemas: list[Any] = []
         """The schemas of the first bind that the current call has chosen, if any."""
         self.can_share = True
         """Whether the sessions have used only the transaction's connection."""
         if schemas := factory.schemas:
             connection.execution_options(schema_translate_map=schemas)
-        self._usual_schemas = _schemas_of(connection)
+        self._usual_schemas, self._template = _schemas_of(connection), copy(connection)
 
     async def call(self, handler: Handler, event: Event, connection: Any) -> None:
         """The session's commit belongs to the call, so that its error counts against this event."""
         self._calls += 1
-        self._is_clear = event is None
+        if event is None:
+            from allsource.client.read_models.sqlalchemy_aliases import Aliases
+
+            self._aliases = Aliases(self._connection, self._template)
         self._schemas.clear()
         session, is_awaited = self._factory.session_on(connection), self._factory.is_awaited
         joined = _JoinedSession(session.sync_session if is_awaited else session, self)
@@ -185,15 +195,27 @@ class Sessions:
     def route(self, bind: Any) -> Any:
         """What a session uses in place of the bind that it has chosen."""
         connection = self._connection
+        if bind in self._aliases:
+            return bind
         if bind is connection:
             return self._connection_with(self._usual_schemas)
         schemas = _schemas_of(bind)
         if _is_variant(bind, connection.engine) and (
-            self._is_clear or not self._factory.separates_variants or schemas == self._usual_schemas
+            self._aliases or not self._factory.separates_variants or schemas == self._usual_schemas
         ):
             return self._connection_with(schemas)
         self.note_use(bind)
         return self._engine_copy if bind is connection.engine else bind
+
+    def route_named(self, bind: Any) -> Any:
+        """`route` for a bind that `session.connection` names, since that does not ask `get_bind`. A second
+        engine with the usual map is a request for a second connection."""
+        if bind not in (self._connection.engine, self._factory.bind):
+            if bind is not bind.engine or _schemas_of(bind) == self._usual_schemas:
+                return bind
+            if self._aliases and _is_variant(bind, self._connection.engine):
+                self._aliases.keep_apart(bind, _schemas_of(bind))
+        return self.route(bind)
 
     @cached_property
     def _engine_copy(self) -> Any:
@@ -201,9 +223,9 @@ class Sessions:
         return self._connection.engine.execution_options()
 
     def _connection_with(self, schemas: Any) -> Any:
-        if self._is_clear:
-            self._connection.execution_options(schema_translate_map=schemas)
-        elif not self._schemas:
+        if self._aliases:
+            return self._aliases.with_schemas(schemas)
+        if not self._schemas:
             self._schemas.append(schemas)
             if schemas != self._usual_schemas:
                 self._connection.execution_options(schema_translate_map=schemas)
@@ -214,7 +236,7 @@ class Sessions:
 
     def note_use(self, bind: Any) -> None:
         """Raises `CannotShare` for another bind than the transaction's, after an earlier call."""
-        if bind is not self._connection:
+        if bind is not self._connection and bind not in self._aliases:
             self.can_share = False
             self._factory.warn_of(bind)
             self._check_sharing()
@@ -247,6 +269,7 @@ class _JoinedSession:
         self._flush_error: BaseException | None = None
         self._overrides = {
             "get_bind": partial(self._get_bind, session.get_bind),
+            "connection": partial(self._connection, session.connection),
             "begin": self._begin,
             "rollback": partial(self._unless_unused, session.rollback),
             "close": partial(self._close, session.close),
@@ -263,6 +286,19 @@ class _JoinedSession:
 
     def _get_bind(self, choose: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
         return self._sessions.route(choose(*arguments, **options))
+
+    def _connection(
+        self,
+        connect: Callable[..., Any],
+        bind_arguments: Any = None,
+        execution_options: Any = None,
+        **more: Any,
+    ) -> Any:
+        """Other options than a map, such as an isolation level, need a connection that has not begun."""
+        bind = bind_arguments and bind_arguments.get("bind")
+        if bind and set(execution_options or ()) <= {"schema_translate_map"}:
+            bind_arguments = {**bind_arguments, "bind": self._sessions.route_named(bind)}
+        return connect(bind_arguments=bind_arguments, execution_options=execution_options, **more)
 
     def _begin(self, nested: bool = False) -> Any:
         """A handler may begin the session itself."""
@@ -330,7 +366,7 @@ class _JoinedSession:
             self.is_suspended = True
             self._detached = [weakref.ref(each) for each in self._session]
             self._inserted_values = [(each, dict(vars(each))) for each in _alive(self._inserted)]
-            with _without_hooks(self._session, "persistent_to_detached"):
+            with without_hooks(self._session, "persistent_to_detached"):
                 self._session.expunge_all()
         else:
             self._remove_overrides()
@@ -348,7 +384,7 @@ class _JoinedSession:
         from sqlalchemy.exc import InvalidRequestError
         from sqlalchemy.orm import Session
 
-        with _without_hooks(self._session, *_ATTACH_EVENTS):
+        with without_hooks(self._session, *_ATTACH_EVENTS):
             for each in _alive(self._detached):
                 with suppress(InvalidRequestError):  # it was deleted since, or another session has it
                     Session.add(self._session, each)  # a subclass may record the calls of its `add`
@@ -368,7 +404,7 @@ class _JoinedSession:
         self._remove_overrides()
         if self._has_connected and self._can_roll_back and (transaction := self._session.get_transaction()):
             try:
-                with _without_hooks(self._session, "after_soft_rollback"):
+                with without_hooks(self._session, "after_soft_rollback"):
                     transaction.rollback()
                 self._rolled_back = transaction
             except DBAPIError:  # the connection or a savepoint is gone
@@ -401,7 +437,7 @@ class _JoinedSession:
 
         session = self._session
         for each, values in self._inserted_values:
-            with _without_hooks(session, "persistent_to_detached"):
+            with without_hooks(session, "persistent_to_detached"):
                 make_transient(each)
             for name in values.keys() & object_mapper(each).column_attrs.keys():
                 attributes.set_committed_value(each, name, values[name])
@@ -420,20 +456,6 @@ class _JoinedSession:
                 setattr(dispatch, name, getattr(dispatch, name).others)
         while self._overrides:
             delattr(self._session, self._overrides.popitem()[0])
-
-
-@contextmanager
-def _without_hooks(session: Any, *events: str) -> Iterator[None]:
-    """Skip the listeners of these events, in this session only."""
-    dispatch = session.dispatch
-    skipped = {name: listeners for name in events if (listeners := getattr(dispatch, name))}
-    for name in skipped:
-        setattr(dispatch, name, lambda *_: None)
-    try:
-        yield
-    finally:
-        for name, listeners in skipped.items():
-            setattr(dispatch, name, listeners)
 
 
 def _outdated(mapper: Any, unmodified: set[str]) -> set[str]:

@@ -158,11 +158,10 @@ async def _begin(connection: Any) -> AsyncIterator[None]:
 async def _call(
     blocking: Any, sessions: Sessions | None, handler: Handler, event: Event, connection: Any
 ) -> None:
-    """The schemas that a handler chooses for its tenant must not apply to the next event."""
-    schemas = blocking.get_execution_options().get("schema_translate_map")
+    """The options that a handler sets for its tenant must not apply to the next event."""
+    options = blocking.get_execution_options()
     await (sessions.call(handler, event, connection) if sessions else handler(event, connection))
-    if blocking.get_execution_options().get("schema_translate_map") is not schemas:
-        blocking.execution_options(schema_translate_map=schemas)
+    blocking._execution_options = options  # no public method removes one
 
 
 def _commits_each(connection: Any) -> bool:

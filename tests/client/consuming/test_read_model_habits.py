@@ -333,6 +333,17 @@ def tenant_and_shared_rows(app):
     return handler
 
 
+def named_connections(app):
+    def handler(session, number):
+        session.connection({"bind": app.engine.execution_options()}, options)
+        add(session, number)
+        tenant = app.engine.execution_options(**options)
+        session.connection({"bind": tenant}, {"isolation_level": "SERIALIZABLE"})
+
+    options = create_tenant(app)
+    return handler
+
+
 def second_engine_on_the_file(app):
     other = app.other_engine()
     app.session_class.get_bind = lambda *_, **__: getattr(other, "sync_engine", other)
@@ -351,6 +362,7 @@ ENGINES = "sqlalchemy-postgres", "async-asyncpg", "sqlalchemy-sqlite", "async-ai
         *product(ENGINES[3:], [class_from_a_function, class_from_the_async_class]),
         *product(ENGINES[:2], [replica, tenant_of_binds, tenant_of_get_bind]),
         *product(ENGINES[2:], [second_engine_on_the_file]),
+        *product(ENGINES[:1], [named_connections]),
         *product(ENGINES[:1], [second_database, tenant_of_event, tenant_of_engine, tenant_and_shared_rows]),
     ],
 )
@@ -358,7 +370,7 @@ async def test_a_session_writes_the_same_rows(app, habit, caplog):
     await app.compare(*app.with_sessions(habit))
     with_notes = hooks, late_first_hook, class_from_a_function, class_from_the_async_class, second_database
     assert len(app.notes) == (EVENTS if habit in with_notes else habit is hook_of_a_flush)
-    uses_two_connections = habit in (replica, second_database, tenant_and_shared_rows)
+    uses_two_connections = habit in (replica, second_database, tenant_and_shared_rows, named_connections)
     assert caplog.text.count("not its table's engine") == uses_two_connections
     assert "hook has failed" not in caplog.text
 
@@ -448,6 +460,48 @@ async def test_a_clear_can_use_several_schemas_and_the_handler_keeps_its_transac
     assert app.view.query(transactions) == []
     await app.outcome("read_model", table, handler)
     assert len(app.view.query(transactions)) == 1
+
+
+@pytest.mark.parametrize("kind", ENGINES[2:3])
+async def test_a_clear_on_sqlite_with_more_schemas_than_connections_is_one_transaction(app, caplog):
+    def clear(session):
+        with session.begin_nested():
+            for session.info["bind"] in variants:
+                session.execute(sqlalchemy.delete(Row))
+        if not app.has_failed:
+            app.has_failed = True
+            session.add(Row(number=1))
+
+    table = app.with_sessions(lambda _: add)[0]
+    variants = [
+        app.engine.execution_options(schema_translate_map={None: "main", "own": str(n)}) for n in range(20)
+    ]
+    app.session_class.get_bind = lambda session, *_, **__: session.info["bind"]
+    listen(app.engine, "begin", lambda connection: connection.exec_driver_sql("BEGIN"))
+    app.view.query("INSERT INTO applied VALUES (7)")
+    app.view.query(
+        "CREATE TRIGGER refuse BEFORE INSERT ON applied BEGIN SELECT RAISE(ABORT, 'refused'); END"
+    )
+    member = InThread(app.blocking.read_model("g", table=table, clear=clear)(lambda *_: None))
+    with pytest.raises(sqlalchemy.exc.IntegrityError):
+        await member.rebuild()
+    assert app.view.applied == [7]
+    await member.rebuild()
+    assert (app.view.applied, "hook has failed" in caplog.text) == ([], False)
+
+
+@pytest.mark.parametrize("kind", ENGINES[:1])
+async def test_a_clear_that_names_an_engine_gets_a_connection_with_its_own_settings(app):
+    def clear(session):
+        tenant = session.connection({"bind": app.engine.execution_options(**options)})
+        tenant.exec_driver_sql("SET LOCAL search_path = tenant")
+        for each in (tenant, session):
+            each.execute(sqlalchemy.text("DELETE FROM applied"))
+
+    table, options = app.with_sessions(lambda _: add)[0], create_tenant(app)
+    app.view.query("INSERT INTO applied VALUES (7); INSERT INTO tenant.applied VALUES (7)")
+    await InThread(app.blocking.read_model("g", table=table, clear=clear)(lambda *_: None)).rebuild()
+    assert app.view.query("TABLE applied UNION TABLE tenant.applied") == []
 
 
 @pytest.mark.parametrize(
