@@ -56,8 +56,8 @@ _USUAL_NAMES = {
 _MEANINGS = {"stream": "the stream", "type": "the event type"}
 _TIME_OPTIONS = {"date": "--date", "timestamp": "--time"}
 _EVENT_ARRAYS = re.compile(".*events|history|records")
-_EMPTY_ARRAY_NAMES = re.compile(".*(events|history|records|items|results)")
-"""The names for which even an empty array is a reason to suggest `--events`."""
+_EMPTY_ARRAY_NAMES = re.compile(".*(events?|history|records|items|results)")
+"""The names for which even an empty array is suggested."""
 _DATES = ("%d.%m.%Y", "%Y/%m/%d", "%d/%m/%Y", "%m/%d/%Y", "%d-%m-%Y", "%m-%d-%Y", "%d.%m.%y", "%Y-%m-%d")
 _CLOCKS = ("", " %H:%M", " %H:%M:%S", " %H:%M:%S.%f", " %I:%M %p", " %I:%M:%S %p")
 _LISTED_MAX = 20
@@ -85,16 +85,15 @@ def suggest_options(
     text, and `under` the value of `--events`. `rows` yields the input's first objects."""
     flat = _flat(fields, given)
     is_event = all(given.get(key) == "" or _candidates(flat, key, given) for key in _MEANINGS)
-    arrays = _arrays(document, under)
-    plausible = [
-        path
-        for path, item in arrays.items()
+    plausible = {
+        path: item
+        for path, item in _arrays(document, under).items()
         if item or (not is_event and _EMPTY_ARRAY_NAMES.fullmatch(_letters_of(path)))
-    ]
+    }
     is_named = any(_EVENT_ARRAYS.fullmatch(_letters_of(path)) for path in plausible)
     # Unfamiliar fields are no reason to doubt the array that the user has chosen.
     if is_named or (plausible and not is_event and under is None):
-        return _for_arrays(arrays, given, document, under)
+        return _for_arrays(plausible, given, document, under)
     return _for_object(flat, given, "To read another program's data", [], rows)
 
 

@@ -79,6 +79,11 @@ def test_the_suggestion_names_every_array_and_chooses_none(cli, first, items):
     ]
 
 
+def test_the_suggestion_omits_an_empty_array_that_is_not_named_like_events(cli):
+    printed = refused(cli, lines({"events": [{"code": "Opened"}], "errors": []}))
+    assert re.findall(r"--events (\w+)", printed) == ["events"]
+
+
 def test_the_suggestion_finds_an_array_after_a_long_one(cli):
     text = lines({"sites": [{"name": "north"}, [[]] * 250_000], "live": [{"code": "Opened"}]})
     assert re.findall(r"--events (\w+)", refused(cli, text)) == ["sites", "live"]
