@@ -121,10 +121,7 @@ class Balance:
         is_out = not group.votes and group.commit >= group.log.configuration_index
         if is_out or self._registry.readiness(self._node_id) is Readiness.LEAVES:
             return self.fallback_successor(leadership, group.partition)
-        owner = self._registry.owner_of(group.partition)
-        if owner is None or owner == self._node_id:
-            return None
-        if group.partition not in self._wanted_by.get(owner, ()):
+        if (owner := self._recipient(leadership, group.partition)) is None:
             return None
         progress = leadership.voter_at(owner)
         if progress is None or not group.committed_in_term:
@@ -141,6 +138,20 @@ class Balance:
         if stay.given_us > stay.began_us:  # a transfer in this term failed
             self._begin(stay, now)
         return owner if now - stay.began_us >= stay.least_us else None
+
+    def _recipient(self, leadership: Leadership, partition: int) -> str | None:
+        """The preferred leader, if it asks. One whose voter is lost or corrupt cannot ask until its new
+        replica votes, so a node that should not lead chooses the next willing voter. That one is willing,
+        and so passes the leadership on only with consent."""
+        registry, owner = self._registry, self._registry.owner_of(partition)
+        if owner is None or owner == self._node_id:
+            return None
+        if partition in self._wanted_by.get(owner, ()):
+            return owner
+        if registry.is_willing(self._node_id) or leadership.hosts_voter(owner):
+            return None
+        able = [node for node in registry.succession(partition) if leadership.hosts_voter(node)]
+        return next((node for node in able if registry.is_willing(node)), None)
 
     def given(self, partition: int, now: int) -> None:
         """This node is starting a leadership transfer."""

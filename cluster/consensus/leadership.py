@@ -107,6 +107,10 @@ class Leadership:
         yet."""
         return self._replica if node == self._environment.node_id else self._kept.get(node)
 
+    def hosts_voter(self, node: str) -> bool:
+        """Whether the replica that the node reports is a voter."""
+        return self.kept_by(node) in self._log.configuration.voters
+
     def _choose_followers(self, now: int) -> None:
         members = self._log.configuration.members()
         before, self.progress = self.progress, {}

@@ -159,3 +159,20 @@ def test_a_node_that_should_not_lead_transfers_to_nodes_that_receive_replicas(re
         node.core.cordon(("a",) if reason == "cordoned" else ())
     cluster.run(2)
     assert cluster.leader() == ("a" if reason == "none" else "b")
+
+
+@pytest.mark.parametrize("reason", ["full", "cordoned"])
+def test_a_node_that_should_not_lead_passes_over_a_preferred_leader_that_is_being_replaced(reason):
+    cluster = MiniCluster(ABC, [("a", "c", "b"), ABC])
+    append(cluster, 0, 10)
+    cluster.lose("c")
+    Volume(cluster, "c", 0)
+    if reason == "full":
+        cluster.nodes["a"].core.yield_leadership(True, cluster.now)
+    for node in cluster.nodes.values():
+        node.core.cordon(("a",) if reason == "cordoned" else ())
+    assert cluster.nodes["a"].core.registry.owner_of(0) == "c"
+    cluster.run(1)
+    term = cluster.nodes["b"].core.term_of(0)
+    cluster.run(3)
+    assert (cluster.leader(), cluster.nodes["b"].core.term_of(0)) == ("b", term)
