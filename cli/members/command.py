@@ -244,7 +244,10 @@ async def _cordon(settings: Settings, verb: str, node: str, *, waits: bool) -> N
         version = (await _commit_unplanned(api, verb, {"node": node}, "0.8")).version
         say(f"{node} is {verb}ed")
         if waits:
-            status = (await watch(api, version, until_done=True)).newest
+            now = await watch(
+                api, version, until_done=True, or_until=lambda now: now.has_moved_leaders_of(node)
+            )
+            status = now.newest
             say(f"{node} leads {pluralize(len(status.owned_by(node)), 'partition')}")
             for line in (*warning_lines(status), *stop_lines(status)):
                 say(line)
@@ -519,6 +522,7 @@ async def watch(
     version: int,
     *,
     until_done: bool,
+    or_until: Callable[[ChangeProgress], bool] = lambda _: False,
     check: Callable[[ChangeProgress], None] = lambda _: None,
     expected: Collection[str] = (),
 ) -> ChangeProgress:
@@ -531,7 +535,7 @@ async def watch(
                 if now.is_done:
                     check(now)
                 screen.show(now)
-                if until_done and now.is_done:
+                if (until_done and now.is_done) or or_until(now):
                     return now
             try:
                 await api.map()  # learns the addresses of new members
@@ -584,7 +588,8 @@ class _Screen:
 
     def show(self, now: ChangeProgress) -> None:
         """Update the display, or print a line if the progress has changed."""
-        self._show(_lines(now), progress_line(now), is_last=now.is_done)
+        line = "; ".join([progress_line(now), *waiting_moves(now)[:_MOVES_SHOWN]])
+        self._show(_lines(now), line, is_last=now.is_done)
 
     def show_no_response(self, sentence: str) -> None:
         """Replace the display with a notice that no node responds, since it may be outdated."""

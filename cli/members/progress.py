@@ -10,7 +10,7 @@ from allsource.client.cluster_map import read_address
 from allsource.cluster.membership.addresses import Endpoint
 from allsource.cluster.membership.liveness import DOWN
 from allsource.cluster.membership.plan import Holders
-from allsource.cluster.membership.status import NodeView, PartitionView
+from allsource.cluster.membership.status import BLOCKED, NodeView, PartitionView
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +70,16 @@ class ChangeProgress:
             and part.wanted[0] in able
             and part.partition not in ownerless
         ]
+
+    def has_moved_leaders_of(self, node: str) -> bool:
+        """Whether a cordon or its end has had all the effect that it can have. A blocked move may last."""
+        moves = self.newest.rebalance.moves if self.newest.rebalance else ()
+        is_blocked = any(move.state == BLOCKED for move in moves) and not (
+            self.late or self.newest.ownerless()
+        )
+        return self.is_done or (
+            is_blocked and all(part.owner != node for part in self.off_preferred_leader)
+        )
 
     @property
     def is_done(self) -> bool:

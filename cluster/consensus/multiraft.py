@@ -1085,6 +1085,12 @@ class MultiRaft(Environment):
         group = self.groups.get(partition)
         return group is not None and group.leadership is not None
 
+    def copy_waits(self, node: str, partition: int) -> bool:
+        """Whether the copy of the partition to a node, also this one, waits for disk space (rule 54)."""
+        beat = self.newest_beats.get(node)
+        shortage = self.copy_space.shortage() if node == self.node_id else beat.shortage if beat else None
+        return shortage is not None and partition in shortage.partitions
+
     def votes(self, partition: int) -> bool:
         """Whether this node's replica is a voter in its own log, which means that it has caught up."""
         group = self.groups.get(partition)

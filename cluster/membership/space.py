@@ -60,13 +60,19 @@ class CopySpace:
         """Whether to store the next `size` bytes of a copy now. `rest` estimates the bytes after them. If
         it is too low, the copy still counts as small only for its first `SMALL_BYTES`."""
         is_small = self._received[partition] + size + rest <= SMALL_BYTES
-        needed = (1 if is_small else RESERVES_KEPT) * self._reserve + _WRITES * size
+        if not self.has_room(partition, _WRITES * size, 1 if is_small else RESERVES_KEPT):
+            return False
+        self._received[partition] += size
+        return True
+
+    def has_room(self, partition: int, size: int, reserves: int = RESERVES_KEPT) -> bool:
+        """Whether a copy may take `size` bytes now. If not, it counts as waiting."""
+        needed = reserves * self._reserve + size
         disk = self._measure()
         if disk is not None and disk.free - disk.unflushed - _WRITES * self.unwritten < needed:
             self._needs[partition] = needed
             return False
         self._needs.pop(partition, None)
-        self._received[partition] += size
         return True
 
     def forget(self, partition: int) -> None:

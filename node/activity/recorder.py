@@ -157,7 +157,11 @@ class ActivityRecorder:
             return core.registry.has(partition) and node in core.registry.replicas_of(partition)
 
         replicas = {
-            node: [line for line in groups if is_wanted(node, line.partition)]
+            node: [
+                line
+                for line in groups
+                if is_wanted(node, line.partition) and not core.copy_waits(node, line.partition)
+            ]
             for node, groups in self._lag.newest().items()
             if core.detector.state(node) != DOWN
         }

@@ -40,7 +40,7 @@ from allsource.storage.rocksdb.storage import RocksStorage
 INSTALLATION_WAIT_S = 3600.0
 """How long one step of an installation may wait, for example for a compaction."""
 _REPORTED_WAIT_S = 30.0
-_RETRY_S = 5.0
+_RETRY_S, _SPACE_RETRY_S = 5.0, 0.2
 _BUSY_PLAN_US = 1_000_000
 """The time between two plans while no core is spare, unless a download ends."""
 _STORED_BYTES = Sample._fields.index("stored_bytes")
@@ -242,6 +242,7 @@ class Arrivals:
             self._log.warning("cannot remove the files of a copy", reason=error.message)
         state = await self._final_state(partition)
         del self._arrivals[partition]
+        self._core.copy_space.forget(partition)
         self._announce()
         self._host(state, self._kept[partition])
         if state.last_index:
@@ -253,9 +254,15 @@ class Arrivals:
         end = progress.log.tail
         if max(end.last_index, end.next_position) > INDEX_MAX or end.last_timestamp_us > TIMESTAMP_US_MAX:
             raise Corrupt("the copied log ends at an implausible index, position or time")
+        space = self._core.copy_space
         async with self._installing:
             installation, waited_s = incoming.Installation(self._storage, new.partition), 0.0
-            while self._is_wanted(new) and not installation.step():
+            while self._is_wanted(new):
+                if (size := installation.rewritten_bytes) and not space.has_room(new.partition, size):
+                    await asyncio.sleep(_SPACE_RETRY_S)
+                    continue
+                if installation.step():
+                    return
                 waited_s = waited_s + installation.pause_s if installation.waits_for else 0.0
                 if waited_s - installation.pause_s < _REPORTED_WAIT_S <= waited_s:
                     self._log.info("a copy waits", partition=new.partition, awaited=installation.waits_for)

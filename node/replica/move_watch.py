@@ -7,6 +7,8 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import lru_cache
 
+from structlog.typing import FilteringBoundLogger
+
 from allsource.cluster.consensus.messages import GroupStatus
 from allsource.cluster.consensus.reassignment import Reassignment
 from allsource.cluster.membership.absence import RepairReport, unreachable
@@ -22,6 +24,7 @@ from allsource.config.values import Size
 from allsource.node.activity.moves import NOT_STARTED, MoveHistory, Observation, Unsettled
 from allsource.node.activity.recorder import ActivityRecorder
 from allsource.node.activity.traffic import Sample as Traffic
+from allsource.node.observe.log_backoff import LogBackoff
 from allsource.node.observe.prometheus import Sample
 
 POLL_EVERY_US = 2_000_000
@@ -33,17 +36,24 @@ class MoveWatch:
     """Feeds a `MoveHistory` from consensus and from the peers' heartbeats."""
 
     def __init__(
-        self, replica: Replica, newest_map: Callable[[], ClusterMap], activity: ActivityRecorder
+        self,
+        replica: Replica,
+        newest_map: Callable[[], ClusterMap],
+        activity: ActivityRecorder,
+        log: FilteringBoundLogger,
     ) -> None:
         self._replica = replica
         self._core = replica.core
         self._map = newest_map
         self._activity = activity
+        self._log, self._log_backoff = log, LogBackoff(replica.now)
         self._history = MoveHistory()
         self._observed_at = replica.now()
 
     def poll(self) -> None:
-        """Measure the rate also while nobody asks for it. Call this regularly."""
+        """Measure the rate also while nobody asks for it, and log a shortage. Call this regularly."""
+        if (shortage := self._core.copy_space.shortage()) and self._log_backoff.holds():
+            self._log.warning("copies wait for disk space", **shortage._asdict())
         if self._replica.now() - self._observed_at >= POLL_EVERY_US:
             self.progress()
 

@@ -437,13 +437,14 @@ class Scavenger:
             return ""
         if isinstance(record, str):
             return record
+        core, is_cleared = self._replica.core, progress_of(self._storage, partition).cleared >= record
+        if not is_cleared and core.copy_waits(core.node_id, partition):
+            return "the copy of the replica waits for disk space"
         if record and self._copies_awaited([partition]):
             return "the copy of the replica makes no progress"
-        if record and partition not in self._replica.core.groups:  # its records may be of a lost history
+        if record and partition not in core.groups:  # its records may be of a lost history
             return "the replica is corrupt or has moved, and is not erased yet"
-        if progress_of(self._storage, partition).cleared < record:
-            return "the replica has not received the newest deletion"
-        return ""
+        return "" if is_cleared else "the replica has not received the newest deletion"
 
     async def _round(
         self, prune_until_us: int, *, is_requested: bool, at_least: Mapping[int, int] | None = None

@@ -28,7 +28,7 @@ from allsource.storage.model.errors import StorageFault
 from allsource.storage.model.log import INCOMPLETE as INCOMPLETE
 from allsource.storage.model.log import HardState, damage_key
 from allsource.storage.rocksdb import keys
-from allsource.storage.rocksdb.bulk import link_tables
+from allsource.storage.rocksdb.bulk import LOAD_BYTES, link_tables
 from allsource.storage.rocksdb.copying.receiving import received
 from allsource.storage.rocksdb.database import translating_errors
 from allsource.storage.rocksdb.storage import RocksStorage
@@ -94,7 +94,7 @@ class Installation:
         progress, wanted = received(self._folder), (partition, storage.partition_count)
         if progress is None or (progress.offer.partition, progress.offer.partitions) != wanted:
             raise StorageFault(f"{self._folder} has no verified copy of partition {partition}")
-        self._offer, self._log = progress.offer, progress.log
+        self._offer, self._log, self._size = progress.offer, progress.log, progress.size
         self._left = deque(progress.tables)
         """In ascending order, so that a start finds no hole in the log."""
         self._has_begun = False
@@ -106,6 +106,12 @@ class Installation:
     def pause_s(self) -> float:
         """How long to wait before the next step."""
         return _PAUSE_S if self.waits_for in ("", _TRANSFER) else _WAIT_S
+
+    @property
+    def rewritten_bytes(self) -> int:
+        """The free space that the next step may need. In a store that has other partitions, tables arrive
+        in level 0, and one compaction writes all of them again before it removes any."""
+        return min(self._size, (self._level0_files() + TABLES_AT_ONCE) * LOAD_BYTES) if self._left else 0
 
     def step(self) -> bool:
         """Do the next step, which blocks for a few syncs. Returns whether the replica is complete and
@@ -147,11 +153,13 @@ class Installation:
         database = self._storage.database
         if database.copied_family:  # the copy of a family gets only the writes of batches
             return "the repair of a damaged file"
-        if self._left:
-            files = database.families[self._left[0].family].property_value("rocksdb.num-files-at-level0")
-            if int(files or 0) > _LEVEL0_FILES_MAX:
-                return "a compaction"
+        if self._left and self._level0_files() > _LEVEL0_FILES_MAX:
+            return "a compaction"
         return "" if database.pause_gate.request() else _TRANSFER
+
+    def _level0_files(self) -> int:
+        family = self._storage.database.families[self._left[0].family]
+        return int(family.property_value("rocksdb.num-files-at-level0") or 0)
 
     def _add_tables(self) -> None:
         database, family = self._storage.database, self._left[0].family

@@ -17,10 +17,12 @@ from pathlib import Path
 import pytest
 
 from allsource.cli.members.api import ClusterApi
+from allsource.cli.members.command import _cordon
 from allsource.cluster.membership import space
 from allsource.cluster.membership.copy_plan import ATTEMPTS_MAX
 from allsource.cluster.protocol.requests import OfferRows, ReadRows, RowsPage
 from allsource.cluster.shell.replica import Replica
+from allsource.node.activity import stalls
 from allsource.node.checkpoints import Checkpoints, ScavengeControl
 from allsource.node.copying import sender
 from allsource.node.copying.arrivals import Arrivals
@@ -28,6 +30,7 @@ from allsource.storage.model.errors import Corrupt, InvalidRequest, NotFound, Re
 from allsource.storage.model.events import NewEvent
 from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.copying import incoming
+from allsource.storage.rocksdb.copying.receiving import received
 from allsource.storage.rocksdb.copying.stream import Cursor, Offer
 from allsource.storage.rocksdb.pressure import free_bytes
 from allsource.storage.rocksdb.storage import RocksStorage
@@ -354,7 +357,7 @@ async def test_raft_fills_a_slow_receiver_that_a_quorum_needs(tmp_path, monkeypa
 
 
 @pytest.mark.parametrize("as_tables", [True, False], ids=["tables", "Raft"])
-async def test_a_copy_waits_for_disk_space_and_the_status_says_so(tmp_path, monkeypatch, as_tables):
+async def test_a_copy_waits_for_disk_space_and_the_status_says_so(tmp_path, monkeypatch, capsys, as_tables):
     def disk_space(storage):
         """Something else takes the space when a copy has begun."""
         has_begun = not as_tables or nodes.logged("copying a partition")
@@ -379,10 +382,41 @@ async def test_a_copy_waits_for_disk_space_and_the_status_says_so(tmp_path, monk
         async with nodes.client("n2") as client:
             await client.append(STREAMS[0], NewEvent("WhileTheCopyWaits"))
         assert not any(map(nodes.member("n2").core.votes, range(PARTITIONS)))
+        assert nodes.logged("copies wait for disk space")
+        await _cordon(nodes.settings, "cordon", "n2", waits=True)
+        assert "n2 lacks disk space" in capsys.readouterr().err
+        await _cordon(nodes.settings, "uncordon", "n2", waits=True)
+        if not as_tables:
+            recorder = nodes.member("n1").monitors.activity
+            await until(lambda: len(nodes.member("n2").core.copy_space.shortage().partitions) == PARTITIONS)
+            await until(lambda: all(nodes.member("n1").core.copy_waits("n2", p) for p in range(PARTITIONS)))
+            for _ in range(2 + stalls.INTERVALS_MIN):
+                recorder._measure_backlogs(0)
+            assert recorder.stalls.warnings() == []
         free *= 2
         await nodes.filled()
         assert (copied(nodes), nodes.logged("a copy failed")) == ([0, 1] if as_tables else [], [])
         await nodes.shows("n1", lambda view: "disk_space" not in str(view["warnings"]))
+
+
+async def test_tables_are_added_only_with_space_for_their_compaction(tmp_path, monkeypatch):
+    def disk_space(storage):
+        has_tables = storage.identity.node_id == "n2" and any(
+            received(incoming.folder_of(storage.path, p)) for p in range(PARTITIONS)
+        )
+        return (free if has_tables else 1 << 40), 0
+
+    async with Growing(tmp_path) as nodes:
+        size = len(STREAMS) * len(data_of(STREAMS[0])) // PARTITIONS
+        free = 2 * nodes.settings.limits.disk_free_bytes_min + size // 2
+        monkeypatch.setattr(RocksStorage, "disk_space", disk_space)
+        await nodes.start("n2")
+        await until(lambda: nodes.member("n2"))
+        await until(lambda: nodes.member("n2").core.copy_waits("n2", 0) or copied(nodes))
+        assert copied(nodes) == []
+        free *= 2
+        await nodes.filled()
+        assert copied(nodes) == [0, 1]
 
 
 async def test_short_disks_get_small_replicas_by_raft_and_keep_no_checkpoint(tmp_path, monkeypatch):
