@@ -29,12 +29,6 @@ class Aliases:
     def __contains__(self, bind: object) -> bool:
         return any(bind is each for _, each in self._known)
 
-    def keep_apart(self, engine: Any, schemas: Any) -> None:
-        """Use this engine's own connection for the map, unless that has an alias. A `clear` that asks for
-        an engine's connection may also give it a role or a search path."""
-        if all(schemas != first_schemas for first_schemas, _ in self._known):
-            self._known.append((schemas, engine))
-
     def with_schemas(self, schemas: Any) -> Any:
         """The first bind that began with this map. The application may have changed the map since."""
         for first_schemas, each in self._known:

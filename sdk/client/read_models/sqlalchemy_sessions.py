@@ -208,14 +208,9 @@ class Sessions:
         return self._engine_copy if bind is connection.engine else bind
 
     def route_named(self, bind: Any) -> Any:
-        """`route` for a bind that `session.connection` names, since that does not ask `get_bind`. A second
-        engine with the usual map is a request for a second connection."""
-        if bind not in (self._connection.engine, self._factory.bind):
-            if bind is not bind.engine or _schemas_of(bind) == self._usual_schemas:
-                return bind
-            if self._aliases and _is_variant(bind, self._connection.engine):
-                self._aliases.keep_apart(bind, _schemas_of(bind))
-        return self.route(bind)
+        """`route` for a bind that `session.connection` names, since that does not ask `get_bind`. Any other
+        engine than the table's gets a connection of its own, because it may have its own settings."""
+        return self.route(bind) if bind in (self._connection.engine, self._factory.bind) else bind
 
     @cached_property
     def _engine_copy(self) -> Any:

@@ -333,6 +333,16 @@ def tenant_and_shared_rows(app):
     return handler
 
 
+def named_engine_with_a_listener(app):
+    def handler(session, number):
+        session.connection({"bind": tenant}).exec_driver_sql(f"INSERT INTO applied VALUES ({number + 100})")
+        add(session, number)
+
+    tenant = app.engine.execution_options(**create_tenant(app))
+    listen(tenant, "begin", lambda connection: connection.exec_driver_sql("SET LOCAL search_path = tenant"))
+    return handler
+
+
 def named_connections(app):
     def handler(session, number):
         session.connection({"bind": app.engine.execution_options()}, options)
@@ -362,7 +372,7 @@ ENGINES = "sqlalchemy-postgres", "async-asyncpg", "sqlalchemy-sqlite", "async-ai
         *product(ENGINES[3:], [class_from_a_function, class_from_the_async_class]),
         *product(ENGINES[:2], [replica, tenant_of_binds, tenant_of_get_bind]),
         *product(ENGINES[2:], [second_engine_on_the_file]),
-        *product(ENGINES[:1], [named_connections]),
+        *product(ENGINES[:1], [named_connections, named_engine_with_a_listener]),
         *product(ENGINES[:1], [second_database, tenant_of_event, tenant_of_engine, tenant_and_shared_rows]),
     ],
 )
@@ -370,7 +380,8 @@ async def test_a_session_writes_the_same_rows(app, habit, caplog):
     await app.compare(*app.with_sessions(habit))
     with_notes = hooks, late_first_hook, class_from_a_function, class_from_the_async_class, second_database
     assert len(app.notes) == (EVENTS if habit in with_notes else habit is hook_of_a_flush)
-    uses_two_connections = habit in (replica, second_database, tenant_and_shared_rows, named_connections)
+    named = named_connections, named_engine_with_a_listener
+    uses_two_connections = habit in (replica, second_database, tenant_and_shared_rows, *named)
     assert caplog.text.count("not its table's engine") == uses_two_connections
     assert "hook has failed" not in caplog.text
 

@@ -1,8 +1,9 @@
 """Random programs leave the same rows in a read model's sessions as in `with sessions.begin()`.
 
 A program configures its sessions, and has a list of steps for each event and for `clear`. It stays within
-the limits in docs/reference/read-models.md: its engines have different maps, and it does not write through
-a connection that it has kept while a savepoint of the session is about to roll back.
+the limits in docs/reference/read-models.md: its engines have different maps, it sets no option on a
+separate connection that it has asked for by name, and it does not write through a connection that it has
+kept while a savepoint of the session is about to roll back.
 """
 
 import asyncio
@@ -153,6 +154,8 @@ class Call:
         return self.session.execute(statement, bind_arguments=self.arguments(step), **options)
 
     def connection(self, step, **options):
+        if step.bind not in (self.program.bind, self.program.table_bind, "other_pool"):
+            step = step._replace(bind=None)
         return self.session.connection(self.arguments(step), **options)
 
     def earlier_rows(self, step):
@@ -199,7 +202,7 @@ class Call:
         self.chosen = step.bind if self.program.has_get_bind else None
 
     def keep_connection(self, step):
-        self.kept.append(self.connection(step))
+        self.kept.append(self.session.connection(self.arguments(step)))
 
     def insert_on_kept(self, step):
         for connection in self.kept:
