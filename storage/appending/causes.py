@@ -66,6 +66,11 @@ class HandlerCall:
         _CALL.reset(self._token)
 
     @property
+    def group(self) -> str:
+        """The name of the handler's group."""
+        return self._group
+
+    @property
     def events(self) -> Sequence[Event]:
         """The events that the handler has got."""
         return self._events

@@ -262,7 +262,7 @@ class Attempts:
         error = await self._attempt(events, crashes=crashes)
         if error is None:
             return True
-        if self._given_up.is_set():
+        if self._given_up.is_set() and not (len(events) == 1 and self._asks_to_park(error)):
             return False
         if len(events) == 1:
             return await self._give_in(events[0], error, self._options.retry.attempts)
@@ -487,7 +487,7 @@ class Attempts:
         )
         is_last = attempt >= retry.attempts or isinstance(error, LastAttempt | Park)
         is_replay = isinstance(context, ReplayContext)
-        if is_last and self._given_up.is_set() and not is_replay:
+        if is_last and self._given_up.is_set() and not (is_replay or self._asks_to_park(error)):
             raise RetryAbandoned
         if is_last or (is_replay and self._given_up.is_set()):
             return False

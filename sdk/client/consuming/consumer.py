@@ -635,12 +635,15 @@ def _context_of(event: Event, options: Options) -> AppendContext:
 
 
 async def _timed(on_call: OnCall, handle: Callable[..., Awaitable[object]], *arguments: object) -> None:
-    began, has_returned = time.monotonic(), False
+    began = time.monotonic()
     try:
         await handle(*arguments)
-        has_returned = True
-    finally:
-        on_call(time.monotonic() - began, has_returned)
+    except RetryAbandoned:  # the claim was given up before the handler began
+        raise
+    except BaseException:
+        on_call(time.monotonic() - began, False)
+        raise
+    on_call(time.monotonic() - began, True)
 
 
 def time_calls(consumer: Consumer[Any], on_call: OnCall) -> None:

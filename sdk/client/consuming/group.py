@@ -14,8 +14,10 @@ from allsource.client.consuming.catching_up import CatchUp
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.outbox_wait import OutboxAppend, OutboxWait
 from allsource.client.consuming.retry import persist
+from allsource.client.consuming.running_calls import untimed
 from allsource.client.consuming.store import Access
 from allsource.client.consuming.waiting import Appended, Wait
+from allsource.storage.appending.causes import current_call
 from allsource.storage.groups.group_control import ABOVE_CLAIMS, GroupControl
 from allsource.storage.groups.group_control import GroupPartition as GroupPartition
 from allsource.storage.groups.group_control import GroupState as GroupState
@@ -54,11 +56,14 @@ class ConsumerGroup(GroupControl):
         progress continue, and their members stay in `state().members` until they have ended.
 
         It waits for a member that does not respond for 10 seconds at most. It returns the names of such
-        members, and logs a warning.
+        members, and logs a warning. In a handler of this group, it returns without waiting.
         """
         await self._begin_pause()
+        if (call := current_call()) is not None and call.group == self.name:
+            return ()  # the wait would end the handler's own claim, and a released claim records no failure
         wait = PauseWait()
-        await wait.run(partial(persist, partial(self._beat, self.name)))
+        with untimed():
+            await wait.run(partial(persist, partial(self._beat, self.name)))
         if wait.unconfirmed:
             LOG.get().warning("%s", unconfirmed_warning(self.name, wait.unconfirmed))
         return wait.unconfirmed

@@ -8,7 +8,7 @@ from contextlib import closing
 
 import pytest
 
-from allsource.client import NewEvent, SqliteTable
+from allsource.client import NewEvent, Park, SqliteTable
 from allsource.client.consuming import consumer
 from allsource.client.read_models import transaction
 from allsource.client.read_models.blocking_tables import TableThreads
@@ -19,6 +19,7 @@ from allsource.storage.model.partition import partition_of
 from allsource.storage.model.stream_names.groups import stream_of_group
 from tests.client.consuming.members import caught_up, running, until_state
 from tests.support import nodes
+from tests.support.databases import InThread
 from tests.support.nodes import _quiet  # noqa: F401  # a fixture
 from tests.support.stores import on_a_node
 from tests.waiting import DEADLINE_S, until
@@ -93,7 +94,7 @@ async def test_no_event_starts_after_a_pause_that_does_not_wait_for_a_call(
 
 
 async def test_a_blocking_call_that_waits_for_its_table_does_not_start(store, client, table, monkeypatch):
-    submitted, started, may_end = [], [], threading.Event()
+    submitted, started, outcomes, may_end = [], [], [], threading.Event()
 
     def handle(event, context):
         started.append(event.stream)
@@ -107,6 +108,7 @@ async def test_a_blocking_call_that_waits_for_its_table_does_not_start(store, cl
     monkeypatch.setattr(TableThreads, "call_handler", noting)
     with store.blocking_client() as blocking:
         member = blocking.consumer("g", prefix="s-", table=table)(handle)
+        consumer.time_calls(member._consumer, lambda _, has_returned: outcomes.append(has_returned))
         run = asyncio.create_task(asyncio.to_thread(member.run))
         try:
             await caught_up(client)
@@ -116,24 +118,49 @@ async def test_a_blocking_call_that_waits_for_its_table_does_not_start(store, cl
             assert await asyncio.to_thread(blocking.group("g").pause) == ()
             may_end.set()
             await until_state(client, lambda state: not state.members)
-            assert len(started) == 1
+            assert (len(started), outcomes) == (1, [True])
         finally:
             may_end.set()
             member.stop()
             await run
 
 
-async def test_a_handler_pauses_its_own_group(client):
+@pytest.mark.parametrize("is_blocking", [False, True])
+async def test_a_handler_that_pauses_its_own_group_does_not_wait(store, client, monkeypatch, is_blocking):
+    monkeypatch.setattr(pause_wait.PauseWait, "run", None)
     results = []
+
+    async def handle(event, context):
+        results.append(await pause(client))
+
+    await fill(client, STREAMS[0], 1)
+    with store.blocking_client() as blocking:
+        if is_blocking:
+            declare = blocking.consumer("g", prefix="s-")
+            member = InThread(declare(lambda *_: results.append(blocking.group("g").pause())))
+        else:
+            member = client.consumer("g", prefix="s-")(handle)
+        async with running(member):
+            await until_state(client, lambda state: state.paused and not state.members)
+    assert results == [()]
+
+
+async def test_a_call_that_is_in_progress_during_a_pause_can_park_its_event(client):
+    started, may_end = asyncio.Event(), asyncio.Event()
 
     @client.consumer("g", prefix="s-")
     async def member(event, context):
-        results.append(await pause(client))
+        started.set()
+        await may_end.wait()
+        raise Park("the receiver is down")
 
-    await fill(client, STREAMS[0], 3)
+    await fill(client, STREAMS[0], 1)
     async with running(member):
-        await until_state(client, lambda state: state.paused and not state.members)
-    assert results == [()]
+        await started.wait()
+        await pause(client)
+        may_end.set()
+        await until_state(client, lambda state: not state.members)
+    assert [each.stream for each in await client.group("g").parked()] == STREAMS[:1]
 
 
 async def test_a_pause_waits_for_no_member_that_has_left_or_never_existed(client):
