@@ -335,8 +335,10 @@ def tenant_and_shared_rows(app):
 
 def named_engine_with_a_listener(app):
     def handler(session, number):
-        session.connection({"bind": tenant}).exec_driver_sql(f"INSERT INTO applied VALUES ({number + 100})")
-        add(session, number)
+        if number % 2:
+            session.connection({"bind": tenant}).exec_driver_sql(f"INSERT INTO applied VALUES ({number})")
+        else:
+            add(session, number)
 
     tenant = app.engine.execution_options(**create_tenant(app))
     listen(tenant, "begin", lambda connection: connection.exec_driver_sql("SET LOCAL search_path = tenant"))
