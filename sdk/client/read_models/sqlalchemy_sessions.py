@@ -107,15 +107,10 @@ class SessionFactory:
         }
 
     @property
-    def bind(self) -> Any:
-        """The blocking engine that the table's connection replaces, if any."""
-        bind = self._maker.kw.get("bind")
-        return bind and getattr(bind.engine, "sync_engine", bind.engine)
-
-    @property
     def schemas(self) -> Any:
-        """The `schema_translate_map` of `bind`."""
-        return (bind := self.bind) and _schemas_of(bind)
+        """The `schema_translate_map` of the engine that the table's connection replaces."""
+        bind = self._maker.kw.get("bind")
+        return bind and _schemas_of(bind.engine)
 
     def warn_of(self, other: Any) -> None:
         """Report once that a session has used another engine."""
@@ -207,11 +202,6 @@ class Sessions:
         self.note_use(bind)
         return self._engine_copy if bind is connection.engine else bind
 
-    def route_named(self, bind: Any) -> Any:
-        """`route` for a bind that `session.connection` names, since that does not ask `get_bind`. Any other
-        engine than the table's gets a connection of its own, because it may have its own settings."""
-        return self.route(bind) if bind in (self._connection.engine, self._factory.bind) else bind
-
     @cached_property
     def _engine_copy(self) -> Any:
         """A session has one connection for each engine."""
@@ -264,7 +254,6 @@ class _JoinedSession:
         self._flush_error: BaseException | None = None
         self._overrides = {
             "get_bind": partial(self._get_bind, session.get_bind),
-            "connection": partial(self._connection, session.connection),
             "begin": self._begin,
             "rollback": partial(self._unless_unused, session.rollback),
             "close": partial(self._close, session.close),
@@ -281,19 +270,6 @@ class _JoinedSession:
 
     def _get_bind(self, choose: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
         return self._sessions.route(choose(*arguments, **options))
-
-    def _connection(
-        self,
-        connect: Callable[..., Any],
-        bind_arguments: Any = None,
-        execution_options: Any = None,
-        **more: Any,
-    ) -> Any:
-        """Other options than a map, such as an isolation level, need a connection that has not begun."""
-        bind = bind_arguments and bind_arguments.get("bind")
-        if bind and set(execution_options or ()) <= {"schema_translate_map"}:
-            bind_arguments = {**bind_arguments, "bind": self._sessions.route_named(bind)}
-        return connect(bind_arguments=bind_arguments, execution_options=execution_options, **more)
 
     def _begin(self, nested: bool = False) -> Any:
         """A handler may begin the session itself."""

@@ -154,7 +154,7 @@ class Call:
         return self.session.execute(statement, bind_arguments=self.arguments(step), **options)
 
     def connection(self, step, **options):
-        if step.bind not in (self.program.bind, self.program.table_bind, "other_pool"):
+        if step.bind != "other_pool":
             step = step._replace(bind=None)
         return self.session.connection(self.arguments(step), **options)
 
@@ -202,7 +202,10 @@ class Call:
         self.chosen = step.bind if self.program.has_get_bind else None
 
     def keep_connection(self, step):
-        self.kept.append(self.session.connection(self.arguments(step)))
+        is_tables = step.bind == self.program.table_bind  # a session has one connection for each engine
+        self.kept.append(
+            self.connection(step) if is_tables else self.session.connection(self.arguments(step))
+        )
 
     def insert_on_kept(self, step):
         for connection in self.kept:
