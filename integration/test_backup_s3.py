@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import subprocess
+from pathlib import Path
 
 import boto3
 import pytest
@@ -67,6 +68,9 @@ def s3(tmp_path, monkeypatch):
             yield client
         finally:
             server.kill()
+            for port in ports.values():  # no option moves these sockets
+                for path in Path("/tmp").glob(f"seaweedfs-*-grpc-{port}.sock"):
+                    path.unlink()
             client.close()
 
 
