@@ -98,8 +98,6 @@ _AFTER = Parameter(
     schemas.PLACE,
 )
 _READ = (CONSISTENCY[0], *TIMEOUTS)
-_PAUSE_SHARE = 0.8
-"""A pause waits for this part of its timeout, so that the caller still gets the response."""
 _CHANGE_ERRORS = (*APPENDS, *WITH_BODY, NotFound, OutcomeUnknown)
 _TO_READ = "If the cluster has a users file, this requires the role `ops`, or `consume` on the group."
 _TO_CHANGE = "If the cluster has a users file, this requires the role `consume` on the group."
@@ -259,26 +257,35 @@ class GroupRoutes(ServiceRoutes):
             200: Returns(
                 "The group is paused.",
                 shapes.PauseConfirmed,
-                {"group": "billing", "paused": True, "confirmed": True, "unconfirmed": []},
+                {"group": "billing", "paused": True, "confirmed": False, "unconfirmed": []},
             )
         },
         errors=_CHANGE_ERRORS,
-        parameters=(*GROUP_NAME, *TIMEOUTS),
+        parameters=(
+            *GROUP_NAME,
+            Parameter(
+                "wait", "query", "How long to wait until no member starts another event.", schemas.TIMEOUT
+            ),
+            *TIMEOUTS,
+        ),
         note=_TO_CHANGE,
     )
     async def pause(self, request: web.Request) -> web.Response:
         """Pause a consumer group.
 
-        It waits, within the request's timeout, until no member starts another event. Events in progress
-        continue.
+        Events in progress continue. The request waits for the members only with `wait`, because the caller
+        may be a worker that has yet to report on its batch.
         """
-        store, name, wait = self._store(request), group_in(request), PauseWait()
+        name, given = group_in(request), Query(request).optional("wait")
+        wait_ms = 0 if given is None else milliseconds(given)
+        store, wait = self._store(request, wait_ms), PauseWait()
         await check_empty(request)
         async with self._changing(request, store, name) as group:
             await group._begin_pause()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_PAUSE_SHARE * store.left_ms() / 1000):
-                await wait.run(partial(persist, partial(store.beat, name)))
+        if wait_ms:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(wait_ms / 1000):
+                    await wait.run(partial(persist, partial(store.beat, name)))
         result = shapes.PauseConfirmed(
             group=name, paused=True, confirmed=wait.is_confirmed, unconfirmed=list(wait.unconfirmed)
         )

@@ -88,7 +88,7 @@ class ServiceStore:
 
     async def ask(self, asked: AppendRequest | ReadRequest, kind: type[_R]) -> _R:
         """Admit and submit a request, and return its result."""
-        left_ms = self.left_ms()
+        left_ms = self._left_ms()
         if left_ms < 0:
             raise Overloaded("the request timed out; allow a longer `timeout`, or ask for a smaller page")
         pending = PendingResult()
@@ -99,8 +99,7 @@ class ServiceStore:
         self.has_written |= isinstance(outcome, AppendResult)
         return outcome
 
-    def left_ms(self) -> int:
-        """The time that the next call may take."""
+    def _left_ms(self) -> int:
         return int(1000 * (self._deadline - self._loop.time()))
 
     async def beat(
@@ -229,7 +228,7 @@ class MemberStore(ServiceStore):
         keeps no position without the output before it."""
         self._seen_us = max(self._seen_us, timestamp_us)
 
-    def left_ms(self) -> int:
+    def _left_ms(self) -> int:
         return TIMEOUT_MS
 
     async def ask(self, asked: AppendRequest | ReadRequest, kind: type[_R]) -> _R:

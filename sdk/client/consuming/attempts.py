@@ -262,7 +262,7 @@ class Attempts:
         error = await self._attempt(events, crashes=crashes)
         if error is None:
             return True
-        if self._given_up.is_set() and not (len(events) == 1 and self._asks_to_park(error)):
+        if self._is_left_to_successor(error) or (len(events) > 1 and self._given_up.is_set()):
             return False
         if len(events) == 1:
             return await self._give_in(events[0], error, self._options.retry.attempts)
@@ -487,7 +487,7 @@ class Attempts:
         )
         is_last = attempt >= retry.attempts or isinstance(error, LastAttempt | Park)
         is_replay = isinstance(context, ReplayContext)
-        if is_last and self._given_up.is_set() and not (is_replay or self._asks_to_park(error)):
+        if is_last and not is_replay and self._is_left_to_successor(error):
             raise RetryAbandoned
         if is_last or (is_replay and self._given_up.is_set()):
             return False
@@ -503,6 +503,11 @@ class Attempts:
         """Whether a call that has used up its attempts is repeated all the same."""
         is_own_turn = len(events) == 1 and not isinstance(context, ReplayContext)
         return self._options.poison == "wait" and is_own_turn and not self._asks_to_park(error)
+
+    def _is_left_to_successor(self, error: BaseException) -> bool:
+        """Whether the next member repeats a last attempt, which the release may have caused to fail. A
+        pause has no successor, and the handler may have asked for it before each such failure."""
+        return self._given_up.is_set() and not (self._shared.is_paused or self._asks_to_park(error))
 
     def _asks_to_park(self, error: BaseException) -> bool:
         asks = isinstance(error, Park) or (isinstance(error, LastAttempt) and error.parks)

@@ -408,6 +408,7 @@ class Consumer(Generic[_H]):
         confirms = False
         while True:
             previous, unchanged = share, unchanged + 1 if share == previous else 0
+            self._shared.is_paused = share.paused
             if share.version != version:  # the group was changed, and perhaps its marks
                 version = share.version
                 for worker in self._held.values():

@@ -59,8 +59,8 @@ class ConsumerGroup(GroupControl):
         members, and logs a warning. In a handler of this group, it returns without waiting.
         """
         await self._begin_pause()
-        if (call := current_call()) is not None and call.group == self.name:
-            return ()  # the wait would end the handler's own claim, and a released claim records no failure
+        if (call := current_call()) is not None and call.is_running and call.group == self.name:
+            return ()  # the wait would end the handler's own claim, which it needs to divide a failed batch
         wait = PauseWait()
         with untimed():
             await wait.run(partial(persist, partial(self._beat, self.name)))

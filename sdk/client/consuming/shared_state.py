@@ -206,6 +206,8 @@ class SharedState:
         self.losses = Losses()
         self.definitions = Definitions(options.group)
         self.uncounted = UncountedFailures()
+        self.is_paused = False
+        """Whether the coordinator's latest response says so."""
         self.histories: dict[int, int] = {}
         """By partition, the history in which the member first met it."""
         self.starts: dict[int, int] = {}

@@ -5,10 +5,11 @@ import asyncio
 import sqlite3
 import threading
 from contextlib import closing
+from unittest import mock
 
 import pytest
 
-from allsource.client import NewEvent, Park, SqliteTable
+from allsource.client import Backoff, NewEvent, Park, SqliteTable
 from allsource.client.consuming import consumer
 from allsource.client.read_models import transaction
 from allsource.client.read_models.blocking_tables import TableThreads
@@ -145,14 +146,35 @@ async def test_a_handler_that_pauses_its_own_group_does_not_wait(store, client, 
     assert results == [()]
 
 
-async def test_a_call_that_is_in_progress_during_a_pause_can_park_its_event(client):
-    started, may_end = asyncio.Event(), asyncio.Event()
+async def test_a_task_that_outlives_its_handler_waits_for_the_pause(client):
+    tasks, may_pause = [], asyncio.Event()
+
+    async def pause_later():
+        await may_pause.wait()
+        await pause(client)
 
     @client.consumer("g", prefix="s-")
     async def member(event, context):
+        tasks.append(asyncio.create_task(pause_later()))
+
+    await fill(client, STREAMS[0], 1)
+    async with running(member):
+        await caught_up(client)
+        with mock.patch.object(pause_wait.PauseWait, "run") as run:
+            may_pause.set()
+            await tasks[0]
+    assert run.await_count == 1
+
+
+@pytest.mark.parametrize("error", [Park, ValueError])
+async def test_a_call_that_is_in_progress_during_a_pause_can_park_its_event(client, error):
+    started, may_end = asyncio.Event(), asyncio.Event()
+
+    @client.consumer("g", prefix="s-", poison="park", retry=Backoff(1))
+    async def member(event, context):
         started.set()
         await may_end.wait()
-        raise Park("the receiver is down")
+        raise error("the receiver is down")
 
     await fill(client, STREAMS[0], 1)
     async with running(member):

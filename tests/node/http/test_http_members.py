@@ -641,7 +641,7 @@ async def test_after_a_pause_a_worker_gets_only_the_batch_that_it_already_has(cl
     member = await join(http, batch=1)
     await fill(client, "s-1", 1, 2)
     fetched = await member.next()
-    assert (await call(http, "POST", "/v1/groups/g/pause", timeout="60s"))["confirmed"]
+    assert (await call(http, "POST", "/v1/groups/g/pause", wait="60s"))["confirmed"]
     assert (await member.fetch("1ms"))["batch"] == fetched["batch"]
     await member.send("ack", fetched)
     assert (await member.fetch("100ms"))["events"] == []

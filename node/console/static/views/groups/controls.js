@@ -11,11 +11,11 @@ export function controlsOf(id, onChange) {
   const isAllowed = canChange("consume", id);
   let group = null;
 
-  const post = (action, body) => send("POST", `/v1/groups/-/${action}`, { query: { id }, body }).finally(onChange);
+  const post = (action, body, query) => send("POST", `/v1/groups/-/${action}`, { query: { id, ...query }, body }).finally(onChange);
   const ifIdle = () => ({ paused: " when the group is resumed", stopped: " when a worker starts" })[group.status] ?? "";
 
   async function setPaused(isPaused) {
-    const { confirmed } = await post(isPaused ? "pause" : "resume");
+    const { confirmed } = await (isPaused ? post("pause", undefined, { wait: "12s" }) : post("resume"));
     if (confirmed === false) toast("The group is paused, but a worker that has not responded may still start events.", "warn");
     else toast(isPaused ? "The group is paused." : "The group is resumed.");
   }
