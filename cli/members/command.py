@@ -244,10 +244,7 @@ async def _cordon(settings: Settings, verb: str, node: str, *, waits: bool) -> N
         version = (await _commit_unplanned(api, verb, {"node": node}, "0.8")).version
         say(f"{node} is {verb}ed")
         if waits:
-            now = await watch(
-                api, version, until_done=True, or_until=lambda now: now.has_moved_leaders_of(node)
-            )
-            status = now.newest
+            status = (await watch(api, version, until_done=True, or_blocked=True)).newest
             say(f"{node} leads {pluralize(len(status.owned_by(node)), 'partition')}")
             for line in (*warning_lines(status), *stop_lines(status)):
                 say(line)
@@ -522,7 +519,7 @@ async def watch(
     version: int,
     *,
     until_done: bool,
-    or_until: Callable[[ChangeProgress], bool] = lambda _: False,
+    or_blocked: bool = False,
     check: Callable[[ChangeProgress], None] = lambda _: None,
     expected: Collection[str] = (),
 ) -> ChangeProgress:
@@ -535,7 +532,7 @@ async def watch(
                 if now.is_done:
                     check(now)
                 screen.show(now)
-                if (until_done and now.is_done) or or_until(now):
+                if (until_done and now.is_done) or (or_blocked and now.waits_only_for_blocked_moves):
                     return now
             try:
                 await api.map()  # learns the addresses of new members

@@ -71,15 +71,16 @@ class ChangeProgress:
             and part.partition not in ownerless
         ]
 
-    def has_moved_leaders_of(self, node: str) -> bool:
-        """Whether a cordon or its end has had all the effect that it can have. A blocked move may last."""
-        moves = self.newest.rebalance.moves if self.newest.rebalance else ()
-        is_blocked = any(move.state == BLOCKED for move in moves) and not (
-            self.late or self.newest.ownerless()
-        )
-        return self.is_done or (
-            is_blocked and all(part.owner != node for part in self.off_preferred_leader)
-        )
+    @property
+    def waits_only_for_blocked_moves(self) -> bool:
+        """Whether a move is blocked, and the leaders are in place as far as they can be. A node that
+        receives replicas takes a leadership only from one that should not lead."""
+        newest = self.newest
+        moves = newest.rebalance.moves if newest.rebalance else ()
+        receivers = {node for move in moves for node in move.wanted if node not in move.holders}
+        cordoned = {node.id for node in newest.nodes if node.cordoned}
+        due = [p for p in self.off_preferred_leader if p.wanted[0] not in receivers or p.owner in cordoned]
+        return any(move.state == BLOCKED for move in moves) and not (due or self.late or newest.ownerless())
 
     @property
     def is_done(self) -> bool:

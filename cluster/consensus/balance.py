@@ -141,17 +141,18 @@ class Balance:
 
     def _recipient(self, leadership: Leadership, partition: int) -> str | None:
         """The preferred leader, if it asks. One whose voter is lost or corrupt cannot ask until its new
-        replica votes, so a node that should not lead chooses the next willing voter. That one is willing,
-        and so passes the leadership on only with consent."""
+        replica votes, so a node that should not lead chooses the next voter that is less reluctant.
+        Such transfers cannot form a cycle."""
         registry, owner = self._registry, self._registry.owner_of(partition)
         if owner is None or owner == self._node_id:
             return None
         if partition in self._wanted_by.get(owner, ()):
             return owner
-        if registry.is_willing(self._node_id) or leadership.hosts_voter(owner):
+        own = registry.reluctance(self._node_id)
+        if not own or leadership.hosts_voter(owner):
             return None
         able = [node for node in registry.succession(partition) if leadership.hosts_voter(node)]
-        return next((node for node in able if registry.is_willing(node)), None)
+        return next((node for node in able if registry.reluctance(node) < own), None)
 
     def given(self, partition: int, now: int) -> None:
         """This node is starting a leadership transfer."""

@@ -1035,10 +1035,10 @@ class MultiRaft(Environment):
     def _statuses(self) -> list[GroupStatus]:
         """A node that receives replicas takes leaderships only from a node that should not lead (rules 24
         and 48). In a repair, all nodes may receive some."""
-        groups, is_willing = self.groups.values(), self.registry.is_willing
+        groups, reluctance = self.groups.values(), self.registry.reluctance
         may_lead = self.may_campaign()
         if may_lead and (self.copies or self._moves.is_arriving(groups)):
-            return [self._status_of(g, not is_willing(g.leader or "")) for g in groups]
+            return [self._status_of(g, reluctance(g.leader or "") > 0) for g in groups]
         return [self._status_of(group, may_lead) for group in groups]
 
     def _status_of(self, group: Group, may_lead: bool) -> GroupStatus:

@@ -334,9 +334,10 @@ class NodeRegistry:
         node = self._nodes.get(node_id)
         return node.readiness if node is not None else Readiness.WILLING
 
-    def is_willing(self, node_id: str) -> bool:
-        """Whether a node is ready to lead, and not cordoned."""
-        return self.readiness(node_id) is Readiness.WILLING and node_id not in self._cordoned
+    def reluctance(self, node_id: str) -> int:
+        """0 for a node that is ready to lead, and not cordoned. Of the others, the lowest number leads."""
+        own = _RELUCTANCE.get(self.readiness(node_id), 0)
+        return max(own, _CORDONED) if node_id in self._cordoned else own
 
     def is_cluster_healthy(self) -> bool:
         """Whether every partition has a healthy replica.

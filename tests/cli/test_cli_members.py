@@ -621,6 +621,22 @@ def test_status_advises_no_removal_of_a_node_that_a_quorum_may_need(three: Clust
     assert sum("--dead" in line for line in lines) == (2 if has_quorum else 0)
 
 
+@pytest.mark.parametrize(
+    ("preferred", "cordoned", "ends"), [("n3", "", True), ("n2", "", False), ("n3", "n1", False)]
+)
+def test_a_cordon_waits_beside_a_blocked_move_only_for_leaders_that_can_move(
+    three, preferred, cordoned, ends
+):
+    view = describe(three)
+    for node in view["nodes"]:
+        node["cordoned"] = node["id"] == cordoned
+    view["partitions"][0] |= {"owner": "n1", "wanted": [preferred, "n1"]}
+    move = {"partition": 1, "leader": "n2", "holders": ["n1", "n2"], "wanted": ["n1", "n2", "n3"]}
+    amounts = {"progress": 0, "bytes_total": 0, "bytes_left": 0}
+    view["rebalance"] = {"moves": [{**move, **amounts, "state": "blocked", "blocked_by": "no space"}]}
+    assert progress([ClusterStatus.read(view)]).waits_only_for_blocked_moves == ends
+
+
 def test_status_says_why_moves_wait(three: ClusterMap) -> None:
     reasons = ["n4 must be up and have caught up"] * 2 + [""]
     moves = [

@@ -161,16 +161,16 @@ def test_a_node_that_should_not_lead_transfers_to_nodes_that_receive_replicas(re
     assert cluster.leader() == ("a" if reason == "none" else "b")
 
 
-@pytest.mark.parametrize("reason", ["full", "cordoned"])
+@pytest.mark.parametrize("reason", ["full", "cordoned", "full beside a cordon"])
 def test_a_node_that_should_not_lead_passes_over_a_preferred_leader_that_is_being_replaced(reason):
     cluster = MiniCluster(ABC, [("a", "c", "b"), ABC])
     append(cluster, 0, 10)
     cluster.lose("c")
     Volume(cluster, "c", 0)
-    if reason == "full":
+    if reason != "cordoned":
         cluster.nodes["a"].core.yield_leadership(True, cluster.now)
     for node in cluster.nodes.values():
-        node.core.cordon(("a",) if reason == "cordoned" else ())
+        node.core.cordon({"full": (), "cordoned": ("a",)}.get(reason, ("b",)))
     assert cluster.nodes["a"].core.registry.owner_of(0) == "c"
     cluster.run(1)
     term = cluster.nodes["b"].core.term_of(0)
