@@ -40,7 +40,7 @@ from allsource.storage.rocksdb.storage import RocksStorage
 INSTALLATION_WAIT_S = 3600.0
 """How long one step of an installation may wait, for example for a compaction."""
 _REPORTED_WAIT_S = 30.0
-_RETRY_S, _SPACE_RETRY_S = 5.0, 0.2
+_RETRY_S, _SPACE_RETRY_S = 5.0, 1.0
 _BUSY_PLAN_US = 1_000_000
 """The time between two plans while no core is spare, unless a download ends."""
 _STORED_BYTES = Sample._fields.index("stored_bytes")
@@ -258,9 +258,11 @@ class Arrivals:
         async with self._installing:
             installation, waited_s = incoming.Installation(self._storage, new.partition), 0.0
             while self._is_wanted(new):
-                if (size := installation.rewritten_bytes) and not space.has_room(new.partition, size):
+                size = installation.rewritten_bytes
+                if size and not space.has_room(new.partition, size) and installation.overlaps():
                     await asyncio.sleep(_SPACE_RETRY_S)
                     continue
+                space.forget(new.partition)
                 if installation.step():
                     return
                 waited_s = waited_s + installation.pause_s if installation.waits_for else 0.0

@@ -61,8 +61,7 @@ class Downloader(NamedTuple):
                         if not batches:
                             raise Corrupt(f"{sender} has sent an empty page before the last one")
                         ahead = read(cursor)
-                    while not self.space.admits(offer.partition, sum(map(len, batches))):  # noqa: ASYNC110
-                        await asyncio.sleep(_RETRY_S)
+                    await self._await_space(offer.partition, sum(map(len, batches)))
                     async with self.cores:
                         report(await worker.call(jobs.add_page, folder, batches))
             finally:
@@ -70,6 +69,11 @@ class Downloader(NamedTuple):
                 self.space.forget(offer.partition)
             timeout_s = CALL_S + offer.last_index / _VERIFIED_PER_S_MIN
             await worker.call(jobs.finish, folder, timeout_s=timeout_s)
+
+    async def _await_space(self, partition: int, size: int) -> None:
+        """A copy that already waits goes first, because it may only lack the space for its last step."""
+        while self.space.shortage() or not self.space.admits(partition, size):  # noqa: ASYNC110
+            await asyncio.sleep(_RETRY_S)
 
     async def _ask(self, sender: str, request: OfferRows | ReadRows, kind: type[_Result]) -> _Result:
         loop = asyncio.get_running_loop()

@@ -109,9 +109,15 @@ class Installation:
 
     @property
     def rewritten_bytes(self) -> int:
-        """The free space that the next step may need. In a store that has other partitions, tables arrive
-        in level 0, and one compaction writes all of them again before it removes any."""
+        """The free space that the next step needs if it `overlaps`. Its tables then arrive in level 0, and
+        one compaction writes all of them again before it removes any."""
         return min(self._size, (self._level0_files() + TABLES_AT_ONCE) * LOAD_BYTES) if self._left else 0
+
+    def overlaps(self) -> bool:
+        """Whether a table of the store spans the keys of the next ones. This lists all tables."""
+        first, after = self._left[0].first_key, keys.partition_prefix(self._partition + 1)
+        ranges = [(file["start_key"], file["end_key"]) for file in self._storage.database.db.live_files()]
+        return any(start < first and end >= after for start, end in ranges)
 
     def step(self) -> bool:
         """Do the next step, which blocks for a few syncs. Returns whether the replica is complete and

@@ -399,7 +399,8 @@ async def test_a_copy_waits_for_disk_space_and_the_status_says_so(tmp_path, monk
         await nodes.shows("n1", lambda view: "disk_space" not in str(view["warnings"]))
 
 
-async def test_tables_are_added_only_with_space_for_their_compaction(tmp_path, monkeypatch):
+@pytest.mark.parametrize("overlaps", [True, False], ids=["between partitions", "empty store"])
+async def test_tables_need_space_only_for_a_compaction_that_they_cause(tmp_path, monkeypatch, overlaps):
     def disk_space(storage):
         has_tables = storage.identity.node_id == "n2" and any(
             received(incoming.folder_of(storage.path, p)) for p in range(PARTITIONS)
@@ -410,7 +411,13 @@ async def test_tables_are_added_only_with_space_for_their_compaction(tmp_path, m
         size = len(STREAMS) * len(data_of(STREAMS[0])) // PARTITIONS
         free = 2 * nodes.settings.limits.disk_free_bytes_min + size // 2
         monkeypatch.setattr(RocksStorage, "disk_space", disk_space)
+        if overlaps:
+            monkeypatch.setattr(incoming.Installation, "overlaps", lambda _: True)
         await nodes.start("n2")
+        if not overlaps:
+            await nodes.filled()
+            assert copied(nodes) == [0, 1]
+            return
         await until(lambda: nodes.member("n2"))
         await until(lambda: nodes.member("n2").core.copy_waits("n2", 0) or copied(nodes))
         assert copied(nodes) == []

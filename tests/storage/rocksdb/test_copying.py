@@ -153,6 +153,23 @@ def test_a_checkpoint_beside_writes_and_flushes_is_one_instant(sender, checkpoin
                 receive(source, sender, P)  # compares the indexes with the log
 
 
+@pytest.mark.parametrize(("others", "overlaps"), [((), False), ((P - 1,), False), ((P - 1, P + 1), True)])
+def test_an_installation_knows_whether_its_tables_arrive_between_others(
+    sender, target, checkpoint, others, overlaps
+):
+    fill(sender)
+    for partition in others:
+        target.database.events.put(keys.partition_prefix(partition) + bytes(8), b"an entry")
+    target.database.events.compact_range(None, None)
+    receive(checkpoint(), target, P)
+    installation = incoming.Installation(target, P)
+    assert installation.overlaps() == overlaps
+    while not rows_of(target, P)[keys.EVENTS]:
+        installation.step()
+    level_0 = int(target.database.events.property_value("rocksdb.num-files-at-level0"))
+    assert level_0 == overlaps
+
+
 # -- what arrives
 
 
