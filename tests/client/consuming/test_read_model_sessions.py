@@ -1,8 +1,8 @@
 """Random programs leave the same rows in a read model's sessions as in `with sessions.begin()`.
 
 A program configures its sessions, and has a list of steps for each event and for `clear`. It stays within
-the limits in docs/reference/read-models.md: its engines have different maps, it sets no option on a
-separate connection that it has asked for by name, and it does not write through a connection that it has
+the limits in docs/reference/read-models.md: its engines have different maps, it asks for no
+connection of the table's pool by name, and it does not write through a connection that it has
 kept while a savepoint of the session is about to roll back.
 """
 
@@ -202,10 +202,7 @@ class Call:
         self.chosen = step.bind if self.program.has_get_bind else None
 
     def keep_connection(self, step):
-        is_tables = step.bind == self.program.table_bind  # a session has one connection for each engine
-        self.kept.append(
-            self.connection(step) if is_tables else self.session.connection(self.arguments(step))
-        )
+        self.kept.append(self.connection(step))
 
     def insert_on_kept(self, step):
         for connection in self.kept:
