@@ -438,11 +438,8 @@ class NodeRegistry:
         return (*[member for member in row if member in voters], *sorted(voters.difference(row)))
 
     def _yielding(self) -> dict[str, int]:
-        yielding = dict.fromkeys(self._cordoned, _CORDONED)
-        for node in self._nodes.values():
-            if node.readiness is not Readiness.WILLING:
-                yielding[node.id] = max(yielding.get(node.id, 0), _RELUCTANCE[node.readiness])
-        return yielding
+        unwilling = [node.id for node in self._nodes.values() if node.readiness is not Readiness.WILLING]
+        return {node_id: self.reluctance(node_id) for node_id in (*self._cordoned, *unwilling)}
 
     def _forget_leaderships(self, node_id: str) -> None:
         self._leaders = [None if leader == node_id else leader for leader in self._leaders]
