@@ -34,6 +34,7 @@ from allsource.cluster.membership.status import (
     PartitionView,
     Rebalance,
     RetentionHold,
+    SpaceView,
     TimerCounts,
 )
 from allsource.cluster.protocol.handshake_frames import Profile
@@ -54,6 +55,7 @@ from allsource.node.observe.prometheus import Sample
 from allsource.node.replica.member import ServingNode
 from allsource.node.replica.monitors import ClockMetrics
 from allsource.node.replica.move_watch import led_moves, move_samples
+from allsource.node.replica.space_status import space_view
 from allsource.node.requests.context import AppendContext
 from allsource.node.requests.queue import LockFreeEventQueue
 from allsource.node.retention.service import Retention
@@ -248,7 +250,11 @@ class NodeStatus:
             partitions=tuple(self._partition(newest, p) for p in range(newest.partitions)),
             moves=led_moves(self._moves(), rebalance) if rebalance is not None else (),
             rebalance=rebalance,
+            space=self._space(member) if member is not None else None,
         )
+
+    def _space(self, member: ServingNode) -> SpaceView:
+        return space_view(member.placement.inventory(), self._settings.partitions)
 
     def warnings(self) -> Iterator[ClusterWarning]:
         """The current warnings, for every description of the cluster."""

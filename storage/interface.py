@@ -124,6 +124,10 @@ class IndexesInSteps(Protocol):
 class OnLocalDisk(Protocol):
     """What a storage offers that can measure its disk."""
 
+    def disk_bytes(self) -> int:
+        """The size of the file system, without what is reserved for other users. Raises `OSError`."""
+        ...
+
     def disk_space(self) -> tuple[int, int]:
         """The free bytes, and the bytes that its write buffers have yet to flush. Raises `OSError`."""
         ...

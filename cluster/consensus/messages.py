@@ -18,7 +18,7 @@ from msgspec import Meta, field
 
 from allsource.cluster.membership.absence import RepairReport
 from allsource.cluster.membership.registry import Readiness
-from allsource.cluster.membership.space import Shortage
+from allsource.cluster.membership.space import Shortage, SpaceReport
 from allsource.storage.model.entry import Entry
 from allsource.storage.model.log import PartitionWrite
 from allsource.storage.model.packing import Natural, Partition
@@ -239,6 +239,8 @@ class Heartbeat(NativeStruct):
     before 0.11."""
     shortage: Shortage | None = None
     """The sender's copies that wait for disk space (rule 54). Their leaders send them no entries."""
+    space: SpaceReport | None = None
+    """The sender's replicas and disk, in bytes (rule 55). None from a release before 0.12."""
 
     @property
     def readiness(self) -> Readiness:

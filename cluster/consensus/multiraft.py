@@ -55,7 +55,7 @@ from allsource.cluster.membership.liveness import DOWN, UP, FailureDetector
 from allsource.cluster.membership.pauses import Pauses
 from allsource.cluster.membership.registry import NodeRegistry, Readiness
 from allsource.cluster.membership.replica_names import node_of, replica_name
-from allsource.cluster.membership.space import CopySpace
+from allsource.cluster.membership.space import CopySpace, SpaceReport
 from allsource.storage.model.entry import CONFIG, Configuration, Entry, NewAppend, make_entry
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.history import Lineage
@@ -136,6 +136,7 @@ class MultiRaft(Environment):
         self.copies: tuple[tuple[int, int], ...] | None = None
         """See `Heartbeat.copies`. The node sets it."""
         self.copy_space = CopySpace()
+        self._space: SpaceReport | None = None
         self._random = random.Random(seed)
         self._now = now
         self._deadline = now
@@ -624,6 +625,10 @@ class MultiRaft(Environment):
         """Let this decide whether new replicas may store entries (rule 54)."""
         self.copy_space = space
 
+    def announce_space(self, report: SpaceReport | None) -> None:
+        """Send this in the next heartbeats."""
+        self._space = report
+
     def _update_readiness(self) -> None:
         # An outdated peer would compute other preferred leaders, and a transfer needs consent (rule 36).
         self.registry.set_cordoned(() if self.outdated_peers else self._cordoned)
@@ -965,6 +970,13 @@ class MultiRaft(Environment):
 
     def _make_beats(self) -> dict[str, Heartbeat]:
         self._beat_sequence += 1
+        return self._beats_for(self._peers)
+
+    def own_beat(self) -> Heartbeat:
+        """What a heartbeat would say now."""
+        return self._beats_for((self.node_id,))[self.node_id]
+
+    def _beats_for(self, peers: Collection[str]) -> dict[str, Heartbeat]:
         statuses = self._statuses()
         damaged = self.damaged[self.node_id]
         readiness = self._readiness
@@ -977,7 +989,7 @@ class MultiRaft(Environment):
         events = tuple([group.log.next_position - 1 for group in self.groups.values()])
         shortage = self.copy_space.shortage()
         beats = {}
-        for peer in self._peers:
+        for peer in peers:
             hears = (peer,) if self.reaches(peer) else ()
             beats[peer] = Heartbeat(
                 self._beat_sequence,
@@ -996,6 +1008,7 @@ class MultiRaft(Environment):
                 copies=self.copies,
                 events=events,
                 shortage=shortage,
+                space=self._space,
             )
         return beats
 
@@ -1027,6 +1040,7 @@ class MultiRaft(Environment):
                 outage=self.outage,
                 voters=(),
                 repair=self.repair_report,
+                space=self._space,
             )
             for peer, beat in self.newest_beats.items()
             if beat.unreached is not None

@@ -9,8 +9,9 @@ replica_names  the names of replicas, such as `n2@17`
 founding       distinguishes one founding of a cluster from another
 recovery       keeps replica names unique across restores and forced recoveries
 erasure        when a node may erase a replica
+inventory      where the replicas are, their bytes, and each machine's space
 copy_plan      which new replicas arrive as tables, and from which peers
-space          whether a disk has space for the next part of a copy
+space          how full a machine is, and whether the next part of a copy fits
 addresses      finds members that have moved, and rejects unsafe address changes
 placement      initial replica sets and preferred leaders
 liveness       the failure detector

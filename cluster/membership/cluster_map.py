@@ -83,6 +83,8 @@ class ClusterMap:
     lost: tuple[str, ...] = field(default_factory=tuple)
     """The members that were silent for `reassign_after`. They get a new replica only if no other member can
     take it (rule 52)."""
+    paused: bool = False
+    """An operator has stopped all copies and all automatic changes."""
 
     @property
     def new_generation(self) -> int:

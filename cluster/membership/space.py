@@ -1,4 +1,4 @@
-"""Decides whether a disk has space for the next part of a copy (rule 54).
+"""Disk space: how full a machine is (rule 55), and whether the next part of a copy fits (rule 54).
 
 A *copy* fills a new replica, as tables or by Raft. The receiver measures its disk before each part, so the
 decision depends on no estimate of a partition's size, and not on the sender's release.
@@ -7,7 +7,7 @@ decision depends on no estimate of a partition's size, and not on the sender's r
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import NamedTuple
 
 from allsource.storage.model.packing import Natural
@@ -18,6 +18,66 @@ SMALL_BYTES = 4 << 20
 """A copy of up to this size only leaves one reserve free."""
 _WRITES = 2
 """A part is in the write-ahead log and in a table at the same time."""
+_TIGHT_BELOW, _ROOMY_FROM = 1 / 10, 1 / 4
+"""The free space above the kept reserves, as a share of what a machine stores."""
+
+
+class DiskReport(NamedTuple):
+    """A node's disk, in its heartbeats."""
+
+    free_bytes: Natural
+    """Less what the store has yet to write from its write buffers."""
+    total_bytes: Natural
+    reserve_bytes: Natural
+    reclaimable_bytes: Natural = 0
+    """What the store is about to free, such as the files of dropped replicas."""
+    growth_bytes_per_s: Natural = 0
+
+
+class SpaceReport(NamedTuple):
+    """What a node's heartbeats say about its space. A field is None if its backend cannot measure it."""
+
+    replica_bytes: tuple[tuple[Natural, Natural], ...] | None = None
+    """Each partition of which it holds anything, with the bytes."""
+    disk: DiskReport | None = None
+
+
+class Space(NamedTuple):
+    """The disk of one machine, in bytes."""
+
+    free: int
+    reserve: int
+    stored: int
+    """What its replicas take."""
+    reclaimable: int = 0
+    total: int = 0
+    """The size of the file system; 0 if it is unknown."""
+    growth_per_s: int = 0
+
+    @classmethod
+    def of(cls, disks: Collection[DiskReport], stored: int) -> Space:
+        """From the reports of the machine's processes."""
+        free, total, reserve, reclaimable, growth = zip(*disks, strict=True)
+        return cls(min(free), max(reserve), stored, sum(reclaimable), max(total), sum(growth))
+
+    @property
+    def spare(self) -> int:
+        """What copies may use, once the store has freed what it can. Negative where rule 54 stops them."""
+        return self.free + self.reclaimable - RESERVES_KEPT * self.reserve
+
+    @property
+    def is_tight(self) -> bool:
+        """Whether the machine should give replicas away."""
+        return self.spare < self.stored * _TIGHT_BELOW
+
+    @property
+    def is_roomy(self) -> bool:
+        """Whether the machine may take replicas that could also stay where they are."""
+        return self.spare >= self.stored * _ROOMY_FROM
+
+    def with_more(self, size: int) -> Space:
+        """The space after storing `size` more bytes, or fewer if it is negative."""
+        return self._replace(free=self.free - size, stored=self.stored + size)
 
 
 class DiskSpace(NamedTuple):

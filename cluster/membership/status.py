@@ -171,6 +171,44 @@ class Rebalance(Status, frozen=True, kw_only=True):
     moves: tuple[MoveProgress, ...] = ()
 
 
+ROOMY, FILLING, TIGHT, FULL = "roomy", "filling", "tight", "full"
+
+
+class MachineSpace(Status, frozen=True, kw_only=True):
+    """The disk of a machine, which its processes share."""
+
+    machine: Annotated[str, Meta(description="The id of its first node.")]
+    level: Annotated[str, Meta(extra_json_schema={"enum": [ROOMY, FILLING, TIGHT, FULL]})]
+    total_bytes: Annotated[_Count, Meta(description="The size of the file system. 0 if unknown.")]
+    free_bytes: _Count
+    reclaimable_bytes: Annotated[_Count, Meta(description="What its stores are about to free.")]
+    reserve_bytes: Annotated[_Count, Meta(description="Its `limits.disk_free_bytes_min`.")]
+    stored_bytes: Annotated[_Count, Meta(description="What its replicas take.")]
+
+
+class PartitionSize(Status, frozen=True, kw_only=True):
+    """The size of a partition."""
+
+    partition: _Partition
+    bytes: Annotated[_Count, Meta(description="The size of a complete replica.")]
+    replicas: Annotated[dict[str, int], Meta(description="By node, the bytes that it holds.")]
+
+
+class SpaceView(Status, frozen=True, kw_only=True):
+    """The sizes of the partitions, and the disks of the machines that are up."""
+
+    machines: tuple[MachineSpace, ...]
+    partitions: tuple[PartitionSize, ...]
+    outdated: Annotated[
+        tuple[str, ...],
+        Meta(description="The running members of release 0.11 or older, beside which plans ignore space."),
+    ]
+    overdue: Annotated[
+        tuple[str, ...],
+        Meta(description="The silent members whose replicas move as soon as another node can take them."),
+    ]
+
+
 class RetentionHold(Status, frozen=True, kw_only=True):
     """A consumer group that keeps expired events of a retention policy from being deleted."""
 
@@ -257,5 +295,9 @@ class ClusterView(Status, frozen=True, kw_only=True):
     moves: tuple[MoveView, ...] = ()
     rebalance: Annotated[
         Rebalance | None,
+        Meta(description="Null until this node has joined, and without the role `ops` or `admin`."),
+    ] = None
+    space: Annotated[
+        SpaceView | None,
         Meta(description="Null until this node has joined, and without the role `ops` or `admin`."),
     ] = None

@@ -52,6 +52,7 @@ _INSTRUMENTS: dict[str, Any] = {
     "suspended_policies": None,
     "timers": None,
     "rebalance": None,
+    "space": None,
 }
 _OF_PARTITION = {"commit_index": 0, "last_position": 0, "damaged": None}
 

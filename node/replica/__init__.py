@@ -8,6 +8,8 @@
     monitors     periodic checks of the peers, the disk and the wall clocks
     hung_disks   finds the disks, here and on peers, whose sync does not return
     move_watch   collects the progress of the cluster's replica moves
+    space_meter  measures this node's replicas and disk
+    space_status describes the cluster's sizes and disks
     planned_pauses  transfers the leaderships before the storage pauses the process
     scrub        the background scan for corruption
     scavenger    removes deleted data from the logs and files, in the background and on request

@@ -33,6 +33,7 @@ from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.leadership import LeadershipLog
 from allsource.node.observe.pause_watch import PauseWatch
 from allsource.node.reconcile.controller import Controller
+from allsource.node.reconcile.inventory_watch import InventoryWatch
 from allsource.node.reconcile.local_replicas import DamagedPartitions, LocalReplicas
 from allsource.node.reconcile.lost_nodes import LostNodes
 from allsource.node.reconcile.reconciler import MapPeers, Reconciler
@@ -56,6 +57,7 @@ from allsource.node.replica.planned_pauses import PlannedPauses
 from allsource.node.replica.reporter import Reporter
 from allsource.node.replica.scavenger import Scavenger
 from allsource.node.replica.scrub import Scrub
+from allsource.node.replica.space_meter import SpaceMeter
 from allsource.node.replica.timers import Timers
 from allsource.node.requests.background import Background
 from allsource.node.requests.context import AppendContext
@@ -214,6 +216,8 @@ def build_member(context: ReplicaContext) -> ServingNode:
 
     entries, window_us = RecentEntries(storage), settings.scavenge.deduplication_window_ms * 1000
     pages = Pages(storage, entries, settings.limits, lambda: timestamp_us() - window_us)
+    meter = SpaceMeter(storage, settings.limits.disk_free_bytes_min)
+    inventory_watch = InventoryWatch(core, map_store.map, meter.measure, clocks.steady)
     copies = _build_copies(context, local, driver, damage)
     reconciler = _build_reconciler(context, local, driver, pages, damage, copies)
     times = _ClusterTime(context, cluster_clock, reconciler)
@@ -241,6 +245,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
     )
     pauses = PlannedPauses(pause_gate_of(storage), driver)
     polls = (
+        inventory_watch.poll,
         disk.poll,
         hung_disks.poll,
         PauseWatch(core, log).poll,
@@ -272,7 +277,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
     return ServingNode(
         driver,
         requests,
-        Placement(reconciler, controller, damage),
+        Placement(reconciler, controller, damage, inventory_watch.inventory),
         tasks,
         Monitors(peers, hung_disks, activity, moves, clock, cluster_clock, clocks.steady),
         Durability(log_ends_of(states), survives_power_cut=settings.durability == "fsync"),

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from allsource.cluster.membership.clocks import ClusterClock
+from allsource.cluster.membership.inventory import Inventory
 from allsource.cluster.protocol.incarnations import LogEnd
 from allsource.node.activity.recorder import ActivityRecorder
 from allsource.node.reconcile.controller import Controller
@@ -46,6 +47,7 @@ class Placement:
     reconciler: Reconciler
     controller: Controller
     damage: DamagedPartitions
+    inventory: Callable[[], Inventory]
 
 
 @dataclass(frozen=True)

@@ -11,6 +11,7 @@ through markers in `meta`, and holes by counting keys (`contiguity`).
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
@@ -550,6 +551,11 @@ class RocksStorage(RocksReader):
         with suppress(OSError):  # the other metrics are still useful
             metrics = {**metrics, "disk_free_bytes": free_bytes(self.path)}
         return metrics
+
+    def disk_bytes(self) -> int:
+        """See `OnLocalDisk`."""
+        usage = shutil.disk_usage(self.path)
+        return usage.used + usage.free
 
     def disk_space(self) -> tuple[int, int]:
         """See `OnLocalDisk`."""

@@ -1,0 +1,135 @@
+"""Reports this node's space in its heartbeats, and builds the `Inventory` from everyone's."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Collection, Mapping
+
+from allsource.cluster.consensus.messages import Heartbeat
+from allsource.cluster.consensus.multiraft import MultiRaft
+from allsource.cluster.membership.changes import is_awaited
+from allsource.cluster.membership.cluster_map import ClusterMap
+from allsource.cluster.membership.inventory import HeldReplica, Inventory, estimated_bytes
+from allsource.cluster.membership.replica_names import node_of
+from allsource.cluster.membership.space import DiskReport, Space, SpaceReport
+from allsource.node.activity.traffic import Sample
+
+MEASURE_EVERY_US = 1_000_000
+_STORED_BYTES = Sample._fields.index("stored_bytes")
+
+
+class InventoryWatch:
+    """This node's inventory of the cluster."""
+
+    def __init__(
+        self,
+        core: MultiRaft,
+        newest_map: Callable[[], ClusterMap],
+        measure: Callable[[], SpaceReport],
+        steady_us: Callable[[], int],
+    ) -> None:
+        self._core = core
+        self._map = newest_map
+        self._measure = measure
+        self._steady_us = steady_us
+        self._measured_at = steady_us()
+        self._inventory: tuple[int, Inventory] | None = None
+        """With the version of the map that it is for. Each poll discards it."""
+        core.announce_space(measure())
+
+    def poll(self) -> None:
+        """Call this once per heartbeat interval."""
+        self._inventory = None
+        if (now := self._steady_us()) - self._measured_at >= MEASURE_EVERY_US:
+            self._measured_at = now
+            self._core.announce_space(self._measure())
+
+    def inventory(self) -> Inventory:
+        """The inventory for the map in use, at most one heartbeat interval old."""
+        core, present = self._core, self._map()
+        if self._inventory is None or self._inventory[0] != present.version:
+            beats = {**core.newest_beats, core.node_id: core.own_beat()}
+            peers = [member.id for member in present.members if member.id != core.node_id]
+            down = {peer for peer in peers if not core.reaches(peer) and peer not in core.stuck_peers}
+            self._inventory = present.version, inventory_of(present, beats, down)
+        return self._inventory[1]
+
+
+def inventory_of(present: ClusterMap, beats: Mapping[str, Heartbeat], down: Collection[str]) -> Inventory:
+    """`beats` has the newest heartbeat of each member, also of this node and of those that are `down`."""
+    machines = present.machines()
+    beats = {node: beat for node, beat in beats.items() if node in machines}
+    running = {node: beat for node, beat in beats.items() if node not in down}
+    replicas = defaultdict[int, dict[str, HeldReplica]](dict)
+    stored = dict.fromkeys(machines.values(), 0)
+    for node, beat in beats.items():
+        for partition, held in _replicas_of(node, beat).items():
+            if partition <= present.control:
+                replicas[partition][node] = held
+                stored[machines[node]] += held.bytes
+    return Inventory(
+        dict(replicas),
+        _voters(present, running),
+        _spaces(running, machines, stored),
+        down=[member.id for member in present.members if member.id in down and not is_awaited(member)],
+        outdated=[node for node, beat in running.items() if beat.space is None],
+        shortages={node: beat.shortage for node, beat in running.items() if beat.shortage},
+    )
+
+
+def _replicas_of(node: str, beat: Heartbeat) -> dict[int, HeldReplica]:
+    events = {line.partition: count for line, count in zip(beat.groups, beat.events, strict=False)}
+    measured = beat.space.replica_bytes if beat.space else None
+    if measured is not None:
+        sizes = dict(measured)
+    else:
+        stored = beat.sample[_STORED_BYTES] if len(beat.sample) > _STORED_BYTES else 0
+        sizes = estimated_bytes(stored, events or {line.partition: line.last for line in beat.groups})
+    held = {partition: HeldReplica(size) for partition, size in sizes.items()}
+    for partition, copied in beat.copies or ():
+        held[partition] = HeldReplica(sizes.get(partition, 0), copied=copied)
+    for partition, term, leader, commit, last, _, generation, _ in beat.groups:
+        held[partition] = HeldReplica(
+            sizes.get(partition, 0),
+            is_estimate=measured is None,
+            is_hosted=True,
+            leads=leader == node,
+            term=term,
+            commit=commit,
+            last=last,
+            generation=generation,
+            events=events.get(partition),
+        )
+    return held
+
+
+def _voters(present: ClusterMap, running: Mapping[str, Heartbeat]) -> dict[int, tuple[str, ...]]:
+    """By the leader of the newest term. It only says that a partition is settled if that is so, which names
+    the voters if it uses the same map."""
+    led = [(line, beat) for node, beat in running.items() for line in beat.groups if line.leader == node]
+    newest = {line.partition: (line, beat) for line, beat in sorted(led, key=lambda each: each[0].term)}
+    voters = {}
+    for partition, (line, beat) in newest.items():
+        if partition > present.control:
+            continue
+        if line.settled and beat.map_version == present.version:
+            voters[partition] = present.nodes_of(partition)
+        elif names := next((names for p, names in beat.voters or () if p == partition), None):
+            voters[partition] = tuple(dict.fromkeys(map(node_of, names)))
+    return voters
+
+
+def _spaces(
+    running: Mapping[str, Heartbeat], machines: Mapping[str, str], stored: Mapping[str, int]
+) -> dict[str, Space]:
+    """The processes of a machine share its disk. Release 0.11 reports its free space only before a repair,
+    and is assumed to have the others' reserve."""
+    disks = defaultdict[str, list[DiskReport]](list)
+    measured = {node: beat.space.disk for node, beat in running.items() if beat.space and beat.space.disk}
+    reserve = max((disk.reserve_bytes for disk in measured.values()), default=0)
+    for node, beat in running.items():
+        if node in measured:
+            disks[machines[node]].append(measured[node])
+        elif beat.repair is not None and beat.repair.free_bytes is not None:
+            disks[machines[node]].append(DiskReport(beat.repair.free_bytes, 0, reserve))
+    return {machine: Space.of(reports, stored[machine]) for machine, reports in disks.items()}

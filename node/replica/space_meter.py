@@ -1,0 +1,27 @@
+"""Measures this node's replicas and disk, for its heartbeats."""
+
+from __future__ import annotations
+
+from allsource.cluster.membership.space import DiskReport, SpaceReport
+from allsource.storage.interface import OnLocalDisk, Storage
+
+
+class SpaceMeter:
+    """Makes a node's `SpaceReport`."""
+
+    def __init__(self, storage: Storage, reserve: int) -> None:
+        """`reserve` is `limits.disk_free_bytes_min`."""
+        self._storage = storage if isinstance(storage, OnLocalDisk) else None
+        self._reserve = reserve
+
+    def measure(self) -> SpaceReport:
+        """The report for the next heartbeats."""
+        if (storage := self._storage) is None:
+            return SpaceReport()
+        replica_bytes = None
+        try:
+            (free, unflushed), total = storage.disk_space(), storage.disk_bytes()
+        except OSError:  # if the disk has failed, the next write reports it
+            return SpaceReport(replica_bytes)
+        disk = DiskReport(max(0, free - unflushed), total, self._reserve)
+        return SpaceReport(replica_bytes, disk)
