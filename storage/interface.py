@@ -132,6 +132,19 @@ class OnLocalDisk(Protocol):
         """The free bytes, and the bytes that its write buffers have yet to flush. Raises `OSError`."""
         ...
 
+    def replica_bytes(self) -> Mapping[int, int]:
+        """By partition that has data, about how many bytes it takes in files and write buffers.
+
+        Call it regularly, from the writing thread. It is cheap, and raises no error. A call starts the
+        measurement of new files, and a later call has the result.
+        """
+        ...
+
+    def reclaimable_bytes(self) -> int:
+        """About how many bytes the storage will free by itself, such as those of dropped replicas. Call it
+        like `replica_bytes`."""
+        ...
+
 
 class Checked(NamedTuple):
     """How much `Storage.check` has read."""

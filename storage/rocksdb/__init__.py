@@ -20,6 +20,8 @@ Modules
     purge       removes scavenged data from the files
     superseded  records the keys that a purge must compact
     blobs       finds the live entries of a blob file
+    sizes       estimates the bytes of each replica
+    file_shares divides a table or a blob file among its partitions
     small_files merges the files that short runs of an embedded store leave
     checkpoint  copies an open database
     adoption    turns a checkpoint into an independent store

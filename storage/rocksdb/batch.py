@@ -202,6 +202,8 @@ class BatchBuilder(RowBuilder):
         self.tails: dict[int, Tail] = {}
         """The new tails."""
         self.has_entries = False
+        self.appended: list[tuple[PartitionWrite, int]] = []
+        """The writes with entries, and the bytes that those and their index rows add to the batch."""
         self.replaced_bytes = 0
         """The size of the records that `replace` has made obsolete."""
         self._database = database
@@ -226,7 +228,9 @@ class BatchBuilder(RowBuilder):
             assert write.truncate_from is not None
             tail = self._truncate(partition, write.truncate_from, tail)
         if write.entries:
+            before = self.size()
             tail = self.append(partition, write.entries, tail)
+            self.appended.append((write, self.size() - before))
             self.has_entries = True
         self.tails[partition] = tail
         return truncates

@@ -104,6 +104,12 @@ class Reclaimer:
         finally:
             del future  # its exception refers to this frame
 
+    @property
+    def has_work(self) -> bool:
+        """Whether the thread works, or will try again."""
+        will_retry = self._retry is not None and self._retry.is_alive()
+        return will_retry or (self._last is not None and not self._last.done())
+
     def check(self) -> None:
         """Raise if no compaction may run now."""
         if self._is_closing:

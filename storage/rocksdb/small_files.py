@@ -82,7 +82,15 @@ def _stored_bytes(database: Database) -> int:
 
 def tables_of(family: Rdict) -> list[Table]:
     """The live tables of a family."""
-    return [Table(bytes.fromhex(row[3]), bytes.fromhex(row[4]), int(row[2])) for row in _listing(family)]
+    return list(tables_by_name(family).values())
+
+
+def tables_by_name(family: Rdict) -> dict[str, Table]:
+    """The same, by the names of their files."""
+    return {
+        f"{row[1]:0>6}.sst": Table(bytes.fromhex(row[3]), bytes.fromhex(row[4]), int(row[2]))
+        for row in _listing(family)
+    }
 
 
 def table_names(family: Rdict) -> set[str]:

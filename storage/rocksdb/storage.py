@@ -62,6 +62,7 @@ from allsource.storage.rocksdb.purge import Purge
 from allsource.storage.rocksdb.reader import RocksReader
 from allsource.storage.rocksdb.reclaim import Reclaimer
 from allsource.storage.rocksdb.repair import Damage, indexes_to_rebuild, rebuild_indexes
+from allsource.storage.rocksdb.sizes import ReplicaSizes
 from allsource.storage.rocksdb.small_files import merge_small_files
 from allsource.storage.rocksdb.superseded import NotingBatch, Superseded
 from allsource.storage.rocksdb.wal import Padding
@@ -116,6 +117,7 @@ class RocksStorage(RocksReader):
             self._directory.release()
             raise
         self._padding = Padding(self._database.path)
+        self._sizes = ReplicaSizes(self._database, self.partition_count + 1)
         self._pressure = Pressure(self._database, disk_free_bytes_min)
         if not read_only:
             self._superseded = Superseded(self._database, self._commit, self.sync)
@@ -247,6 +249,8 @@ class RocksStorage(RocksReader):
         else:
             self._superseded.commit(noting)
         self._tails.update(builder.tails)
+        for write, size in builder.appended:
+            self._sizes.wrote(write.partition, write.entries, size)
         if truncated:
             self._forget_truncated(writes)
         self._heads.update(builder.heads)  # None invalidates a head after a truncation
@@ -340,6 +344,7 @@ class RocksStorage(RocksReader):
         if entries:
             self._allow_deletions()
         self._superseded.commit(batch)
+        self._sizes.wrote(partition, entries)
         self._heads.drop(builder.heads)
         if entries:
             self._forget_entries(
@@ -396,6 +401,7 @@ class RocksStorage(RocksReader):
         for partition in partitions:
             self._tails[partition] = Tail()
             self._holes.pop(partition, None)
+            self._sizes.dropped(partition)
             self._forget_entries(partition)
         self._heads.clear()
         self._sync()
@@ -561,6 +567,20 @@ class RocksStorage(RocksReader):
         """See `OnLocalDisk`."""
         return free_bytes(self.path), unflushed_bytes(self._database)
 
+    def replica_bytes(self) -> Mapping[int, int]:
+        """See `OnLocalDisk`."""
+        return self._sizes.of(self._held())
+
+    def reclaimable_bytes(self) -> int:
+        """See `OnLocalDisk`."""
+        has_work = self._reclaimer is not None and self._reclaimer.has_work
+        return self._sizes.unowned(self._held()) if has_work else 0
+
+    def _held(self) -> list[int]:
+        """The partitions with data. An empty log has had its tail since the start, or since its drop."""
+        empty = {partition for partition, tail in self._tails.items() if not tail.last_index}
+        return [partition for partition in range(self.partition_count + 1) if partition not in empty]
+
     # -- checkpoints
 
     @property
@@ -630,6 +650,7 @@ class RocksStorage(RocksReader):
         self._fault = StorageFault("this storage was closed", path=str(self.path))
         try:
             self.pacer.close()
+            self._sizes.close()
             if self._reclaimer is not None:
                 self._reclaimer.close()
             self._opened.close()

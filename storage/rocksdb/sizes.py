@@ -1,0 +1,261 @@
+"""Estimates the bytes of each replica: its shares of the files, and what it has written since their flush.
+
+A thread measures each file once (`file_shares`), in rounds that the callers start when the files have
+changed. Nothing is stored, so the result does not depend on which release wrote the directory.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict, deque
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import suppress
+from time import monotonic, thread_time
+from typing import NamedTuple
+
+from allsource.storage.model.entry import Entry
+from allsource.storage.rocksdb import keys
+from allsource.storage.rocksdb.database import BlobFile, Database
+from allsource.storage.rocksdb.file_shares import blob_shares, table_shares
+from allsource.storage.rocksdb.small_files import Table, tables_by_name
+
+ROUND_S = 0.5
+"""A round reads files for so long, and extrapolates to the others."""
+REST = 30
+"""After a round, the thread rests for this multiple of the CPU time that it has used."""
+_FIRST_WAIT_S = 0.05
+_BYTES_MIN = 1 << 10
+"""For a replica that fills no block of a table."""
+_SLICE_BYTES, _SLICES_MAX = 1 << 20, 1024
+_ENTRY_BYTES = 40
+"""What a write buffer adds to a record."""
+_ROW_BYTES, _STORED_ROW_SHARE = 50, 0.6
+"""A typical index row in a batch, and how much of that a table needs."""
+_UNEXPLAINED_MAX = 1.05
+"""A blob file is measured again if its shares exceed its live bytes by this factor."""
+
+
+class _Written:
+    """Which partitions the newest bytes of some write buffers belong to, in slices of their history."""
+
+    def __init__(self) -> None:
+        self.total = 0
+        self._slices: deque[tuple[int, defaultdict[int, int]]] = deque(maxlen=_SLICES_MAX)
+        """Newest first: the `total` at which a slice begins, and its bytes by partition."""
+        self.begin_slice()
+
+    def begin_slice(self) -> None:
+        """Keep the next bytes apart from the earlier ones."""
+        self._newest: defaultdict[int, int] = defaultdict(int)
+        self._full_at = self.total + _SLICE_BYTES
+        self._slices.appendleft((self.total, self._newest))
+
+    def add(self, partition: int, size: int) -> None:
+        self._newest[partition] += size
+        self.total += size
+        if self.total >= self._full_at:
+            self.begin_slice()
+
+    def forget(self, partition: int) -> None:
+        for _, sizes in self._slices:
+            sizes.pop(partition, None)
+
+    def since(self, total: int) -> Counter[int]:
+        found: Counter[int] = Counter()
+        end = self.total
+        for start, sizes in self._slices:
+            if end <= total:
+                break
+            for partition, size in sizes.items():
+                found[partition] += size * (end - max(start, total)) // max(1, end - start)
+            end = start
+        return found
+
+
+class _Measured(NamedTuple):
+    """The result of a round."""
+
+    files: Counter[int]
+    """By partition."""
+    flushed_entries: int = 0
+    flushed_rows: int = 0
+    """These two say how much of each `_Written.total` those files hold."""
+    is_complete: bool = False
+    rests_until: float = 0.0
+
+
+class _Files:
+    """The shares of all live files. Only the thread uses it."""
+
+    def __init__(self, database: Database, partitions: int) -> None:
+        self._database = database
+        self._partitions = partitions
+        self._shares: dict[str, dict[int, int] | None] = {}
+        """By file name; None if the file is unreadable."""
+        self._garbage: dict[str, int] = {}
+        """What each blob file had when it was measured."""
+
+    def forget(self, partitions: Iterable[int]) -> None:
+        for partition in partitions:
+            for shares in filter(None, self._shares.values()):
+                shares.pop(partition, None)
+
+    def measure(self, tables: Mapping[str, Table], blobs: Mapping[str, BlobFile]) -> bool:
+        """Returns whether the time was enough for all files."""
+        self._shares = {name: s for name, s in self._shares.items() if name in tables or name in blobs}
+        self._garbage = {name: size for name, size in self._garbage.items() if name in blobs}
+        due = [name for name in tables if name not in self._shares]
+        # In the order of their hashes, the first files are a sample of all ages.
+        due += sorted((name for name, file in blobs.items() if self._is_due(name, file)), key=hash)
+        end = monotonic() + ROUND_S
+        for name in due:
+            self._shares[name] = None
+            with suppress(Exception):  # a compaction has removed it, or a read will report the corruption
+                if name in blobs:
+                    self._garbage[name] = blobs[name].garbage
+                    self._shares[name] = blob_shares(self._database, blobs[name])
+                else:
+                    self._shares[name] = self._of_table(name, tables[name])
+            if monotonic() > end:
+                return False
+        return True
+
+    def _is_due(self, name: str, file: BlobFile) -> bool:
+        if name not in self._shares:
+            return True
+        counted = sum((self._shares[name] or {}).values())
+        return file.garbage != self._garbage[name] and counted > _UNEXPLAINED_MAX * (
+            file.size - file.garbage
+        )
+
+    def _of_table(self, name: str, table: Table) -> dict[int, int]:
+        first, last = keys.partition_of(table.first), keys.partition_of(table.last)
+        if first == last:
+            return {first: table.size}
+        return table_shares(self._database.path / name, range(first, min(last + 1, self._partitions)))
+
+    def total(self, sizes: Mapping[str, int], held: Collection[int]) -> Counter[int]:
+        """The sum over files with these live bytes. Those without shares are divided like the others."""
+        found: Counter[int] = Counter()
+        unknown = 0
+        for name, size in sizes.items():
+            if (shares := self._shares.get(name)) is None:
+                unknown += size
+            else:
+                found.update(shares)
+        return found + _divided(unknown, found or Counter(held))
+
+
+class ReplicaSizes:
+    """The sizes of one store. Call it from the writing thread. No method raises an error."""
+
+    def __init__(self, database: Database, partitions: int) -> None:
+        self._database = database
+        self._files = _Files(database, partitions)
+        self._entries, self._rows = _Written(), _Written()
+        self._thread = ThreadPoolExecutor(1, "allsource-sizes")  # starts with the first round
+        self._round: Future[_Measured | None] | None = None
+        self._measured: _Measured | None = None
+        self._versions: list[int] = []
+        """Of the column families, when the last round began."""
+        self._dropped: set[int] = set()
+        """Since then."""
+
+    def wrote(self, partition: int, entries: Sequence[Entry], batch_bytes: int = 0) -> None:
+        """Count entries that went to the write buffers. `batch_bytes` includes their index rows."""
+        size = 0
+        for entry in entries:
+            size += len(entry.record)
+        self._entries.add(partition, size + _ENTRY_BYTES * len(entries))
+        if batch_bytes:
+            self._rows.add(partition, batch_bytes - size)
+
+    def dropped(self, partition: int) -> None:
+        """Stop counting what the partition has stored so far."""
+        self._dropped.add(partition)
+        self._entries.forget(partition)
+        self._rows.forget(partition)
+
+    def of(self, held: Collection[int]) -> dict[int, int]:
+        """The bytes of each partition that the store holds."""
+        with suppress(Exception):  # the store is closed, or the process is exiting
+            self._refresh(held)
+        files, flushed_entries, flushed_rows, *_ = self._measured or _Measured(Counter())
+        sizes = Counter({p: size for p, size in files.items() if p not in self._dropped})
+        sizes += self._entries.since(flushed_entries)
+        rows = self._rows.since(flushed_rows)
+        return {p: max(_BYTES_MIN, sizes[p] + int(_STORED_ROW_SHARE * rows[p])) for p in held}
+
+    def unowned(self, held: Collection[int]) -> int:
+        """The bytes of the files and write buffers that belong to none of these partitions."""
+        with suppress(Exception):  # the store is closed
+            files = self._sum(keys.BY_PARTITION, "total-sst-files-size")
+            files += self._sum([keys.EVENTS], "total-blob-file-size", "obsolete-sst-files-size")
+            entries, rows = self._buffered()
+            return max(0, files + entries + int(_STORED_ROW_SHARE * rows) - sum(self.of(held).values()))
+        return 0
+
+    def close(self) -> None:
+        """Wait for the thread, which uses the database."""
+        self._thread.shutdown(cancel_futures=True)
+
+    def _refresh(self, held: Collection[int]) -> None:
+        if self._measured is None:
+            stored = self._sum(keys.BY_PARTITION, "live-sst-files-size", "live-blob-file-size")
+            self._measured = _Measured(_divided(stored, Counter(held)))
+            wait([self._start_round(held)], _FIRST_WAIT_S)
+        if self._round is not None:
+            if not self._round.done():
+                return
+            self._measured = self._round.result() or self._measured._replace(is_complete=False)
+            self._round = None
+        is_current = self._measured.is_complete and self._versions == self._current_versions()
+        if not is_current and monotonic() >= self._measured.rests_until:
+            self._start_round(held)
+
+    def _start_round(self, held: Collection[int]) -> Future[_Measured | None]:
+        assert self._measured is not None
+        if (versions := self._current_versions()) != self._versions:  # a flush may have ended here
+            self._entries.begin_slice()
+            self._rows.begin_slice()
+        self._versions = versions
+        dropped, self._dropped = self._dropped, set()
+        for partition in dropped:
+            self._measured.files.pop(partition, None)
+        self._round = self._thread.submit(self._measure, held, dropped)
+        return self._round
+
+    def _measure(self, held: Collection[int], dropped: Collection[int]) -> _Measured | None:
+        """One round, in the thread."""
+        began_s, database, files = thread_time(), self._database, self._files
+        files.forget(dropped)
+        with suppress(Exception):  # a repair has replaced a family; the next round finds the new one
+            entries, rows = self._buffered()
+            flushed = self._entries.total - entries, self._rows.total - rows
+            blobs = {file.path.name: file for file in database.blob_files()}
+            tables: dict[str, Table] = {}
+            for role in keys.BY_PARTITION:
+                tables |= tables_by_name(database.families[role])
+            is_complete = files.measure(tables, blobs)
+            sizes = files.total({name: table.size for name, table in tables.items()}, held)
+            sizes += files.total({name: file.size - file.garbage for name, file in blobs.items()}, held)
+            return _Measured(sizes, *flushed, is_complete, monotonic() + REST * (thread_time() - began_s))
+        return None
+
+    def _buffered(self) -> tuple[int, int]:
+        """The entries and the index rows in the write buffers, in the bytes that `wrote` counts."""
+        rows = self._sum(keys.INDEXES, "num-entries-active-mem-table", "num-entries-imm-mem-tables")
+        rows -= self._sum(keys.INDEXES, "num-deletes-active-mem-table", "num-deletes-imm-mem-tables")
+        return self._sum([keys.EVENTS], "cur-size-all-mem-tables"), rows * _ROW_BYTES
+
+    def _current_versions(self) -> list[int]:
+        return [self._sum([role], "current-super-version-number") for role in keys.BY_PARTITION]
+
+    def _sum(self, roles: Iterable[str], *names: str) -> int:
+        families = [self._database.families[role] for role in roles]
+        return sum(each.property_int_value(f"rocksdb.{name}") or 0 for each in families for name in names)
+
+
+def _divided(size: int, weights: Counter[int]) -> Counter[int]:
+    total = max(1, weights.total())
+    return Counter({partition: size * weight // total for partition, weight in weights.items()})

@@ -1,0 +1,233 @@
+"""The size of a replica is that of a store that holds nothing else."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable, Mapping
+from contextlib import closing, suppress
+from pathlib import Path
+from random import Random
+from threading import Event
+from time import monotonic, sleep
+
+import pytest
+
+from allsource.storage.interface import OnLocalDisk
+from allsource.storage.model.entry import EVENTS, Entry, make_entry
+from allsource.storage.model.log import PartitionWrite
+from allsource.storage.rocksdb import reclaim, sizes
+from allsource.storage.rocksdb.options import RocksOptions
+from allsource.storage.rocksdb.storage import RocksStorage
+from tests.storage.logs import labelled, part
+from tests.support.rocksdb import copy_while_open, open_rocks, wait_until_idle
+
+pytestmark = pytest.mark.long
+
+KIB = 1 << 10
+HUGE, TINY, MIXED, NEARLY_EMPTY, TEXT = range(5)
+Logs = Mapping[int, list[Entry]]
+
+
+@pytest.fixture(autouse=True)
+def no_rest(monkeypatch) -> None:
+    monkeypatch.setattr(sizes, "REST", 0)
+
+
+def log_of(partition: int, payloads: list[bytes], labels: int = 0) -> list[Entry]:
+    return [
+        make_entry(
+            partition=partition,
+            index=index,
+            term=1,
+            kind=EVENTS,
+            first_position=index,
+            timestamp_us=index,
+            appends=[labelled(part(f"s{index}", 1, data=data), *[f"{n}:{index}" for n in range(labels)])],
+        )
+        for index, data in enumerate(payloads, 1)
+    ]
+
+
+@pytest.fixture(scope="module")
+def logs() -> Logs:
+    random = Random(1)
+    return {
+        HUGE: log_of(HUGE, [random.randbytes(900 * KIB) for _ in range(6)]),
+        TINY: log_of(TINY, [b"1"] * 6000, labels=4),
+        MIXED: log_of(
+            MIXED, [random.randbytes(random.choice([9, 2000, 5000, 40_000])) for _ in range(400)]
+        ),
+        NEARLY_EMPTY: log_of(NEARLY_EMPTY, [random.randbytes(5000)]),
+        TEXT: log_of(TEXT, [random.randbytes(100).hex().encode() * (n % 40) for n in range(2000)]),
+    }
+
+
+def opened(path: Path) -> RocksStorage:
+    return open_rocks(path, partition_count=8, options=RocksOptions(write_buffer_bytes=32 << 20))
+
+
+def flush(storage: RocksStorage) -> None:
+    for family in storage.database.families.values():
+        family.flush(wait=True)
+    wait_until_idle(storage)
+
+
+def fill(storage: RocksStorage, logs: Logs, files: int = 3) -> None:
+    """Every file mixes the partitions."""
+    for n in range(files):
+        pieces = {p: log[len(log) * n // files : len(log) * (n + 1) // files] for p, log in logs.items()}
+        storage.write([PartitionWrite(p, entries=entries) for p, entries in pieces.items()])
+        flush(storage)
+
+
+def used(path: Path, suffixes: tuple[str, ...] = (".sst", ".blob")) -> int:
+    total = 0
+    for file in (path / "db").iterdir():
+        with suppress(FileNotFoundError):
+            total += file.stat().st_size if file.suffix in suffixes else 0
+    return total
+
+
+@pytest.fixture(scope="module")
+def truth(logs, tmp_path_factory) -> dict[int, int]:
+    found = {}
+    for partition, log in logs.items():
+        with closing(opened(path := tmp_path_factory.mktemp("alone"))) as storage:
+            empty = used(path)
+            fill(storage, {partition: log}, files=1)
+            found[partition] = used(path) - empty
+    return found
+
+
+def wait_for(condition: Callable[[], bool], shown: Callable[[], object]) -> None:
+    deadline = monotonic() + 30
+    while not condition():
+        assert monotonic() < deadline, shown()
+        sleep(0.01)
+
+
+def shows(storage: RocksStorage, truth: Mapping[int, int], share: float = 0.05) -> None:
+    wanted = pytest.approx(truth, rel=share, abs=48 * KIB)
+    wait_for(lambda: storage.replica_bytes() == wanted, lambda: (storage.replica_bytes(), truth))
+
+
+def without(sizes: Mapping[int, int], *partitions: int) -> dict[int, int]:
+    return {partition: size for partition, size in sizes.items() if partition not in partitions}
+
+
+def test_replicas_of_all_kinds_are_measured_in_shared_files_and_after_a_crash(
+    tmp_path, logs, truth
+) -> None:
+    with closing(opened(tmp_path / "live")) as storage:
+        assert isinstance(storage, OnLocalDisk)
+        assert storage.replica_bytes() == {}
+        fill(storage, logs)
+        shows(storage, truth)
+        assert storage.reclaimable_bytes() == 0
+        copy_while_open(storage, tmp_path / "live", tmp_path / "crashed")
+    with closing(opened(tmp_path / "crashed")) as storage:
+        shows(storage, truth)
+        for family in storage.database.families.values():
+            family.compact_range(None, None)
+        shows(storage, truth)
+
+
+def test_write_buffers_count_at_once_and_only_until_their_flush(tmp_path, logs, truth) -> None:
+    with closing(opened(tmp_path)) as storage:
+        fill(storage, {HUGE: logs[HUGE]})
+        shows(storage, {HUGE: truth[HUGE]})
+        storage.write([PartitionWrite(p, entries=logs[p]) for p in (MIXED, NEARLY_EMPTY)])
+        wanted = without(truth, TINY, TEXT)
+        assert storage.replica_bytes() == pytest.approx(wanted, rel=0.05, abs=16 * KIB)
+        storage.write([PartitionWrite(TINY, entries=logs[TINY])])
+        logged = used(tmp_path, (".log",)) - truth[MIXED]
+        assert truth[TINY] * 0.8 < storage.replica_bytes()[TINY] < logged
+        flush(storage)
+        shows(storage, without(truth, TEXT))
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_dropped_replica_is_reclaimable_until_its_space_is_free(
+    tmp_path, monkeypatch, logs, truth, restarts
+) -> None:
+    may_compact, compact = Event(), reclaim.Reclaimer._compact
+    monkeypatch.setattr(reclaim.Reclaimer, "_compact", lambda *a: may_compact.wait(60) and compact(*a))
+    monkeypatch.setattr(reclaim, "RETRY_S", 0.01)
+    path, kept = tmp_path / "data", without(truth, HUGE, TINY)
+    storage = opened(path)
+
+    def adds_up() -> bool:
+        return used(path) - storage.reclaimable_bytes() == pytest.approx(sum(kept.values()), rel=0.05)
+
+    try:
+        fill(storage, logs)
+        shows(storage, truth)
+        storage.checkpoint(tmp_path / "checkpoint")  # it delays the collection of blob files
+        storage.drop(HUGE, TINY)
+        assert storage.replica_bytes().keys() == kept.keys()
+        assert adds_up()
+        may_compact.set()
+        wait_until_idle(storage)
+        if restarts:
+            storage.close()
+            storage = opened(path)
+        wait_for(adds_up, storage.reclaimable_bytes)
+        assert storage.reclaimable_bytes() > 0.95 * truth[HUGE]
+        storage.write([PartitionWrite(HUGE, entries=logs[HUGE][:1])])
+        kept[HUGE] = truth[HUGE] // len(logs[HUGE])
+        if not restarts:  # after a restart, the old copy of an entry looks like the new one
+            shows(storage, kept)
+        flush(storage)
+        shutil.rmtree(tmp_path / "checkpoint")
+        wait_for(lambda: storage.reclaimable_bytes() == 0 and adds_up(), storage.reclaimable_bytes)
+        shows(storage, kept)
+    finally:
+        may_compact.set()
+        storage.close()
+
+
+def test_removed_entries_shrink_only_their_own_replica(tmp_path, logs, truth) -> None:
+    with closing(opened(tmp_path)) as storage:
+        fill(storage, logs)
+        shows(storage, truth)
+        storage.rewrite(HUGE, log_of(HUGE, [b"1"] * 5), {})
+        flush(storage)
+        storage.database.events.compact_range(None, None)
+        assert any(file.garbage for file in storage.database.blob_files())
+        left = {**truth, HUGE: truth[HUGE] // 6}
+        shows(storage, left)
+        assert storage.reclaimable_bytes() == 0, "nothing collects this garbage"
+        storage.purge()
+        shows(storage, left)
+        assert sum(storage.replica_bytes().values()) == pytest.approx(used(tmp_path), rel=0.05)
+
+
+@pytest.mark.parametrize("damage", ["random", "truncated", "deleted"])
+def test_unreadable_files_still_count_and_raise_nothing(tmp_path, logs, truth, damage) -> None:
+    with closing(opened(tmp_path)) as storage:
+        fill(storage, logs)
+        for file in [*tmp_path.glob("db/*.sst"), *tmp_path.glob("db/*.blob")]:
+            file.write_bytes(Random(2).randbytes(file.stat().st_size if damage == "random" else 9))
+            if damage == "deleted":
+                file.unlink()
+        storage.replica_bytes()
+        storage._sizes._thread.submit(lambda: None).result(60)
+        assert sum(storage.replica_bytes().values()) == pytest.approx(sum(truth.values()), rel=0.05)
+    assert storage.replica_bytes().keys() == truth.keys()
+    assert storage.reclaimable_bytes() == 0
+
+
+def test_each_file_is_read_once_also_if_that_takes_many_rounds(tmp_path, monkeypatch, logs, truth) -> None:
+    read, blob_shares = [], sizes.blob_shares
+    monkeypatch.setattr(sizes, "ROUND_S", 0)
+    monkeypatch.setattr(
+        sizes, "blob_shares", lambda db, file: read.append(file.path) or blob_shares(db, file)
+    )
+    with closing(opened(tmp_path)) as storage:
+        fill(storage, {p: logs[p] for p in (HUGE, MIXED)})
+        shows(storage, {p: truth[p] for p in (HUGE, MIXED)})
+        fill(storage, {TEXT: logs[TEXT]})
+        files = sorted(tmp_path.glob("db/*.blob"))
+        wait_for(lambda: bool(storage.replica_bytes()) and len(read) >= len(files), lambda: read)
+        shows(storage, without(truth, TINY, NEARLY_EMPTY))
+        assert sorted(read) == files
