@@ -105,8 +105,9 @@ class _Files:
         self._shares = {name: s for name, s in self._shares.items() if name in tables or name in blobs}
         self._garbage = {name: size for name, size in self._garbage.items() if name in blobs}
         due = [name for name in tables if name not in self._shares]
-        # In the order of their hashes, the first files are a sample of all ages.
-        due += sorted((name for name, file in blobs.items() if self._is_due(name, file)), key=hash)
+        due += [name for name, file in blobs.items() if self._is_due(name, file)]
+        # First the tables that need no read. In the order of their hashes, the next files are a fair sample.
+        due.sort(key=lambda name: (name in blobs or len(self._span(tables[name])) > 1, hash(name)))
         end = monotonic() + ROUND_S
         for name in due:
             self._shares[name] = None
@@ -129,10 +130,13 @@ class _Files:
         )
 
     def _of_table(self, name: str, table: Table) -> dict[int, int]:
-        first, last = keys.partition_of(table.first), keys.partition_of(table.last)
-        if first == last:
-            return {first: table.size}
-        return table_shares(self._database.path / name, range(first, min(last + 1, self._partitions)))
+        span = self._span(table)
+        return table_shares(self._database.path / name, span) if len(span) > 1 else {span.start: table.size}
+
+    def _span(self, table: Table) -> range:
+        return range(
+            keys.partition_of(table.first), min(keys.partition_of(table.last) + 1, self._partitions)
+        )
 
     def total(self, sizes: Mapping[str, int], held: Collection[int]) -> Counter[int]:
         """The sum over files with these live bytes. Those without shares are divided like the others."""

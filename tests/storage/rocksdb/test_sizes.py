@@ -12,13 +12,20 @@ from time import monotonic, sleep
 
 import pytest
 
+from allsource.storage.files.directory import claim_existing
 from allsource.storage.interface import OnLocalDisk
 from allsource.storage.model.entry import EVENTS, Entry, make_entry
 from allsource.storage.model.log import PartitionWrite
 from allsource.storage.rocksdb import reclaim, sizes
+from allsource.storage.rocksdb.copying.sending import Source
+from allsource.storage.rocksdb.file_shares import table_shares
 from allsource.storage.rocksdb.options import RocksOptions
+from allsource.storage.rocksdb.small_files import tables_by_name
 from allsource.storage.rocksdb.storage import RocksStorage
+from tests.releases.builds import RELEASES
+from tests.releases.stores import unpack
 from tests.storage.logs import labelled, part
+from tests.support.copying import copy
 from tests.support.rocksdb import copy_while_open, open_rocks, wait_until_idle
 
 pytestmark = pytest.mark.long
@@ -231,3 +238,26 @@ def test_each_file_is_read_once_also_if_that_takes_many_rounds(tmp_path, monkeyp
         wait_for(lambda: bool(storage.replica_bytes()) and len(read) >= len(files), lambda: read)
         shows(storage, without(truth, TINY, NEARLY_EMPTY))
         assert sorted(read) == files
+
+
+def test_a_replica_that_arrives_as_tables_is_measured(tmp_path, logs, truth) -> None:
+    with closing(opened(tmp_path / "sender")) as sender, closing(opened(tmp_path / "target")) as target:
+        fill(sender, logs)
+        sender.checkpoint(tmp_path / "checkpoint")
+        fill(target, without(logs, TINY, MIXED))
+        shows(target, without(truth, TINY, MIXED))
+        with closing(Source(tmp_path / "checkpoint")) as source:
+            for partition in (TINY, MIXED):
+                copy(source, target, partition)
+        shows(target, truth)
+
+
+@pytest.mark.parametrize("commit", RELEASES)
+def test_the_files_of_earlier_releases_are_divided_among_their_partitions(tmp_path, commit) -> None:
+    with closing(RocksStorage(claim_existing(unpack(commit, "repository", tmp_path)))) as storage:
+        flush(storage)
+        every = range(storage.partition_count + 1)
+        assert set(storage.replica_bytes()) == {p for p in every if storage.load(p).last_index}
+        for name, table in tables_by_name(storage.database.events).items():
+            shares = table_shares(storage.database.path / name, every)
+            assert sum(shares.values()) == pytest.approx(table.size, abs=len(every))
