@@ -22,10 +22,10 @@ from allsource.cluster.consumer_groups.coordinator import GroupMetrics
 from allsource.cluster.membership.addresses import Endpoint
 from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
 from allsource.cluster.membership.cluster_map import Member as MapMember
+from allsource.cluster.membership.decisions import Action
 from allsource.cluster.membership.liveness import DOWN, SUSPECT, UP
 from allsource.cluster.membership.pauses import PROCESS, SYNC
 from allsource.cluster.membership.registry import Readiness
-from allsource.cluster.membership.repair import Action
 from allsource.cluster.membership.replica_names import node_of
 from allsource.cluster.membership.status import (
     ClusterView,
@@ -538,9 +538,10 @@ class NodeStatus:
         for state in MemberState:
             yield "members", sum(node.state is state for node in newest.members), state.value
         yield "members_lost", len(newest.lost)
+        lost_nodes = member.placement.controller.lost_nodes if member is not None else None
         for action in Action:
-            count = member.placement.controller.lost_nodes.decisions[action] if member is not None else 0
-            yield "repair_decisions", count, action.value
+            yield "repair_decisions", lost_nodes.decisions[action] if lost_nodes else 0, action.value
+        yield "disk_unrelieved", lost_nodes is not None and lost_nodes.is_unrelieved(self._node_id)
         yield from move_samples(member.monitors.moves.progress() if member is not None else Rebalance())
         yield "moves", len(moves)
         yield (

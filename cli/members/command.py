@@ -18,9 +18,10 @@ from allsource.cli.control.status import ClusterStatus, merge_statuses, stop_lin
 from allsource.cli.loop import run_loop
 from allsource.cli.members.api import ClusterApi, NoResponse, OutdatedPlan
 from allsource.cli.members.founding import found
-from allsource.cli.members.planned import ADDRESS_COLUMNS, PLAN_COLUMNS, Planned
+from allsource.cli.members.planned import ADDRESS_COLUMNS, PLAN_COLUMNS, SPACE_COLUMNS, Planned
 from allsource.cli.members.progress import (
     ChangeProgress,
+    inventory,
     is_empty,
     listening,
     living,
@@ -90,6 +91,7 @@ def _change_options(command: Callable[..., Any]) -> Callable[..., Any]:
     for option in (
         json_option("Print the plan as JSON. Changes nothing without --yes."),
         _no_wait_option,
+        click.option("--force", is_flag=True, help="Accept copies that will wait for disk space."),
         yes_option,
         dry_run_option("the plan", "--plan"),
     ):
@@ -117,7 +119,8 @@ def apply(file: Path, **how: bool) -> int:
     settings = load_settings(file, as_client=True)
 
     def make(now: ClusterMap, statuses: Sequence[ClusterStatus]) -> ClusterMap:
-        return changes.apply(now, changes.members_of(settings, now), settings.replication_factor)
+        members = changes.members_of(settings, now)
+        return changes.apply(now, members, settings.replication_factor, inventory(statuses).for_plans())
 
     return _run(_Change(file, "apply", {"replication_factor": settings.replication_factor}, make, **how))
 
@@ -140,11 +143,10 @@ def remove(node: str, config: Path, dead: bool, **how: bool) -> int:
     """
 
     def make(now: ClusterMap, statuses: Sequence[ClusterStatus]) -> ClusterMap:
-        return (
-            changes.take_out(now, node, living(statuses), voters(statuses))
-            if dead
-            else changes.leave(now, node)
-        )
+        known = inventory(statuses).for_plans()
+        if dead:
+            return changes.take_out(now, node, living(statuses), voters(statuses), known)
+        return changes.leave(now, node, known)
 
     return _run(_Change(config, "remove", {"node": node, "dead": dead}, make, **how))
 
@@ -161,7 +163,9 @@ def replace(node: str, config: Path, **how: bool) -> int:
     """
 
     def make(now: ClusterMap, statuses: Sequence[ClusterStatus]) -> ClusterMap:
-        return changes.replace(now, node, living(statuses), voters(statuses))
+        return changes.replace(
+            now, node, living(statuses), voters(statuses), inventory(statuses).for_plans()
+        )
 
     return _run(_Change(config, "replace", {"node": node}, make, **how))
 
@@ -315,6 +319,7 @@ class _Change:
         no_wait: bool,
         yes: bool,
         dry_run: bool,
+        force: bool,
         allow_empty: bool = False,
     ) -> None:
         """`file` is the config file. `make` predicts the map after `request`, from the current map and the
@@ -323,7 +328,7 @@ class _Change:
         self.name, self.request, self.make = name, request, make
         self.as_json, self.waits, self.asks = as_json, not no_wait, not yes
         self.dry_run = dry_run or (as_json and not yes)  # a program cannot answer a prompt
-        self.allow_empty = allow_empty
+        self.allow_empty, self.force = allow_empty, force
         self.plan: _Plan
         """The newest plan."""
         self.founding_id = ""
@@ -379,7 +384,11 @@ async def _plan(change: _Change) -> _Plan:
         change.founding_id = api.founding_id
         earlier = before if change.make else await api.map_before_change()
     try:
-        after = change.make(before, statuses) if change.make else changes.cancel(before, earlier)
+        after = (
+            change.make(before, statuses)
+            if change.make
+            else changes.cancel(before, earlier, inventory(statuses).for_plans())
+        )
     except InvalidRequest as refusal:
         if "node" in change.request and before.member(change.request["node"]) is None:
             raise
@@ -446,11 +455,12 @@ def _commit(change: _Change, approved: _Plan) -> int:
     for _ in range(ATTEMPTS_MAX):
         if not plan.has_changes:
             return plan.before.version
+        _check_space(change, plan)
         if needs_approval:
             confirm("Apply this change?")  # outside the event loop, where Ctrl-C would wait for the answer
             approved, needs_approval = plan, False
         try:
-            return run_loop(_make(change, plan.before))
+            return _adopt(change, plan, run_loop(_make(change, plan.before)))
         except OutdatedPlan as error:
             outdated = error
         previous = plan
@@ -465,21 +475,42 @@ def _commit(change: _Change, approved: _Plan) -> int:
     raise outdated
 
 
-async def _make(change: _Change, before: ClusterMap) -> int:
-    """Apply the change if the map has not changed since the plan. Returns the version to wait for."""
+def _check_space(change: _Change, plan: _Plan) -> None:
+    """A cancellation is never refused: it is the way out of a change that does not fit."""
+    if (lacking := plan.planned.shortfalls()) and not change.force and change.name != "cancel":
+        raise click.ClickException(
+            f"nothing was changed: the copies do not fit on {', '.join(lacking)}. Add a node or free disk"
+            " space first. With --force, the change is made, and these copies wait for space"
+        )
+
+
+def _adopt(change: _Change, plan: _Plan, made: ClusterMap) -> int:
+    """Show the committed map's plan if it differs: the node has used newer sizes. Returns its version."""
+    if not has_same_placement(made, plan.after):
+        planned = Planned.of(plan.before, made, plan.statuses, plan.planned.file_rate)
+        change.plan = plan._replace(after=made, planned=planned)
+        note("the sizes or states of replicas have changed, so the cluster has placed some differently")
+        if not change.as_json:
+            _show(planned)
+    return made.version
+
+
+async def _make(change: _Change, before: ClusterMap) -> ClusterMap:
+    """Apply the change if the map has not changed since the plan, and return the new map."""
     body = {"map_version": before.version, **change.request}
     if change.name == "apply":
         body["members"] = list(map(_listed, changes.members_of(change.settings, before)))
     async with ClusterApi(change.settings, change.founding_id) as api:
         await api.map()  # learns the addresses of members that the file lacks
-        made = await api.change(change.name, body)
-    return made.version
+        return await api.change(change.name, body)
 
 
 def _show(planned: Planned) -> None:
     echo_table("", PLAN_COLUMNS, planned.rows())
     if planned.plan.addresses:
         echo_table("address changes", ADDRESS_COLUMNS, planned.address_rows())
+    if planned.spaces and planned.plan.moves:
+        echo_table("disk space", SPACE_COLUMNS, planned.space_rows())
     say(planned.summary())
     for line in planned.rate_notes():
         say(f"note: {line}")

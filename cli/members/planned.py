@@ -7,18 +7,21 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from allsource.cli.control.status import ClusterStatus
-from allsource.cli.members.progress import holders, living, rates
+from allsource.cli.members.progress import holders, inventory, living, rates
 from allsource.cli.members.report import rate_limit, written_addresses
 from allsource.cli.numbers import duration, size
 from allsource.cli.output import to_type
 from allsource.cluster.membership.changes import is_awaited
 from allsource.cluster.membership.cluster_map import ClusterMap
-from allsource.cluster.membership.plan import ChangePlan, Move, difference
+from allsource.cluster.membership.inventory import Inventory
+from allsource.cluster.membership.plan import ChangePlan, Move, SpaceChange, difference, space_changes
+from allsource.cluster.membership.space import Space
 from allsource.config.values import written_size
 from allsource.storage.model.printable import pluralize
 
 PLAN_COLUMNS = ("node", "change", "zone", "copies", "leads")
 ADDRESS_COLUMNS = ("node", "address", "http")
+SPACE_COLUMNS = ("machine", "replicas", "free")
 
 _UNFINISHED = {
     ("join", True): ("still joins", "{} is still joining, and that continues"),
@@ -51,6 +54,10 @@ class Planned(NamedTuple):
     """The members whose zone the change removes."""
     down_receivers: Sequence[str] = ()
     """The members that are down and get replicas. A node that has yet to be started is none."""
+    spaces: Sequence[SpaceChange] = ()
+    """Empty unless the nodes measure their disks."""
+    newly_lost: Sequence[str] = ()
+    """The silent members whose replicas the change replaces."""
 
     @classmethod
     def of(
@@ -58,20 +65,23 @@ class Planned(NamedTuple):
     ) -> Planned:
         """Plan the change from `before` to `after`, using the replicas, sizes and rates in the statuses."""
         plan, limits = difference(before, after, holders(statuses)), rates(statuses)
-        sent, slowest = _bytes_by_sender(plan.moves, statuses), min(limits.values(), default=file_rate)
+        known = inventory(statuses)
+        sent, slowest = _bytes_by_sender(plan.moves, known), min(limits.values(), default=file_rate)
         seconds = max((sent[node] / limits.get(node, slowest) for node in sent), default=0.0)
         used = [limits.get(node, slowest) for node in sent] if limits else []
         zoned = {member.id for member in before.members if member.zone}
         without_zone = [member.id for member in after.members if member.id in zoned and not member.zone]
         down = _down_receivers(before, after, statuses)
-        return cls(plan, after, sent.total(), seconds, used, file_rate, without_zone, down)
+        spaces = space_changes(before, after, known) if known.for_plans().spaces else ()
+        lost = [node for node in after.lost if node not in before.lost]
+        return cls(plan, after, sent.total(), seconds, used, file_rate, without_zone, down, spaces, lost)
 
     def rows(self) -> list[list[str]]:
         """A row for each node, before and after."""
         zones = {member.id: member.zone for member in self.after.members}
         change = dict.fromkeys(self.plan.joins, "joins")
         change |= {node: _UNFINISHED[kind, continues][0] for kind, node, continues in self.plan.unfinished}
-        change |= dict.fromkeys(self.plan.leaves, "leaves")
+        change |= dict.fromkeys(self.newly_lost, "lost") | dict.fromkeys(self.plan.leaves, "leaves")
         return [
             [
                 node,
@@ -89,6 +99,24 @@ class Planned(NamedTuple):
             [node, *map(_step, zip(written_addresses(before), written_addresses(after), strict=True))]
             for node, before, after in self.plan.addresses
         ]
+
+    def space_rows(self) -> list[list[str]]:
+        """A row for each machine, with the bytes of its replicas and its free space, before and after."""
+        return [
+            [
+                machine,
+                _step((size(old.stored), size(new.stored))),
+                _step((size(_free(old)), size(_free(new)))),
+            ]
+            if old and new
+            else [machine, f"-> {size(stored)}", "unknown"]
+            for machine, old, new, stored, _ in self.spaces
+        ]
+
+    def shortfalls(self) -> dict[str, int]:
+        """By machine at which new copies would stop, the bytes that it lacks."""
+        gaining = [(each.machine, each.after) for each in self.spaces if each.gains]
+        return {machine: -space.spare for machine, space in gaining if space and space.spare < 0}
 
     def summary(self) -> str:
         """Describe how much is copied and how long it will take."""
@@ -137,6 +165,7 @@ class Planned(NamedTuple):
             f"{node} is down, and this plan gives it replicas. Start, replace or remove it first"
             for node in self.down_receivers
         ]
+        warnings += self._space_warnings()
         if self.failures_survived:
             return warnings
         cause = (
@@ -147,6 +176,16 @@ class Planned(NamedTuple):
         return [
             *warnings,
             f"the resulting cluster survives no failure: {cause}. Surviving one takes 3 replicas",
+        ]
+
+    def _space_warnings(self) -> list[str]:
+        lacking = self.shortfalls()
+        return [
+            f"the copies to {machine} do not fit: it lacks {size(lacking[machine])} of disk space"
+            if machine in lacking
+            else f"{machine} will be tight, with {size(_free(after))} of free disk space"
+            for machine, _, after, _, gains in self.spaces
+            if gains and after and after.is_tight
         ]
 
     def as_json(self) -> dict[str, Any]:
@@ -164,6 +203,17 @@ class Planned(NamedTuple):
             "bytes": self.bytes,
             "seconds": round(self.seconds, 1),
             "failures_survived": self.failures_survived,
+            "space": [
+                {
+                    "machine": machine,
+                    "stored_bytes_after": stored,
+                    "free_bytes_before": before and _free(before),
+                    "free_bytes_after": after and _free(after),
+                    "tight": after and after.is_tight,
+                }
+                for machine, before, after, stored, _ in self.spaces
+            ],
+            "lacking_bytes": self.shortfalls(),
         }
 
 
@@ -175,32 +225,17 @@ def _down_receivers(before: ClusterMap, after: ClusterMap, statuses: Sequence[Cl
     return [member.id for member in after.members if member.id in down and not is_awaited(member)]
 
 
-def _bytes_by_sender(moves: Sequence[Move], statuses: Sequence[ClusterStatus]) -> Counter[str]:
+def _bytes_by_sender(moves: Sequence[Move], known: Inventory) -> Counter[str]:
     """What each node has to send. A copy that has begun continues where it is."""
-    left = {
-        (move.partition, node): min(1.0, missing / max(1, status.partitions[move.partition].commit_index))
-        for status in statuses
-        for move in status.moves
-        for node, missing in move.missing_entries.items()
-        if missing is not None and move.partition < len(status.partitions)
-    }
-    sizes, sent = sizes_in(statuses), Counter[str]()
-    for move in moves:
-        sent[move.sender] += round(sizes.get(move.partition, 0) * left.get((move.partition, move.to), 1))
+    sent = Counter[str]()
+    for partition, receiver, instead_of, sender in moves:
+        arrived = 0 if receiver == instead_of else known.bytes_at(partition, receiver)
+        sent[sender] += max(0, known.sizes.get(partition, 0) - arrived)
     return sent
 
 
-def sizes_in(statuses: Sequence[ClusterStatus]) -> dict[int, int]:
-    """Estimate the bytes in one replica of each partition: a node's stored bytes, weighted by the
-    partition's share of its events."""
-    sizes: dict[int, int] = {}
-    for status in statuses:
-        events = sum(part.last_position for part in status.partitions)
-        for view in status.partitions:
-            if view.last_position:
-                share = status.stored_bytes * view.last_position // events
-                sizes[view.partition] = max(sizes.get(view.partition, 0), share)
-    return sizes
+def _free(space: Space) -> int:
+    return max(0, space.free + space.reclaimable)
 
 
 def _step(values: tuple[object, object]) -> str:

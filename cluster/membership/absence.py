@@ -35,7 +35,7 @@ class RepairReport(NamedTuple):
     free_bytes: Natural | None = None
     """The free space that copies to the sender may use; None if it is unknown. Only sent with `led`."""
     led: tuple[LedPartition, ...] | None = None
-    """The partitions that the sender leads; None unless a decision is near."""
+    """The partitions that the sender leads, if a decision may be near. Only release 0.11 needs them."""
 
 
 class Absences:

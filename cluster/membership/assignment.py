@@ -1,20 +1,21 @@
 """Assigns replicas to nodes after the members have changed: one pure function, `assign`.
 
-The result depends only on the arguments, so the plan that an operator is shown is the one that runs. The
+The result depends only on the arguments, so a command can compute the plan that a node will run. The
 goals, in order of priority:
 
 1. A departed member hosts nothing. Each partition has as many replicas as the replication factor, or as
    there are machines if that is fewer. No two of them share a machine.
 2. The replicas of a partition are spread as evenly as possible over the zones: no two share a zone while
    there are enough zones.
-3. Replica counts differ by at most one between members, unless machines or zones force more.
+3. Replica counts differ by at most one between members, unless machines, zones or disks force more. A gap
+   goes to a machine on which it fits best (`projection`), and any other move to one that stays roomy.
 4. As few replicas as possible are copied: adding an eighth member moves 12 of the 96, where a fresh
    placement would move 57. (After several uneven losses it may be one or two above the minimum.)
 5. The numbers of partitions for which each member is the preferred leader differ by at most one. This step
    copies nothing.
 
 A lost member (rule 52) is left out of goals 3 and 5. It keeps what it hosts, and gets more only if goals 1
-and 2 require it.
+and 2 require it. So does a member that is down, but it gives replicas away like any other.
 
 The function is idempotent. A new cluster starts from `placement.replica_sets`, which is already even and
 changes here only where zones require it.
@@ -37,9 +38,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from heapq import nsmallest
+from typing import NamedTuple
 
 from allsource.cluster.membership.cluster_map import CONTROL_VOTERS_MAX
+from allsource.cluster.membership.inventory import NOTHING_KNOWN, Inventory
 from allsource.cluster.membership.placement import even_out, replica_sets
+from allsource.cluster.membership.projection import Fit, Projection
 
 Rows = tuple[tuple[str, ...], ...]
 """The nodes that host each partition, the preferred leader first. The last row is the map's own
@@ -69,14 +73,21 @@ def assign(
     replication_factor: int,
     machines: Mapping[str, str] | None = None,
     lost: Collection[str] = (),
+    *,
+    inventory: Inventory = NOTHING_KNOWN,
+    spared: Collection[str] = (),
 ) -> Rows:
     """The rows after a change. `rows` are the current ones; `members` are the nodes that may host replicas,
-    as in `found`."""
+    as in `found`. The `spared` ones get as little as those that are down."""
     *partitions, control = rows
-    deal = _Assignment(partitions, members, _machine_of(members, machines), replication_factor, lost)
+    machine_of, closed = _machine_of(members, machines), {*inventory.down, *spared}
+    deal = _Assignment(
+        partitions, members, machine_of, replication_factor, _Limits(lost, closed, inventory)
+    )
     deal.fill()
     deal.level()
-    return (*with_owners(deal.rows, lost), assign_control(control, members, machines, lost))
+    voters = assign_control(control, members, machines, {*lost} | (closed - {*control}))
+    return (*with_owners(deal.rows, lost), voters)
 
 
 def assign_control(
@@ -126,6 +137,18 @@ _SEVERAL = 64
 """One more partition moves per step for each difference of this size between two members' loads."""
 
 
+class _Limits(NamedTuple):
+    """What keeps the members from getting even shares."""
+
+    lost: Collection[str] = ()
+    closed: Collection[str] = ()
+    """The members that get a replica only if no other can take it."""
+    inventory: Inventory = NOTHING_KNOWN
+
+
+_UNLIMITED = _Limits()
+
+
 class _Assignment:
     """The rows being changed, with the load of each member."""
 
@@ -135,11 +158,13 @@ class _Assignment:
         members: Mapping[str, str],
         machine_of: Mapping[str, str],
         size: int,
-        lost: Collection[str] = (),
+        limits: _Limits = _UNLIMITED,
     ) -> None:
-        self._lost = lost
+        self._lost, self._closed = limits.lost, {*limits.lost, *limits.closed}
         self.rows = [[node for node in row if node in members] for row in rows]
-        self._before = [frozenset(row) for row in rows]
+        self._projection = Projection(limits.inventory, machine_of, self.rows)
+        self._before = [frozenset(limits.inventory.voters.get(p, row)) for p, row in enumerate(rows)]
+        """The nodes that hold each partition."""
         # no real zone starts with a space
         self._zone = {node: zone or f" {machine_of[node]}" for node, zone in members.items()}
         self._machine = machine_of
@@ -153,21 +178,34 @@ class _Assignment:
 
     def fill(self) -> None:
         """Give each row the right number of replicas, spread over the zones."""
-        for row in self.rows:
+        for partition, row in enumerate(self.rows):
             while twins := self._twins(row):
-                self._drop(row, max(twins, key=lambda node: (self._load[node], row.index(node))))
+                self._drop(partition, max(twins, key=lambda node: (self._load[node], row.index(node))))
             while len(row) > self._size or self._is_crowded(row):
-                self._drop(row, self._surplus(row))
+                self._drop(partition, self._surplus(row))
         while short := [p for p, row in enumerate(self.rows) if len(row) < self._size]:
             self._fill_one_each(short)
 
     def level(self) -> None:
-        """Move replicas until the members' loads are as even as the zones allow."""
+        """Move replicas until the members' loads are as even as the zones and disks allow."""
+        self._end_needless_copies()
         while (moves := self._next_moves()) is not None:
             giver, taker, partitions = moves
             for partition in partitions:
-                self._drop(self.rows[partition], giver)
-                self._add(self.rows[partition], taker)
+                if self._may_move(partition, giver, taker):  # the earlier ones have taken space
+                    self._drop(partition, giver)
+                    self._add(partition, taker)
+
+    def _end_needless_copies(self) -> None:
+        """Leave a replica with its holder if that has fewer than the node to which it is being copied."""
+        load = self._load
+        for partition, row in enumerate(self.rows):
+            before = self._before[partition]
+            for holder in sorted(before.intersection(load).difference(row, self._closed)):
+                busier = [node for node in row if node not in before and load[node] > load[holder]]
+                if givers := [node for node in busier if self._may_move(partition, node, holder)]:
+                    self._drop(partition, givers[0])
+                    self._add(partition, holder)
 
     # -- choosing a replica
 
@@ -184,7 +222,7 @@ class _Assignment:
     def _is_crowded(self, row: Sequence[str]) -> bool:
         """Whether a replica could go to a zone that has at least two fewer of this row."""
         zones = self._zones(row)
-        free = [zones[self._zone[node]] for node in self._free(row) if node not in self._lost]
+        free = [zones[self._zone[node]] for node in self._free(row) if node not in self._closed]
         return bool(free) and max(zones.values(), default=0) > min(free) + 1
 
     def _surplus(self, row: Sequence[str]) -> str:
@@ -211,10 +249,30 @@ class _Assignment:
             self._load[least] += 1
         while even_out(takers, self._load, choices, range(len(takers))):
             pass
+        fits = []
         for partition, taker in zip(partitions, takers, strict=True):
             assert taker is not None, "a row is short only while somebody is not in it"
             self._load[taker] -= 1
-            self._add(self.rows[partition], taker)
+            fits.append(self._projection.fit(partition, taker))
+            self._add(partition, taker)
+        if min(fits) is not Fit.WELL:
+            self._refill_by_space(dict(zip(partitions, choices, strict=True)))
+
+    def _refill_by_space(self, choices: Mapping[int, Sequence[str]]) -> None:
+        """Choose the last replica of these rows again: first those with few choices, then the large ones.
+        One that fits nowhere goes where the most space is left."""
+        projection = self._projection
+        for partition in choices:
+            self._drop(partition, self.rows[partition][-1])
+        sizes = projection.inventory.sizes
+        for partition in sorted(choices, key=lambda p: (len(choices[p]), -sizes.get(p, 0))):
+            fits = {node: projection.fit(partition, node) for node in choices[partition]}
+            if best := max(fits.values()):
+                taker = self._least_loaded([n for n in fits if fits[n] is best], self.rows[partition])
+            else:
+                spare = {node: space.spare for node in fits if (space := projection.space_of(node))}
+                taker = max(spare, key=spare.__getitem__)
+            self._add(partition, taker)
 
     def _least_loaded(self, able: Sequence[str], row: Sequence[str]) -> str:
         return min(able, key=lambda node: (self._load[node], self._in_common(node, row)))
@@ -224,7 +282,8 @@ class _Assignment:
         zones = self._zones(row)
         free = self._free(row)
         least = min(zones[self._zone[node]] for node in free)
-        return _avoiding([node for node in free if zones[self._zone[node]] == least], self._lost)
+        best = [node for node in free if zones[self._zone[node]] == least]
+        return _avoiding(_avoiding(best, self._closed), self._lost)
 
     def _next_moves(self) -> tuple[str, str, list[int]] | None:
         """`(source, destination, partitions)` of the next moves; None when the loads are even."""
@@ -235,6 +294,8 @@ class _Assignment:
             for taker in by_load:
                 if (gain := self._load[giver] - self._load[taker]) < 2:
                     break
+                if taker in self._closed:
+                    continue
                 # Moving one at a time would take seconds with a thousand partitions.
                 if best := nsmallest(1 + gain // _SEVERAL, self._moves(giver, taker)):
                     return giver, taker, [partition for *_, partition in best]
@@ -244,10 +305,14 @@ class _Assignment:
         """A sort key for each partition that may move: the extra copies that it costs, whether it loses its
         preferred leader, the partitions that the taker shares with its other replicas, and its number."""
         for partition, row in enumerate(self.rows):
-            if giver in row and taker not in row and self._keeps_spread(row, giver, taker):
+            if giver in row and taker not in row and self._may_move(partition, giver, taker):
                 before = self._before[partition]
                 copied = (taker not in before) - (giver not in before)
                 yield copied, giver == row[0], self._in_common(taker, row), partition
+
+    def _may_move(self, partition: int, giver: str, taker: str) -> bool:
+        fit = self._projection.fit(partition, taker, giver)
+        return fit is Fit.WELL and self._keeps_spread(self.rows[partition], giver, taker)
 
     def _keeps_spread(self, row: Sequence[str], giver: str, taker: str) -> bool:
         """Whether replacing the giver with the taker keeps the row on different machines, and as well
@@ -268,13 +333,15 @@ class _Assignment:
     def _in_common(self, node: str, row: Sequence[str]) -> int:
         return sum([self._shared[node, other] for other in row])
 
-    def _add(self, row: list[str], node: str) -> None:
-        self._count(node, row, 1)
-        row.append(node)
+    def _add(self, partition: int, node: str) -> None:
+        self._count(node, self.rows[partition], 1)
+        self.rows[partition].append(node)
+        self._projection.add(partition, node)
 
-    def _drop(self, row: list[str], node: str) -> None:
-        row.remove(node)
-        self._count(node, row, -1)
+    def _drop(self, partition: int, node: str) -> None:
+        self.rows[partition].remove(node)
+        self._count(node, self.rows[partition], -1)
+        self._projection.remove(partition, node)
 
     def _count(self, node: str, row: Sequence[str], by: int) -> None:
         """Update the counts for a node that joins (`by` = 1) or has left (-1) a row."""

@@ -11,6 +11,7 @@
   lose            the same, without the safety checks
   cordon          a member is to lead nothing, or to lead again
   mark_lost       a member has been silent for too long: others take its replicas (`repair`)
+  move            give single replicas to other members (`relief`)
   readmit         a lost member gets its share of the replicas again
   renew           one replica of one partition is corrupt: its node starts a new one
   reassign        redistribute the replicas, for example after a zone changed
@@ -19,7 +20,8 @@
 
 Each returns the next version of the map, or *the same object* if nothing changes, so a retry is harmless.
 Otherwise it raises `InvalidRequest` with advice. None of them moves data: each group's leader works toward
-the newest map from its current state, so no change waits for the previous one.
+the newest map from its current state, so no change waits for the previous one. With an `Inventory`, a
+change that assigns replicas considers where they are, which members are down, and what fits.
 
 A member that was added before its node connected (`apply`, `replace`) is `joining` and has no `replica_id`
 yet. It is assigned partitions immediately, because assigning all new members together copies the least
@@ -34,6 +36,8 @@ from dataclasses import replace as changed
 
 from allsource.cluster.membership.assignment import assign, assign_control, found, with_owners
 from allsource.cluster.membership.cluster_map import ClusterMap, Member, MemberState
+from allsource.cluster.membership.exchanges import Exchanges
+from allsource.cluster.membership.inventory import NOTHING_KNOWN, Inventory
 from allsource.cluster.membership.replica_names import node_of, replica_name
 from allsource.config.schema import NODES_MAX, Settings
 from allsource.storage.model.errors import InvalidRequest
@@ -77,17 +81,19 @@ def members_of(settings: Settings, now: ClusterMap | None = None) -> list[Member
     ]
 
 
-def apply(now: ClusterMap, wanted: Sequence[Member], replication_factor: int) -> ClusterMap:
+def apply(
+    now: ClusterMap, wanted: Sequence[Member], replication_factor: int, inventory: Inventory = NOTHING_KNOWN
+) -> ClusterMap:
     """Make `wanted` the members: others leave, new ones are awaited, and addresses and zones are
-    updated."""
+    updated. If they are the members already, shares that full disks have made uneven are evened out."""
     if not wanted:
         raise InvalidRequest("a cluster needs at least one member; to shut it down, stop its nodes")
     names = {member.id for member in wanted}
     members = [_wanted(now.member(member.id), member) for member in wanted]
     members += [left for member in now.members if member.id not in names for left in _leaving(member)]
     if _in_order(members) == now.members and replication_factor == now.replication_factor:
-        return now
-    return _next(now, members, replication_factor)
+        return _evened(now, inventory)
+    return _next(now, members, inventory, replication_factor)
 
 
 def before_change(history: Sequence[ClusterMap]) -> ClusterMap:
@@ -107,7 +113,7 @@ def before_change(history: Sequence[ClusterMap]) -> ClusterMap:
     return found
 
 
-def cancel(now: ClusterMap, earlier: ClusterMap) -> ClusterMap:
+def cancel(now: ClusterMap, earlier: ClusterMap, inventory: Inventory = NOTHING_KNOWN) -> ClusterMap:
     """Return to the members, zones, replication factor and placement of `earlier` (`before_change`).
 
     Data that is gone cannot return, so the removal of a dead member, a replacement and the repair of a lost
@@ -123,7 +129,7 @@ def cancel(now: ClusterMap, earlier: ClusterMap) -> ClusterMap:
             [*(node for node in old if node in present or node not in now.lost), *present]
         )
         rows.append(tuple(node for node in nodes if node in staying)[: len(old)])
-    following = _next(changed(now, replicas=tuple(rows)), members, earlier.replication_factor)
+    following = _next(changed(now, replicas=tuple(rows)), members, inventory, earlier.replication_factor)
     numbered = now.with_rows([following.nodes_of(partition) for partition in range(len(rows))])
     return changed(following, replicas=numbered.replicas)
 
@@ -135,11 +141,13 @@ def limit_catch_up(now: ClusterMap, bytes_per_s: int) -> ClusterMap:
     return changed(now, version=now.version + 1, catch_up_bytes_per_s=bytes_per_s)
 
 
-def join(now: ClusterMap, node: Member, replication_factor: int = 1) -> ClusterMap:
+def join(
+    now: ClusterMap, node: Member, replication_factor: int = 1, inventory: Inventory = NOTHING_KNOWN
+) -> ClusterMap:
     """Add a node that asks to join; `node.replica_id` is the id of its data directory. If its config file
     has a higher replication factor, the cluster adopts it: a cluster of one node could only have a factor
     of 1."""
-    known, others = now.member(node.id), _without(now, node.id)
+    known, others, inventory = now.member(node.id), _without(now, node.id), inventory.expecting(node.id)
     if (version := now.removed.get(node.replica_id)) is not None:
         raise InvalidRequest(
             f"the data directory of {node.id} was removed from the cluster in version {version} of the "
@@ -152,7 +160,7 @@ def join(now: ClusterMap, node: Member, replication_factor: int = 1) -> ClusterM
         others = [changed(each, zone=node.zone) if each.machine == node.id else each for each in others]
     if known is None:
         joining = changed(node, state=MemberState.JOINING)
-        return _next(now, [*others, joining], max(now.replication_factor, replication_factor))
+        return _next(now, [*others, joining], inventory, max(now.replication_factor, replication_factor))
     if known.replica_id != node.replica_id and not is_awaited(known):
         raise InvalidRequest(
             f"{node.id} belongs to the cluster with another data directory. If that directory is "
@@ -162,9 +170,9 @@ def join(now: ClusterMap, node: Member, replication_factor: int = 1) -> ClusterM
     if arrived == known:
         return now
     if is_awaited(known) and node.id in now.lost:
-        return _next(_unmarked(now, node.id), [*others, arrived])
+        return _next(_unmarked(now, node.id), [*others, arrived], inventory)
     if (arrived.zone, arrived.machine) != (known.zone, known.machine):
-        return _next(now, [*others, arrived])  # its replicas were assigned for another place
+        return _next(now, [*others, arrived], inventory)  # its replicas were assigned for another place
     _check_members([*others, arrived])
     return _with_members(now, [*others, arrived])
 
@@ -178,25 +186,33 @@ def awaits_zone(now: ClusterMap, node: Member, living: Collection[str]) -> bool:
     return len({"", node.zone, first.zone}) == 3 and (is_awaited(first) or first.id not in living)
 
 
-def leave(now: ClusterMap, node: str) -> ClusterMap:
+def leave(now: ClusterMap, node: str, inventory: Inventory = NOTHING_KNOWN) -> ClusterMap:
     """Start draining a member. `settle` removes it once the others have all its partitions."""
     member = _member(now, node)
     if member.state is MemberState.LEAVING:
         return now
-    return _next(now, [*_without(now, node), *_leaving(member)])
+    return _next(now, [*_without(now, node), *_leaving(member)], inventory)
 
 
 def take_out(
-    now: ClusterMap, node: str, living: Collection[str], voters: Voters | None = None
+    now: ClusterMap,
+    node: str,
+    living: Collection[str],
+    voters: Voters | None = None,
+    inventory: Inventory = NOTHING_KNOWN,
 ) -> ClusterMap:
     """Remove a dead member immediately and permanently. `living` lists the nodes that are up."""
     member = _member(now, node)
     _check_dead(now, member, living, voters, "drain it instead: allsource cluster remove")
-    return _next(now, _without(now, node), removed=[member])
+    return _next(now, _without(now, node), inventory, removed=[member])
 
 
 def replace(
-    now: ClusterMap, node: str, living: Collection[str], voters: Voters | None = None
+    now: ClusterMap,
+    node: str,
+    living: Collection[str],
+    voters: Voters | None = None,
+    inventory: Inventory = NOTHING_KNOWN,
 ) -> ClusterMap:
     """Let a new data directory take the member's id, with new replicas of all its partitions."""
     member = _member(now, node)
@@ -212,7 +228,7 @@ def replace(
         "to discard its data, stop it first, and then run: allsource cluster replace",
     )
     if node in now.lost:  # in one version with the replacement
-        now = changed(readmit(now, node), version=now.version)
+        now = changed(readmit(now, node, inventory), version=now.version)
     return lose(now, node)
 
 
@@ -235,14 +251,21 @@ def cordon(now: ClusterMap, node: str, *, cordoned: bool) -> ClusterMap:
 
 def mark_lost(now: ClusterMap, node: str, moved: Mapping[int, Sequence[str]]) -> ClusterMap:
     """Mark a member as lost, and give the `moved` partitions to these nodes. No other replica moves."""
-    lost = tuple(sorted({*now.lost, node}, key=by_id))
+    return move(_marked(now, [node]), moved)
+
+
+def move(now: ClusterMap, moved: Mapping[int, Sequence[str]]) -> ClusterMap:
+    """Give the `moved` partitions to these nodes, and even out the preferred leaders."""
     *rows, control = (moved.get(p) or now.nodes_of(p) for p in range(len(now.replicas)))
-    return changed(now.with_rows([*with_owners(rows, lost), control]), lost=lost)
+    return now.with_rows([*with_owners(rows, now.lost), control])
 
 
-def readmit(now: ClusterMap, node: str) -> ClusterMap:
-    """Give a lost member its share of the replicas and leaders again."""
-    return _next(_unmarked(now, node), now.members) if node in now.lost else now
+def readmit(now: ClusterMap, node: str, inventory: Inventory = NOTHING_KNOWN) -> ClusterMap:
+    """Give a lost member its share of the replicas and leaders again. Other cordoned members get none."""
+    if node not in now.lost:
+        return now
+    spared = {*now.cordoned} - {node}
+    return _next(_unmarked(now, node), now.members, inventory.expecting(node), spared=spared)
 
 
 def renew(now: ClusterMap, partition: int, node: str, generation: int) -> ClusterMap:
@@ -261,9 +284,9 @@ def renew(now: ClusterMap, partition: int, node: str, generation: int) -> Cluste
     return _renewed(_with_members(now, now.members), node, [partition])
 
 
-def reassign(now: ClusterMap) -> ClusterMap:
+def reassign(now: ClusterMap, inventory: Inventory = NOTHING_KNOWN) -> ClusterMap:
     """Redistribute the replicas over the current members."""
-    following = _next(now, now.members)
+    following = _next(now, now.members, inventory)
     return now if following.replicas == now.replicas else following
 
 
@@ -309,8 +332,10 @@ def is_awaited(member: Member) -> bool:
 def _next(
     now: ClusterMap,
     members: Iterable[Member],
+    inventory: Inventory,
     replication_factor: int | None = None,
     removed: Sequence[Member] = (),
+    spared: Collection[str] = (),
 ) -> ClusterMap:
     """The next version, with these members and the replicas assigned to those that stay."""
     factor = replication_factor or now.replication_factor
@@ -319,9 +344,35 @@ def _next(
     if not staying:
         raise InvalidRequest("the last member cannot leave; to shut the cluster down, stop its node")
     _check_members(following.members)
-    rows = [now.nodes_of(partition) for partition in range(len(now.replicas))]
-    dealt = now.with_rows(assign(rows, _zones(staying), factor, _machines(staying), following.lost))
-    return changed(following, replication_factor=factor, replicas=dealt.replicas)
+    rows, replaced = _without_overdue(following, [member.id for member in staying], inventory)
+    following = _marked(following, replaced)
+    zones, machines = _zones(staying), _machines(staying)
+    dealt = assign(rows, zones, factor, machines, following.lost, inventory=inventory, spared=spared)
+    return changed(following, replication_factor=factor, replicas=now.with_rows(dealt).replicas)
+
+
+def _without_overdue(
+    following: ClusterMap, staying: Sequence[str], inventory: Inventory
+) -> tuple[list[tuple[str, ...]], list[str]]:
+    """The rows after the repairs that the new members make possible, and the nodes that these replace."""
+    exchanges, replaced = Exchanges(following, inventory), []
+    closed = {*inventory.down, *following.lost, *following.cordoned}
+    receivers = [node for node in staying if node not in closed]
+    for node in filter(inventory.overdue.__contains__, staying):
+        held = [p for p, row in enumerate(exchanges.rows) if node in row and p in inventory.voters]
+        if exchanges.substitute(node, held, receivers) != held:
+            replaced.append(node)
+    return [*exchanges.rows, following.nodes_of(following.control)], replaced
+
+
+def _evened(now: ClusterMap, inventory: Inventory) -> ClusterMap:
+    """Only in a cluster that measures its disks, and in which nothing is missing or moving."""
+    rows = [{*now.nodes_of(partition)} for partition in range(now.partitions)]
+    is_settled = all({*inventory.voters.get(p, ())} == row for p, row in enumerate(rows))
+    if now.lost or inventory.down or not (is_settled and inventory.spaces):
+        return now
+    following = reassign(now, inventory)
+    return now if all({*following.nodes_of(p)} == row for p, row in enumerate(rows)) else following
 
 
 def _with_members(now: ClusterMap, members: Iterable[Member], removed: Sequence[Member] = ()) -> ClusterMap:
@@ -334,6 +385,10 @@ def _with_members(now: ClusterMap, members: Iterable[Member], removed: Sequence[
     return changed(
         now, version=version, members=ordered, removed={**now.removed, **gone}, cordoned=cordoned, lost=lost
     )
+
+
+def _marked(now: ClusterMap, nodes: Iterable[str]) -> ClusterMap:
+    return changed(now, lost=tuple(sorted({*now.lost, *nodes}, key=by_id)))
 
 
 def _unmarked(now: ClusterMap, node: str) -> ClusterMap:

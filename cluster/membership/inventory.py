@@ -8,7 +8,7 @@ two. All of them tolerate a wrong or stale inventory: it costs copies, and rule 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import accumulate
 from typing import NamedTuple
@@ -83,6 +83,24 @@ class Inventory:
         """What the node holds of the partition."""
         held = self.replicas.get(partition, {}).get(node)
         return 0 if held is None else held.bytes
+
+    def serves(self, partition: int, node: str) -> bool:
+        """Whether the node is running, and takes part in the partition's consensus."""
+        return node not in self.down and self.replicas.get(partition, {}).get(node, HeldReplica()).is_hosted
+
+    def is_led(self, partition: int) -> bool:
+        """Whether a running node says that it leads the partition."""
+        held = self.replicas.get(partition, {})
+        return any(each.leads and node not in self.down for node, each in held.items())
+
+    def expecting(self, node: str) -> Inventory:
+        """The inventory for a change after which this node will be running."""
+        down, overdue = ([other for other in each if other != node] for each in (self.down, self.overdue))
+        return replace(self, down=down, overdue=overdue)
+
+    def for_plans(self) -> Inventory:
+        """What an operator's change may use. An earlier release would compute another result."""
+        return NOTHING_KNOWN if self.outdated else self
 
 
 NOTHING_KNOWN = Inventory()

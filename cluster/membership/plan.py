@@ -11,6 +11,9 @@ from typing import NamedTuple
 from allsource.cluster.membership.addresses import AddressChange, Endpoint, address_changes
 from allsource.cluster.membership.changes import is_awaited
 from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
+from allsource.cluster.membership.inventory import Inventory
+from allsource.cluster.membership.projection import Projection
+from allsource.cluster.membership.space import Space
 
 
 class Move(NamedTuple):
@@ -33,6 +36,19 @@ class Unfinished(NamedTuple):
     """Empty for `moves`."""
     continues: bool
     """False if the plan ends it."""
+
+
+class SpaceChange(NamedTuple):
+    """A machine's space before and after a change."""
+
+    machine: str
+    before: Space | None
+    """None if it is unknown, as for a machine that has not been started."""
+    after: Space | None
+    stored: int
+    """The bytes of its replicas afterwards."""
+    gains: bool
+    """Whether the change gives it a partition for which space matters."""
 
 
 Holders = Mapping[int, Sequence[str]]
@@ -80,6 +96,31 @@ def difference(before: ClusterMap, after: ClusterMap, holders: Holders | None = 
         addresses=address_changes(before, after),
         unfinished=tuple(_unfinished(before, after, moving)),
     )
+
+
+def space_changes(before: ClusterMap, after: ClusterMap, inventory: Inventory) -> list[SpaceChange]:
+    """For each machine that stays and is not down, its space once every move has finished."""
+    rows = [after.nodes_of(partition) for partition in range(after.partitions)]
+    projection, machines = Projection(inventory, after.machines(), rows), after.machines()
+    stored, gaining = Counter[str](), set()
+    for partition, row in enumerate(rows):
+        for node in row:
+            stored[machines[node]] += projection.final_bytes(partition, node)
+            holds = {*before.nodes_of(partition), *inventory.voters.get(partition, ())}
+            if partition in inventory.large and node not in holds:
+                gaining.add(machines[node])
+    running = _staying(after).difference(inventory.down)
+    nodes = {machine: node for node, machine in machines.items() if node in running}
+    return [
+        SpaceChange(
+            machine,
+            inventory.spaces.get(machine),
+            projection.space_of(node),
+            stored[machine],
+            machine in gaining,
+        )
+        for machine, node in nodes.items()
+    ]
 
 
 def is_within(before: ClusterMap, after: ClusterMap, planned: tuple[ClusterMap, ClusterMap]) -> bool:

@@ -203,9 +203,12 @@ class SpaceView(Status, frozen=True, kw_only=True):
         tuple[str, ...],
         Meta(description="The running members of release 0.11 or older, beside which plans ignore space."),
     ]
+    down: Annotated[
+        tuple[str, ...], Meta(description="The members that have joined and are not running.")
+    ] = ()
     overdue: Annotated[
         tuple[str, ...],
-        Meta(description="The silent members whose replicas move as soon as another node can take them."),
+        Meta(description="Those of them whose replicas move as soon as another node can take them."),
     ]
 
 

@@ -363,7 +363,7 @@ def _joined(component: _T | None) -> _T:
 async def _apply(controller: Controller, asked: ApplyMembers) -> ClusterMap:
     members = [_member(listed) for listed in asked.members]
     make = partial(changes.apply, wanted=members, replication_factor=asked.replication_factor)
-    return await controller.change(make, asked.map_version)
+    return await controller.change(partial(make, inventory=controller.inventory()), asked.map_version)
 
 
 _ASKED: changes.Voters = {}
@@ -371,21 +371,23 @@ _ASKED: changes.Voters = {}
 
 
 async def _remove(controller: Controller, asked: RemoveMember) -> ClusterMap:
-    make: Change = partial(changes.leave, node=asked.node)
+    make = partial(changes.leave, node=asked.node)
     if asked.dead:
         await controller.do_without(asked.node)
         make = partial(changes.take_out, node=asked.node, living=controller.living(), voters=_ASKED)
-    return await controller.change(make, asked.map_version)
+    return await controller.change(partial(make, inventory=controller.inventory()), asked.map_version)
 
 
 async def _replace(controller: Controller, asked: ReplaceMember) -> ClusterMap:
     await controller.do_without(asked.node)
     make = partial(changes.replace, node=asked.node, living=controller.living(), voters=_ASKED)
-    return await controller.change(make, asked.map_version)
+    return await controller.change(partial(make, inventory=controller.inventory()), asked.map_version)
 
 
 async def _cancel(controller: Controller, asked: CancelChange) -> ClusterMap:
-    make = partial(changes.cancel, earlier=await controller.before_change())
+    make = partial(
+        changes.cancel, earlier=await controller.before_change(), inventory=controller.inventory()
+    )
     return await controller.change(make, asked.map_version)
 
 
@@ -412,7 +414,12 @@ async def _join(controller: Controller, asked: Newcomer) -> ClusterMap:
             " is down: start or replace that one first"
         )
     return await controller.change(
-        partial(changes.join, node=newcomer, replication_factor=asked.replication_factor)
+        partial(
+            changes.join,
+            node=newcomer,
+            replication_factor=asked.replication_factor,
+            inventory=controller.inventory(),
+        )
     )
 
 

@@ -6,8 +6,8 @@ can make a change, because the append is routed to the control partition's leade
 
 That leader also takes the automatic steps: it stores the first version, spreads its own voters over the
 zones, promotes joining nodes that have caught up, removes nodes that have finished leaving, and moves the
-replicas of lost nodes. Each step depends only on the map, the Raft groups and the heartbeats, so a new
-leader continues where the last one stopped.
+replicas of lost nodes and full disks. Each step depends only on the map, the Raft groups and the
+heartbeats, so a new leader continues where the last one stopped.
 """
 
 from __future__ import annotations
@@ -29,8 +29,9 @@ from allsource.cluster.membership.cluster_map import (
     Member,
     MemberState,
 )
+from allsource.cluster.membership.decisions import Decision
 from allsource.cluster.membership.erasure import ErasureStep, Evidence, decide
-from allsource.cluster.membership.repair import Decision
+from allsource.cluster.membership.inventory import Inventory
 from allsource.cluster.protocol.requests import (
     AppendPart,
     AppendRequest,
@@ -130,6 +131,10 @@ class Controller:
     def map(self) -> ClusterMap:
         """The cluster map in use on this node."""
         return self._reconciler.map
+
+    def inventory(self) -> Inventory:
+        """What a change of the members should consider."""
+        return self.lost_nodes.inventory().for_plans()
 
     # -- changes
 

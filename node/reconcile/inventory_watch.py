@@ -10,7 +10,7 @@ from allsource.cluster.consensus.multiraft import MultiRaft
 from allsource.cluster.membership.changes import is_awaited
 from allsource.cluster.membership.cluster_map import ClusterMap
 from allsource.cluster.membership.inventory import HeldReplica, Inventory, estimated_bytes
-from allsource.cluster.membership.replica_names import node_of
+from allsource.cluster.membership.replica_names import node_of, replica_name
 from allsource.cluster.membership.space import DiskReport, Space, SpaceReport
 from allsource.node.activity.traffic import Sample
 
@@ -69,7 +69,7 @@ def inventory_of(present: ClusterMap, beats: Mapping[str, Heartbeat], down: Coll
                 stored[machines[node]] += held.bytes
     return Inventory(
         dict(replicas),
-        _voters(present, running),
+        _voters(present, running, replicas),
         _spaces(running, machines, stored),
         down=[member.id for member in present.members if member.id in down and not is_awaited(member)],
         outdated=[node for node, beat in running.items() if beat.space is None],
@@ -103,9 +103,11 @@ def _replicas_of(node: str, beat: Heartbeat) -> dict[int, HeldReplica]:
     return held
 
 
-def _voters(present: ClusterMap, running: Mapping[str, Heartbeat]) -> dict[int, tuple[str, ...]]:
-    """By the leader of the newest term. It only says that a partition is settled if that is so, which names
-    the voters if it uses the same map."""
+def _voters(
+    present: ClusterMap, running: Mapping[str, Heartbeat], replicas: Mapping[int, Mapping[str, HeldReplica]]
+) -> dict[int, tuple[str, ...]]:
+    """By the leader of the newest term. It lists the voters only while they differ from its own map. A
+    voter whose node has replaced it does not count."""
     led = [(line, beat) for node, beat in running.items() for line in beat.groups if line.leader == node]
     newest = {line.partition: (line, beat) for line, beat in sorted(led, key=lambda each: each[0].term)}
     voters = {}
@@ -115,7 +117,13 @@ def _voters(present: ClusterMap, running: Mapping[str, Heartbeat]) -> dict[int, 
         if line.settled and beat.map_version == present.version:
             voters[partition] = present.nodes_of(partition)
         elif names := next((names for p, names in beat.voters or () if p == partition), None):
-            voters[partition] = tuple(dict.fromkeys(map(node_of, names)))
+            held = {node_of(name): name for name in present.replicas[partition]}
+            for node, each in replicas[partition].items():
+                if each.is_hosted:
+                    held[node] = replica_name(node, each.generation)
+            voters[partition] = tuple(
+                node_of(name) for name in names if held.get(node_of(name), name) == name
+            )
     return voters
 
 

@@ -1,4 +1,4 @@
-"""Gathers the observations for `cluster.membership.repair`, and reports its outlooks and decisions.
+"""Gathers the observations for the repair and the relief, and reports their outlooks and decisions.
 
 Every node runs this. Only the `Controller` of the map's leader applies a decision.
 """
@@ -7,15 +7,18 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator
+from typing import NamedTuple
 
 from structlog.typing import FilteringBoundLogger
 
 from allsource.cluster.consensus.multiraft import MultiRaft
 from allsource.cluster.membership.absence import Absences, LedPartition, RepairReport, silences
 from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
+from allsource.cluster.membership.decisions import Action, Decision, Observations, Obstacle
+from allsource.cluster.membership.inventory import Inventory
 from allsource.cluster.membership.registry import Readiness
-from allsource.cluster.membership.repair import Action, Decision, Observations, Obstacle, Outlook, outlooks
-from allsource.cluster.membership.replica_names import node_of
+from allsource.cluster.membership.relief import BackOff, Relief, reliefs
+from allsource.cluster.membership.repair import Outlook, outlooks, with_overdue
 from allsource.cluster.membership.status import ClusterWarning
 from allsource.node.observe.audit import Audit
 from allsource.storage.model.printable import pluralize
@@ -27,9 +30,12 @@ _LOGGED = {
     Action.REASSIGN: "a node is lost: moving its replicas to other members",
     Action.KEEP: "a lost node has returned: it keeps the replicas that have not moved yet",
     Action.READMIT: "a lost node has stayed up: giving it replicas again",
+    Action.GIVE_UP: "a machine lacks disk space: it gives up unfinished copies",
+    Action.RELIEVE: "a machine is short of disk space: moving a replica to another",
 }
 _ADVICE = {
     Obstacle.DISABLED: "Start it, or run `allsource cluster remove {node} --dead`.",
+    Obstacle.PAUSED: "Run `allsource cluster resume`.",
     Obstacle.OUTDATED: "Finish the upgrade, and check that all members reach each other.",
     Obstacle.CORDONED: "Start it, or run `allsource cluster uncordon {node}`.",
     Obstacle.STILL_CORDONED: "After its maintenance, run `allsource cluster uncordon {node}`.",
@@ -41,10 +47,27 @@ _ADVICE = {
     Obstacle.UNREACHABLE: "Check the address of {node}, and the firewall of its port.",
 }
 _NEEDED_ADVICE = "Start it: some partitions have no leader."
+_TIGHT_ADVICE = {
+    Obstacle.DISABLED: "Free space, enlarge its disk, or give `reassign_after` a time.",
+    Obstacle.PAUSED: _ADVICE[Obstacle.PAUSED],
+    Obstacle.UNMEASURED: _ADVICE[Obstacle.OUTDATED],
+    Obstacle.CORDONED: "Free space, enlarge its disk, or run `allsource cluster uncordon`.",
+    Obstacle.INCOMPLETE: "Free space, or start the nodes that are down.",
+}
+_ROOM_ADVICE = "Free space, enlarge its disk, or add a machine."
+
+
+class _Verdicts(NamedTuple):
+    """What follows from one set of observations, for one version of the map."""
+
+    map_version: int
+    inventory: Inventory
+    outlooks: dict[str, Outlook]
+    reliefs: dict[str, Relief]
 
 
 class LostNodes:
-    """This node's view of the members that are silent, or marked as lost."""
+    """This node's view of the members that are silent or lost, and of the machines that lack space."""
 
     def __init__(
         self,
@@ -53,7 +76,7 @@ class LostNodes:
         reassign_after_us: int,
         *,
         waiting_peers: Collection[str],
-        stored_bytes: Callable[[], int],
+        inventory: Callable[[], Inventory],
         steady_us: Callable[[], int],
         audit: Audit,
         log: FilteringBoundLogger,
@@ -62,7 +85,7 @@ class LostNodes:
         self._core = core
         self._map = newest_map
         self._waiting_peers = waiting_peers
-        self._stored_bytes = stored_bytes
+        self._inventory = inventory
         self._steady_us = steady_us
         self._audit = audit
         self._log = log
@@ -70,8 +93,9 @@ class LostNodes:
         self._absences = Absences()
         self._up_us: dict[str, int] = {}
         self._report = RepairReport(reassign_after_us)
-        self._outlooks: tuple[int, dict[str, Outlook]] | None = None
-        """With the version of the map that they are for. Each poll discards them."""
+        self._back_off = BackOff()
+        self._verdicts: _Verdicts | None = None
+        """Each poll discards them."""
         self.decisions: Counter[Action] = Counter()
         """The decisions that this node has committed."""
         self.poll()
@@ -81,7 +105,7 @@ class LostNodes:
         core, present, now = self._core, self._map(), self._steady_us()
         # A node that is paused or cut off learns nothing about the others.
         elapsed_us = min(now - self._polled_at, core.config.suspicion_us) if self._is_in_touch() else 0
-        self._polled_at, self._outlooks = now, None
+        self._polled_at, self._verdicts = now, None
         unheard = [member for member in present.members if not self._hears(member.id, now)]
         counts = self._absences.advance(unheard, self._peer_reports(now).values(), elapsed_us)
         self._up_us = {
@@ -90,9 +114,8 @@ class LostNodes:
             if core.reaches(node) and (node in self._up_us or self._hears(node, now))
         }
         self._report = RepairReport(self._report.reassign_after_us, counts)
-        if (unheard or present.lost) and self._is_needed(self._observe(now)):
-            free, led = core.copy_space.spare_bytes(), self._led(self._stored_bytes())
-            self._report = self._report._replace(free_bytes=free, led=led)
+        if (unheard or present.lost) and any(beat.space is None for beat in core.newest_beats.values()):
+            self._report = self._report._replace(free_bytes=core.copy_space.spare_bytes(), led=self._led())
         core.repair_report = self._report
 
     def _is_in_touch(self) -> bool:
@@ -105,13 +128,6 @@ class LostNodes:
         core = self._core
         is_stalled = node in core.stuck_peers or node in self._waiting_peers
         return node == core.node_id or is_stalled or core.hears(node, now)
-
-    def _is_needed(self, seen: Observations) -> bool:
-        """Whether a decision may soon need this node's space and partitions."""
-        near = {node for node, us in seen.silent_us.items() if 0 < seen.reassign_after_us <= 2 * us}
-        lost = self._map().lost
-        has_returned = any(node not in seen.silent_us for node in lost)
-        return has_returned or any(node not in lost or self._core.registry.hosted_by(node) for node in near)
 
     def _peer_reports(self, now: int) -> dict[str, RepairReport]:
         beats = self._core.newest_beats.items()
@@ -133,41 +149,52 @@ class LostNodes:
             settings_us=[each.reassign_after_us if each else None for each in map(latest.get, running)],
             full=[node for node in running if core.registry.readiness(node) is Readiness.YIELDS],
             up_us=self._up_us,
+            inventory=self._inventory(),
+            backing_off=self._back_off.machines(now),
         )
 
-    def _led(self, stored_bytes: int) -> tuple[LedPartition, ...]:
-        """No backend knows a partition's size, so the store's is divided by the numbers of events."""
-        logs = {partition: group.log for partition, group in self._core.groups.items()}
-        events = sum(log.next_position for log in logs.values())
+    def _led(self) -> tuple[LedPartition, ...]:
+        """For a leader of the map that runs release 0.11."""
+        inventory = self._inventory()
         return tuple(
-            LedPartition(
-                partition,
-                stored_bytes * log.next_position // events,
-                tuple(map(node_of, log.configuration.voters)),
-            )
-            for partition, log in logs.items()
+            LedPartition(partition, inventory.sizes.get(partition, 0), voters)
+            for partition, voters in inventory.voters.items()
             if self._core.is_leader(partition)
         )
 
     # -- decisions
 
-    def outlooks(self) -> dict[str, Outlook]:
-        """See `repair.outlooks`. Empty while this node reaches no quorum of the map's voters."""
+    def _judged(self) -> _Verdicts:
+        """Nothing is due while this node reaches no quorum of the map's voters."""
         present = self._map()
-        if self._outlooks is None or self._outlooks[0] != present.version:
-            found = outlooks(present, self._observe(self._steady_us())) if self._is_in_touch() else {}
-            self._outlooks = present.version, found
-        return self._outlooks[1]
+        if self._verdicts is None or self._verdicts.map_version != present.version:
+            seen = self._observe(self._steady_us())
+            due = (outlooks(present, seen), reliefs(present, seen)) if self._is_in_touch() else ({}, {})
+            self._verdicts = _Verdicts(present.version, with_overdue(present, seen), *due)
+        return self._verdicts
+
+    def inventory(self) -> Inventory:
+        """The inventory, with the nodes that are overdue."""
+        return self._judged().inventory
+
+    def outlooks(self) -> dict[str, Outlook]:
+        """See `repair.outlooks`."""
+        return self._judged().outlooks
 
     def due(self) -> Decision | None:
-        """The decision to apply to the map in use, if any."""
-        return next((outlook.decision for outlook in self.outlooks().values() if outlook.decision), None)
+        """The decision to apply to the map in use, if any. Missing replicas get space first."""
+        _, _, of_nodes, of_machines = self._judged()
+        decisions = [each.decision for each in of_nodes.values()]
+        decisions += [each.decision for each in of_machines.values()]
+        return next(filter(None, decisions), None)
 
     def record(self, decision: Decision, version: int) -> None:
         """Report a decision that this node has committed as this version of the map."""
         action, node, rows = decision.action, decision.node, decision.rows
         self.decisions[action] += 1
-        write = self._log.warning if action is Action.REASSIGN else self._log.info
+        if action is Action.GIVE_UP:
+            self._back_off.begin(node, self._report.reassign_after_us, self._steady_us())
+        write = self._log.warning if action in (Action.REASSIGN, Action.GIVE_UP) else self._log.info
         write(_LOGGED[action], member=node, version=version, **{"partitions": sorted(rows)} if rows else {})
         self._audit.acted(AUDITED_AS, "", f"{action} {node}", "done", map_version=version)
 
@@ -183,8 +210,24 @@ class LostNodes:
         wait_us = self._shown().get(node, Outlook()).wait_us
         return None if wait_us is None else -(-wait_us // 10**6)
 
+    def is_unrelieved(self, node: str) -> bool:
+        """Whether the node's machine is tight, and cannot give a replica away."""
+        return (
+            self._judged().reliefs.get(self._map().machines().get(node, ""), Relief()).obstacle is not None
+        )
+
     def warnings(self) -> Iterator[ClusterWarning]:
         """Why replicas stay. All nodes use the same words, so that each warning is shown once."""
+        yield from self._lost_node_warnings()
+        for machine, (_, obstacle) in sorted(self._judged().reliefs.items()):
+            if obstacle is not None:
+                yield ClusterWarning(
+                    kind="disk_space",
+                    message=f"{machine} is short of disk space, and keeps its replicas: {obstacle}",
+                    advice=_TIGHT_ADVICE.get(obstacle, _ROOM_ADVICE),
+                )
+
+    def _lost_node_warnings(self) -> Iterator[ClusterWarning]:
         control, advice = self._map().control, _ADVICE
         leaders = map(self._core.leader_of, range(control))
         if not all(leader and self._core.registry.is_healthy(leader) for leader in leaders):

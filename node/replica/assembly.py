@@ -27,7 +27,6 @@ from allsource.cluster.shell.replica import Links
 from allsource.config.resources import usable_cores, usable_memory
 from allsource.config.schema import Settings
 from allsource.node.activity.recorder import ActivityRecorder
-from allsource.node.activity.traffic import stored_bytes
 from allsource.node.observe.audit import Audit
 from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.leadership import LeadershipLog
@@ -230,7 +229,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
     disk = DiskWatch(storage, core, driver.yield_leadership, context.clocks.steady, log)
     hung_disks = HungDisks(driver.replica, context.network.send_beat, driver.resign, log)
     clock = _build_clock_watch(base)
-    controller = _build_controller(base, states, _build_lost_nodes(base, hung_disks))
+    controller = _build_controller(base, states, _build_lost_nodes(base, hung_disks, inventory_watch))
     retention, timers, activity = _build_retention(base), _build_timers(base), _build_activity(base)
     moves = MoveWatch(driver.replica, lambda: reconciler.map, activity, log)
     stored_errors = _build_stored_errors(base)
@@ -277,7 +276,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
     return ServingNode(
         driver,
         requests,
-        Placement(reconciler, controller, damage, inventory_watch.inventory),
+        Placement(reconciler, controller, damage, controller.lost_nodes.inventory),
         tasks,
         Monitors(peers, hung_disks, activity, moves, clock, cluster_clock, clocks.steady),
         Durability(log_ends_of(states), survives_power_cut=settings.durability == "fsync"),
@@ -388,14 +387,14 @@ def _build_clock_watch(base: _Base) -> ClockWatch:
     )
 
 
-def _build_lost_nodes(base: _Base, hung_disks: HungDisks) -> LostNodes:
+def _build_lost_nodes(base: _Base, hung_disks: HungDisks, watch: InventoryWatch) -> LostNodes:
     context = base.context
     return LostNodes(
         base.driver.replica.core,
         lambda: base.reconciler.map,
         context.settings.reassign_after_ms * 1000,
         waiting_peers=hung_disks.waiting_peers,
-        stored_bytes=lambda: stored_bytes(context.storage.properties()),
+        inventory=watch.inventory,
         steady_us=context.clocks.steady,
         audit=context.audit,
         log=context.log,

@@ -18,10 +18,10 @@ class SpaceMeter:
         """The report for the next heartbeats."""
         if (storage := self._storage) is None:
             return SpaceReport()
-        replica_bytes = None
+        replica_bytes = tuple(sorted(storage.replica_bytes().items()))
         try:
             (free, unflushed), total = storage.disk_space(), storage.disk_bytes()
         except OSError:  # if the disk has failed, the next write reports it
             return SpaceReport(replica_bytes)
-        disk = DiskReport(max(0, free - unflushed), total, self._reserve)
+        disk = DiskReport(max(0, free - unflushed), total, self._reserve, storage.reclaimable_bytes())
         return SpaceReport(replica_bytes, disk)

@@ -15,6 +15,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import click
+import msgspec
 import pytest
 import structlog
 
@@ -22,8 +23,7 @@ from allsource.cli.app import run
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.members import command as members_command
 from allsource.cli.members.api import ClusterApi
-from allsource.cli.members.planned import sizes_in
-from allsource.cli.members.progress import is_empty, living, progress
+from allsource.cli.members.progress import inventory, is_empty, living, progress
 from allsource.cli.members.report import (
     head,
     missing_replicas,
@@ -36,6 +36,7 @@ from allsource.cli.nodes import status as ask
 from allsource.cli.targets import DEFAULT_CONFIG
 from allsource.cluster.membership import changes
 from allsource.cluster.membership.cluster_map import ClusterMap, Member, MemberState
+from allsource.cluster.membership.inventory import Inventory
 from allsource.cluster.membership.replica_names import node_of
 from allsource.cluster.protocol.requests import ClusterView
 from allsource.config.load import load_settings
@@ -44,7 +45,9 @@ from allsource.node.http.app import Access, Administration, Health, make_app
 from allsource.node.http.cluster import Change
 from allsource.node.http.server import HttpServer
 from allsource.node.observe.audit import Audit
+from allsource.node.replica.space_status import space_view
 from allsource.storage.model.errors import MapChanged
+from tests.cluster.membership import layouts
 from tests.toy_service import ToyService
 
 EXAMPLE = Path(__file__).parents[2] / DEFAULT_CONFIG
@@ -71,6 +74,17 @@ class ToyCluster:
         self.last_position = 10
         self.races: list[Change] = []
         """Each is applied to the map just before the next request to change it."""
+        self.free: dict[str, int] = {}
+        """By machine. If empty, the cluster describes itself like release 0.11."""
+        self.freed: dict[str, int] = {}
+        """The free space by the time of a change."""
+
+    def inventory(self) -> Inventory:
+        return (
+            layouts.inventory(self.map, *self.down, free=self.free | self.freed)
+            if self.free
+            else Inventory()
+        )
 
     def living(self) -> set[str]:
         return {member.id for member in self.map.members} - self.down
@@ -93,6 +107,9 @@ class ToyCluster:
         view = describe(self.map, self.down, is_moving=self.looks < 3)
         for partition in view["partitions"]:
             partition["last_position"] = self.last_position
+        if self.free:
+            known = layouts.inventory(self.map, *self.down, free=self.free)
+            view["space"] = msgspec.to_builtins(space_view(known, self.map.partitions))
         return view
 
     def _arrived(self) -> ClusterMap:
@@ -737,10 +754,54 @@ def test_check_tells_an_outage_from_a_degraded_cluster(
     assert (checked.out, "n3" in checked.err) == (unchecked.out, bool(exit_status))
 
 
-def test_a_partition_is_as_large_as_its_share_of_the_events(three: ClusterMap) -> None:
+def four_with_room(toy: ToyCluster, replicas: float) -> None:
+    """Removing n4 gives each other machine 8 replicas."""
+    toy.map = changes.settle(changes.join(toy.map, Member("n4", "127.0.0.1", 104, 204, replica_id="4")))
+    toy.looks = 3  # nothing is moving
+    toy.free = dict.fromkeys(toy.map.machines(), int(2 * layouts.RESERVE + replicas * layouts.SIZE))
+
+
+def test_a_plan_refuses_copies_that_would_wait_unless_it_is_forced(
+    toy: ToyCluster, file: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    four_with_room(toy, 7)
+    before, words = toy.map, ["cluster", "remove", "n4", "--config", str(file), "--no-wait"]
+    assert run([*words, "--json"]) == 0
+    plan = json.loads(capsys.readouterr().out)
+    assert plan["lacking_bytes"] == dict.fromkeys(("n1", "n2", "n3"), layouts.SIZE)
+    assert [each["free_bytes_before"] for each in plan["space"]] == [toy.free["n1"]] * 3
+    assert (run([*words, "--yes"]), toy.map) == (1, before)
+    assert "--force" in capsys.readouterr().err
+    assert run([*words, "--yes", "--force"]) == 0
+    assert toy.map.version == before.version + 1
+
+
+@pytest.mark.parametrize(("room", "warnings"), [(8, 3), (12, 0)])
+def test_a_plan_warns_of_a_machine_that_it_leaves_tight(
+    toy: ToyCluster, file: Path, capsys: pytest.CaptureFixture[str], room: int, warnings: int
+) -> None:
+    four_with_room(toy, room)
+    assert run(["cluster", "remove", "n4", "--config", str(file), "--no-wait", "--yes"]) == 0
+    shown = capsys.readouterr().out
+    assert (shown.count("warning:"), shown.count("2.3G -> 3.1G")) == (warnings, 3)
+
+
+def test_the_plan_that_the_cluster_has_committed_is_the_one_that_is_printed(
+    toy: ToyCluster, file: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    four_with_room(toy, 100)
+    toy.map = changes.settle(changes.join(toy.map, Member("n5", "127.0.0.1", 105, 205, replica_id="5")))
+    toy.freed, before = {"n1": 0}, toy.map
+    assert run(["cluster", "remove", "n5", "--config", str(file), "--no-wait", "--yes", "--json"]) == 0
+    moves = {(move["partition"], move["to"]) for move in json.loads(capsys.readouterr().out)["moves"]}
+    assert moves == {(p, n) for p in range(32) for n in {*toy.map.nodes_of(p)} - {*before.nodes_of(p)}}
+    assert "n1" not in {node for _, node in moves}
+
+
+def test_a_partition_of_0_11_is_as_large_as_its_share_of_the_events(three: ClusterMap) -> None:
     value = describe(three)
     value["partitions"][0]["last_position"] = 330
-    sizes = sizes_in([ClusterStatus.read(value)])
+    sizes = inventory([ClusterStatus.read(value)]).sizes
     assert sizes[0] == (32 << 20) * 330 // 640
     assert sizes[1] == (32 << 20) * 10 // 640
 

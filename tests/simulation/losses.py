@@ -18,9 +18,12 @@ import structlog
 
 from allsource.cluster.membership import absence, changes, repair
 from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
-from allsource.cluster.membership.repair import Action, Decision
-from allsource.cluster.membership.space import CopySpace, DiskSpace
+from allsource.cluster.membership.decisions import Action, Decision
+from allsource.cluster.membership.exchanges import Exchanges
+from allsource.cluster.membership.projection import Fit, Projection
+from allsource.cluster.membership.space import CopySpace, DiskReport, DiskSpace, SpaceReport
 from allsource.node.observe.audit import default_audit
+from allsource.node.reconcile.inventory_watch import InventoryWatch
 from allsource.node.reconcile.lost_nodes import LostNodes
 from tests.simulation.history import OK
 from tests.simulation.invariants import Violation
@@ -32,7 +35,7 @@ if TYPE_CHECKING:
 EPISODES_IN_A_RUN = 3
 REPAIR_SUSPICIONS = 20
 """A repair ends within this many suspicion timeouts after `reassign_after`, and so does a return."""
-STORED_BYTES = 1 << 30
+REPLICA_BYTES = 100 << 20
 
 
 class Losses:
@@ -46,6 +49,7 @@ class Losses:
         self._suspicion_us = self._plan.consensus.suspicion_us
         self._watches: dict[tuple[str, int], LostNodes] = {}
         """By node and incarnation."""
+        self._inventories: dict[tuple[str, int], InventoryWatch] = {}
         self._disk: DiskSpace | None = None
         self._outdated = ""
         """The node that behaves like release 0.10."""
@@ -62,16 +66,20 @@ class Losses:
         key, present = (node.name, node.incarnation), self._operator.map
         if key not in self._watches:
             node.core.limit_copies(CopySpace(0, lambda: self._disk))
+            self._inventories[key] = InventoryWatch(
+                node.core, lambda: node.hosting.map, lambda: self._space_of(node), node.clock
+            )
             self._watches[key] = LostNodes(
                 node.core,
                 lambda: node.hosting.map,
                 self._after_us,
                 waiting_peers=(),
-                stored_bytes=lambda: STORED_BYTES,
+                inventory=self._inventories[key].inventory,
                 steady_us=node.clock,
                 audit=default_audit(),
                 log=structlog.get_logger(),
             )
+        self._inventories[key].poll()
         self._watches[key].poll()
         may_append = node.core.is_leader(present.control) and node.hosting.map is present
         if node.name == self._outdated:
@@ -83,6 +91,10 @@ class Losses:
             self._operator.change(decision(present))
             if decision.action is not Action.READMIT:
                 self._check(decision, present, self._operator.map)
+
+    def _space_of(self, node: SimNode) -> SpaceReport:
+        sizes = tuple((partition, REPLICA_BYTES) for partition in node.hosting.copies)
+        return SpaceReport(sizes, self._disk and DiskReport(self._disk.free, 0, 0))
 
     def _check(self, decision: Decision, before: ClusterMap, after: ClusterMap) -> None:
         for partition in range(before.partitions):
@@ -359,13 +371,11 @@ LOSS_MUTANTS: dict[str, tuple[str, _Broken]] = {
     ),
     "rule-52-ignores-space": (
         "Copies go to full disks",
-        _patched(repair._Repair, "_room", lambda self: dict.fromkeys(self._map.machines().values(), 1e30)),
+        _patched(Projection, "fit", lambda *_: Fit.WELL),
     ),
     "rule-52-any-receiver": (
         "A repair ignores machines and zones",
-        _patched(
-            repair._Repair, "_fitting", lambda self, p, _, new: [n for n in new if n not in self._rows[p]]
-        ),
+        _patched(Exchanges, "spreading", lambda self, p, _, new: [n for n in new if n not in self.rows[p]]),
     ),
     "rule-52-keeps-its-vote": (
         "A lost node remains a voter of the cluster map",

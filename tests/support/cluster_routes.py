@@ -7,6 +7,7 @@ from typing import Any
 
 from allsource.cluster.membership.changes import founding_map
 from allsource.cluster.membership.cluster_map import ClusterMap
+from allsource.cluster.membership.inventory import NOTHING_KNOWN, Inventory
 from allsource.config.schema import Limits
 from allsource.node.http.app import Access, Administration, Health, make_app
 from allsource.node.http.cluster import Change
@@ -28,6 +29,9 @@ class ToyController:
 
     def living(self) -> set[str]:
         return {member.id for member in self.map.members} - self.down
+
+    def inventory(self) -> Inventory:
+        return NOTHING_KNOWN
 
     async def before_change(self) -> ClusterMap:
         return self.founding

@@ -9,48 +9,25 @@ from random import Random
 import pytest
 
 from allsource.cluster.membership import changes
-from allsource.cluster.membership.absence import LedPartition, RepairReport
 from allsource.cluster.membership.cluster_map import ClusterMap, Member
+from allsource.cluster.membership.decisions import Action, Obstacle
 from allsource.cluster.membership.recovery import recovered
-from allsource.cluster.membership.repair import Action, Observations, Obstacle, Outlook, outlooks
+from allsource.cluster.membership.repair import Outlook, outlooks
 from allsource.cluster.membership.space import SMALL_BYTES
-from tests.node.members import settings_for
+from tests.cluster.membership.layouts import (
+    AFTER,
+    ROOMY,
+    SIZE,
+    TIGHT,
+    founded,
+    free_for,
+    hosted,
+    observed,
+    rows,
+)
 from tests.seeds import draw_seed
 
 MINUTE = 60_000_000
-AFTER = settings_for(3).reassign_after_ms * 1000
-SIZE = 100 << 20
-
-
-def founded(nodes, zones="", machines=()):
-    settings = settings_for(nodes, partitions=32)
-    placed = [
-        replace(node, zone=zones[i : i + 1], machine=machines[i] if machines else "")
-        for i, node in enumerate(settings.nodes)
-    ]
-    first = changes.spread_control(changes.founding_map(replace(settings, nodes=tuple(placed))))
-    return changes.with_replica_ids(first, {node.id: f"disk of {node.id}" for node in placed})
-
-
-def rows(now):
-    return [set(now.nodes_of(p)) for p in range(now.partitions)]
-
-
-def hosted(now):
-    return Counter(node for row in rows(now) for node in row)
-
-
-def observed(now, *down, voting=None, free=None, **others):
-    """What a member sees when `down` have been silent for long enough, and the rows of `voting` vote."""
-    voters = map((voting or now).nodes_of, range(now.control + 1))
-    led = tuple(
-        LedPartition(p, SIZE * (p != now.control), row)
-        for p, row in enumerate(voters)
-        if 2 * len({*row} - {*down}) > len(row)
-    )
-    up = [member.id for member in now.members if member.id not in down]
-    reports = {node: RepairReport(AFTER, (), (free or {}).get(node), led) for node in up}
-    return replace(Observations(reports, dict.fromkeys(down, AFTER), [AFTER]), **others)
 
 
 def decided(now, *down, **others):
@@ -108,28 +85,49 @@ def test_2_the_other_node_of_the_zone_or_machine_takes_over(now):
     assert all("n6" in after.nodes_of(p) for p in range(after.control + 1))
 
 
-def test_2_all_copies_take_at_most_half_of_the_free_space():
+def test_2_what_fits_moves_and_the_rest_stays():
     now = founded(6, "aabbcc")
-    needed = 2 * SIZE * hosted(now)["n5"]
-    assert not hosted(decided(now, "n5", free={"n6": needed}))["n5"]
-    after = decided(now, "n5", free={"n6": needed - 1})
-    assert rows(after) == rows(now)
-    assert list(outlook(after, "n5", "n5", free={"n6": needed - 1}).stays) == [Obstacle.NO_SPACE]
+    own, lost = hosted(now)["n6"], hosted(now)["n5"]
+    for fitting in (lost, lost - 1, 1, 0):
+        free = {"n6": free_for(fitting, own, TIGHT)}
+        after = decided(now, "n5", voting=now, free=free)
+        assert hosted(after)["n5"] == lost - fitting
+        stays = outlook(after, "n5", "n5", voting=now, free=free).stays
+        assert list(stays) == [Obstacle.NO_SPACE] * (fitting < lost)
+    one_byte_less = {"n6": free_for(lost, own, TIGHT) - 1}
+    assert hosted(decided(now, "n5", voting=now, free=one_byte_less))["n5"] == 1
+
+
+def test_2_the_partitions_with_the_fewest_replicas_get_the_space():
+    now = founded(7, factor=5)
+    free = {node: free_for(1, hosted(now)[node], TIGHT) for node in ("n1", "n2", "n3", "n4", "n5")}
+    moved = outlook(now, "n6", "n6", "n7", free=free).decision.rows.keys() - {now.control}
+    assert moved
+    assert all("n7" in now.nodes_of(partition) for partition in moved)
 
 
 @pytest.mark.parametrize(("excess", "stays"), [(0, False), (1, True)])
-def test_2_a_machine_without_space_for_copies_takes_a_few_megabytes_in_all(monkeypatch, excess, stays):
+def test_2_a_machine_without_space_takes_a_few_megabytes_in_all(excess, stays):
     now = founded(6, "aabbcc")
-    monkeypatch.setitem(globals(), "SIZE", SMALL_BYTES // hosted(now)["n5"] + excess)
-    assert bool(hosted(decided(now, "n5", free={"n6": 0}))["n5"]) == stays
+    sizes = [SMALL_BYTES // 32 + excess * ("n5" in row) for row in rows(now)]
+    assert bool(hosted(decided(now, "n5", free={"n6": 0}, sizes=sizes))["n5"]) == stays
 
 
 def test_2_unfinished_copies_count_and_processes_share_their_disk():
     now = founded(6, machines=["", "", "", "n3", "n3", "n3"])
-    needed = 2 * SIZE * (hosted(now)["n5"] + hosted(now)["n6"])
-    for free, stays in ((needed, False), (needed - 1, True)):
-        after = hosted(decided(now, "n5", "n6", voting=now, free={"n3": free, "n4": free}))
-        assert (after["n5"], bool(after["n6"])) == (0, stays)
+    needed = free_for(
+        hosted(now)["n5"] + hosted(now)["n6"], 32 - hosted(now)["n5"] - hosted(now)["n6"], TIGHT
+    )
+    for free, stays in ((needed, 0), (needed - 1, 1)):
+        after = hosted(decided(now, "n5", "n6", voting=now, free={"n3": free}))
+        assert after["n5"] + after["n6"] == stays
+
+
+def test_a_paused_cluster_neither_repairs_nor_readmits():
+    now = founded(5)
+    assert list(outlook(replace(now, paused=True), "n2", "n2").stays) == [Obstacle.PAUSED]
+    lost = replace(decided(now, "n2"), paused=True)
+    assert outlook(lost, "n2", voting=now, up_us={"n2": AFTER}) == Outlook(stays={Obstacle.PAUSED: ()})
 
 
 def test_2_a_member_that_is_short_of_space_or_hardly_reachable_is_passed_over():
@@ -201,17 +199,22 @@ def test_4_a_node_is_readmitted_when_it_has_stayed_up_and_has_room(setting, wait
     assert outlook(lost, "n2", settings_us=[setting], up_us={"n2": wait - 1}) == Outlook(1)
     due = {"settings_us": [setting], "up_us": {"n2": wait}}
     assert outlook(lost, "n2", **due).decision.action is Action.READMIT
-    assert outlook(lost, "n2", **due, free={"n2": SIZE}) == Outlook(stays={Obstacle.OWN_SPACE: ()})
+    assert outlook(lost, "n2", **due, free={"n2": 0}) == Outlook(stays={Obstacle.OWN_SPACE: ()})
 
 
-@pytest.mark.parametrize(("free", "readmitted"), [(24 * SIZE, True), (24 * SIZE - 1, False)])
-def test_4_the_shares_of_all_its_processes_must_fit_on_a_returned_machine(free, readmitted):
+@pytest.mark.parametrize("share", [24, 23, 1])
+def test_4_a_returned_machine_gets_what_leaves_it_roomy(share):
     machine = ("n7", "n8")
     lost = decided(founded(8, machines=["", "n1", "", "n3", "", "n5", "", "n7"]), *machine)
-    after = decided(
-        lost, voting=lost, up_us=dict.fromkeys(machine, AFTER), free=dict.fromkeys(machine, free)
-    )
-    assert sum(hosted(after)[node] for node in machine) == (24 if readmitted else 0)
+    free = {"n7": free_for(share, 0, ROOMY)}
+    after = decided(lost, voting=lost, up_us=dict.fromkeys(machine, AFTER), free=free)
+    assert (sum(hosted(after)[node] for node in machine), after.lost) == (share, ())
+
+
+def test_4_a_readmission_gives_nothing_to_a_cordoned_node():
+    lost = decided(changes.cordon(founded(6), "n1", cordoned=True), "n2", "n3")
+    after = decided(lost, "n3", up_us={"n2": AFTER})
+    assert hosted(after)["n2"] > hosted(after)["n1"] == hosted(lost)["n1"]
 
 
 def test_6_eight_nodes_become_three_and_eight_again():

@@ -74,7 +74,7 @@ async def test_a_removed_node_that_hears_no_member_predicts_nothing():
         assert (watch.outlooks(), list(watch.warnings())) == ({}, [])
 
 
-async def test_the_repair_is_offered_only_the_space_above_twice_the_reserve(tmp_path, monkeypatch):
+async def test_a_leader_of_0_11_is_offered_only_the_space_above_twice_the_reserve(tmp_path, monkeypatch):
     nodes = Nodes(settings_in(tmp_path, 3, reassign_after_ms=1000))
     free = 2 * nodes.settings.limits.disk_free_bytes_min + 1000
     monkeypatch.setattr(RocksStorage, "disk_space", lambda _: (free, 100))
@@ -83,6 +83,7 @@ async def test_the_repair_is_offered_only_the_space_above_twice_the_reserve(tmp_
         await nodes.ready()
         await nodes.stop("n3")
         core = nodes.running["n1"].parts.participation.member.core
+        core.newest_beats["n3"].space = None
         await until(lambda: core.repair_report.led is not None)
         assert core.repair_report.free_bytes == 900
     finally:

@@ -1,0 +1,121 @@
+"""What the automatic decisions of `repair` and `relief` start from, and what they result in.
+
+A decision is one version of the map, and only names target replicas. The groups reach them as after any
+other change, so a wrong decision costs copies and never an event. It depends on the map and the heartbeats:
+every node can predict it for its status, and a new leader of the map continues where the last one stopped.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from enum import StrEnum
+
+from allsource.cluster.membership import changes
+from allsource.cluster.membership.absence import RepairReport, unreachable
+from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
+from allsource.cluster.membership.inventory import NOTHING_KNOWN, Inventory
+
+
+class Action(StrEnum):
+    """The kinds of decisions."""
+
+    REASSIGN = "reassign"
+    KEEP = "keep"
+    READMIT = "readmit"
+    GIVE_UP = "give_up"
+    RELIEVE = "relieve"
+
+
+class Obstacle(StrEnum):
+    """Why a replica stays where it is."""
+
+    DISABLED = "a running member has `reassign_after: never`"
+    PAUSED = "the cluster is paused"
+    OUTDATED = "not every running member is known to run 0.11 or later"
+    UNMEASURED = "not every running member is known to run 0.12 or later"
+    CORDONED = "it is cordoned"
+    STILL_CORDONED = "it is still cordoned"
+    CORDONED_RECEIVERS = "only a cordoned member could take them"
+    NO_RECEIVER = "no available member can take them and keep their spread over machines and zones"
+    NO_LEADER = "their partitions have no reachable leader to copy from"
+    INCOMPLETE = "another replica of each of its partitions is unavailable or moving"
+    NO_SPACE = "no member that could take them has enough disk space"
+    OWN_SPACE = "its disk has too little free space"
+    UNREACHABLE = "most members cannot reach it"
+
+
+@dataclass(frozen=True)
+class Observations:
+    """What one member knows about the others."""
+
+    reports: Mapping[str, RepairReport]
+    """Its own report, and those of the peers that it hears."""
+    silent_us: Mapping[str, int]
+    """The `absence.silences` of those reports."""
+    settings_us: Collection[int | None]
+    """The `reassign_after` of each running member; None if it has reported none, as 0.10 does."""
+    full: Collection[str] = ()
+    """The members that reject appends."""
+    up_us: Mapping[str, int] = field(default_factory=dict)
+    """For how long each lost node that has returned has been up."""
+    inventory: Inventory = NOTHING_KNOWN
+    backing_off: Collection[str] = ()
+    """The machines that have recently given up copies (`relief.BackOff`)."""
+
+    @property
+    def reassign_after_us(self) -> int:
+        """The longest setting; 0 for `never`."""
+        return 0 if 0 in self.settings_us else max(filter(None, self.settings_us), default=0)
+
+    def obstacle(self, now: ClusterMap, nodes: Collection[str]) -> Obstacle | None:
+        """What prevents any decision from taking replicas from these nodes."""
+        if not self.reassign_after_us:
+            return Obstacle.DISABLED
+        if None in self.settings_us:
+            return Obstacle.OUTDATED
+        if now.paused:
+            return Obstacle.PAUSED
+        return None if {*nodes}.isdisjoint(now.cordoned) else Obstacle.CORDONED
+
+    def available(self, now: ClusterMap) -> list[str]:
+        """The members that could receive replicas, if they have space and no cordon."""
+        reports = self.reports
+        unheard = Counter(node for report in reports.values() for node, _ in report.unheard)
+        unfit = {*now.lost, *self.full, *unreachable(reports)}
+        unfit |= {node for node in unheard if 2 * unheard[node] >= len(reports)}
+        staying = [member.id for member in now.members if member.state is not MemberState.LEAVING]
+        return [node for node in staying if node in reports and node not in unfit]
+
+    def receivers(self, now: ClusterMap) -> list[str]:
+        """The members to which a decision may give replicas that fit. Release 0.11 reports its space only
+        when a repair is near."""
+        machines = now.machines()
+        return [
+            node
+            for node in self.available(now)
+            if node not in now.cordoned
+            and machines[node] not in self.backing_off
+            and not (node in self.inventory.outdated and self.reports[node].led is None)
+        ]
+
+
+@dataclass(frozen=True)
+class Decision:
+    """A change of the map that is due."""
+
+    action: Action
+    node: str
+    """The node that it is about. The first node of a machine stands for the machine."""
+    rows: Mapping[int, tuple[str, ...]]
+    """The new nodes of the partitions that change."""
+    inventory: Inventory = field(default=NOTHING_KNOWN, repr=False, compare=False)
+    """A readmission computes its rows from this."""
+
+    def __call__(self, now: ClusterMap) -> ClusterMap:
+        if self.action is Action.READMIT:
+            return changes.readmit(now, self.node, self.inventory)
+        if self.action in (Action.GIVE_UP, Action.RELIEVE):
+            return changes.move(now, self.rows)
+        return changes.mark_lost(now, self.node, self.rows)

@@ -1,0 +1,199 @@
+"""Decides how a machine whose disk fills up is relieved (rule 55).
+
+  give_up  its unfinished copies stay with their former holders, or go to other machines
+  relieve  it is tight: its largest replica that fits elsewhere moves to the machine that is emptiest then
+
+A machine gives away one replica at a time, and counts the space that it is about to free. So it stops as
+soon as it will no longer be tight. Nothing here gives a replica back when a machine has space again.
+"""
+
+from __future__ import annotations
+
+from functools import cached_property
+from typing import NamedTuple
+
+from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
+from allsource.cluster.membership.decisions import Action, Decision, Observations, Obstacle
+from allsource.cluster.membership.exchanges import Exchanges
+from allsource.cluster.membership.projection import Fit
+from allsource.cluster.membership.space import Space
+
+BACK_OFF_US_MAX = 300_000_000
+"""The longest first back-off. A shorter `reassign_after` is used instead."""
+_DOUBLINGS_MAX = 8
+
+
+class Relief(NamedTuple):
+    """What happens to a machine that is tight, or would be with its copies."""
+
+    decision: Decision | None = None
+    obstacle: Obstacle | None = None
+    """Why it stays tight."""
+
+
+def reliefs(now: ClusterMap, seen: Observations) -> dict[str, Relief]:
+    """By machine, the fullest first. Only one of the decisions may be applied to this map."""
+    inventory, found = seen.inventory, {}
+    if not inventory.large:
+        return {}
+    exchanges = Exchanges(now, inventory)
+    for machine in sorted(inventory.spaces, key=lambda machine: -_use(inventory.spaces[machine])):
+        if (relief := _Machine(now, seen, machine, exchanges).relief()) != Relief():
+            found[machine] = relief
+        if exchanges.changed:
+            exchanges = Exchanges(now, inventory)
+    return found
+
+
+class BackOff:
+    """Keeps decisions from giving replicas to a machine that has just given up copies. A copy can take more
+    space than predicted, and would then be begun and given up again and again."""
+
+    def __init__(self) -> None:
+        self._until_us: dict[str, tuple[int, int]] = {}
+        """By machine, with the number of its back-offs."""
+
+    def begin(self, machine: str, reassign_after_us: int, now_us: int) -> None:
+        """The machine has given up copies. Each back-off is twice as long as its last one."""
+        until_us, count = self._until_us.get(machine, (now_us, 0))
+        if until_us <= now_us:
+            first_us = min(reassign_after_us, BACK_OFF_US_MAX)
+            self._until_us[machine] = now_us + (first_us << min(count, _DOUBLINGS_MAX)), count + 1
+
+    def machines(self, now_us: int) -> list[str]:
+        """Those whose back-off has not ended."""
+        return [machine for machine, (until_us, _) in self._until_us.items() if now_us < until_us]
+
+
+def _use(space: Space) -> float:
+    """The share of the space for replicas that is taken. Above 1 where rule 54 stops copies."""
+    return space.stored / max(1, space.stored + space.spare)
+
+
+class _Machine:
+    """The rules, for one machine."""
+
+    def __init__(self, now: ClusterMap, seen: Observations, machine: str, exchanges: Exchanges) -> None:
+        self._map, self._seen, self._inventory, self._machine = now, seen, seen.inventory, machine
+        self._exchanges = exchanges
+        machines = now.machines()
+        self._nodes = [node for node in machines if machines[node] == machine]
+        self._running = [node for node in self._nodes if node not in seen.inventory.down]
+        self._is_tight = seen.inventory.spaces[machine].is_tight
+        self._partitions = sorted(p for p in seen.inventory.large if p != now.control)
+
+    def relief(self) -> Relief:
+        if not self._is_tight and self._final().is_roomy:
+            return Relief()
+        obstacle = self._seen.obstacle(self._map, self._nodes)
+        if obstacle is Obstacle.OUTDATED or self._inventory.outdated:
+            obstacle = Obstacle.UNMEASURED
+        if obstacle is None and (rows := self._without_copies()):
+            return Relief(Decision(Action.GIVE_UP, self._machine, rows))
+        own = [(p, node) for p in self._partitions for node in self._running if self._is_named(p, node)]
+        if not (self._is_tight and own):
+            return Relief()
+        return Relief(obstacle=obstacle) if obstacle else self._give_one(own)
+
+    @cached_property
+    def _receivers(self) -> list[str]:
+        return [node for node in self._seen.receivers(self._map) if node not in self._nodes]
+
+    def _is_named(self, partition: int, node: str) -> bool:
+        return node in self._exchanges.rows[partition]
+
+    def _final(self) -> Space:
+        space = self._exchanges.projection.space_of(self._running[0])
+        assert space is not None, "a process of the machine has reported it"
+        return space
+
+    # -- give up
+
+    def _without_copies(self) -> dict[int, tuple[str, ...]]:
+        """The rows without the copies that do not fit, the least advanced first. The size of a joining
+        node's disk was unknown to its plan."""
+        inventory, exchanges = self._inventory, self._exchanges
+        is_new = any(m.id in self._nodes and m.state is MemberState.JOINING for m in self._map.members)
+        if not (self._is_tight or self._final().is_tight or is_new):
+            return {}
+        copies = [
+            (partition, node)
+            for partition in self._partitions
+            for node in self._running
+            if self._is_named(partition, node) and node not in inventory.voters.get(partition, (node,))
+        ]
+        copies.sort(key=lambda copy: inventory.bytes_at(*copy))
+        for partition, node in copies:
+            if (self._is_tight or not self._final().is_roomy) and (old := self._holder(partition, node)):
+                exchanges.exchange(partition, node, old)
+        for partition, node in copies:
+            if self._is_named(partition, node) and (self._is_tight or self._final().is_tight):
+                exchanges.substitute(node, [partition], self._receivers)
+            # The replica then stays missing, so the copy continues for as long as the machine has space.
+            is_hopeless = self._is_named(partition, node) and self._is_tight
+            if is_hopeless and (old := self._holder(partition, node, lost=True)):
+                exchanges.exchange(partition, node, old)
+        return exchanges.changed
+
+    def _holder(self, partition: int, receiver: str, *, lost: bool = False) -> str | None:
+        """The member that still votes in the receiver's place, and is lost or is not."""
+        now = self._map
+        staying = {member.id for member in now.members if member.state is not MemberState.LEAVING}
+        former = [
+            node
+            for node in self._inventory.voters[partition]
+            if node in staying and not self._is_named(partition, node) and (node in now.lost) == lost
+        ]
+        return next(iter(self._exchanges.spreading(partition, receiver, former)), None)
+
+    # -- relieve
+
+    def _give_one(self, own: list[tuple[int, str]]) -> Relief:
+        inventory, exchanges = self._inventory, self._exchanges
+        leaving = [
+            (partition, node)
+            for partition in self._partitions
+            for node in self._running
+            if not self._is_named(partition, node)
+            and inventory.bytes_at(partition, node)
+            and node in inventory.voters.get(partition, (node,))
+        ]
+        if not all(self._is_blocked(*replica) for replica in leaving):
+            return Relief()
+        if not self._final().with_more(sum(inventory.bytes_at(*each) for each in leaving)).is_tight:
+            return Relief()
+        others = [node for node in self._seen.available(self._map) if node not in self._nodes]
+        if not any(exchanges.spreading(*replica, others) for replica in own):
+            return Relief(obstacle=Obstacle.NO_RECEIVER)
+        movable = [replica for replica in own if self._may_move(*replica)]
+        for partition, node in sorted(movable, key=lambda replica: -inventory.bytes_at(*replica)):
+            if uses := self._uses_with(partition, node):
+                exchanges.exchange(partition, node, min(uses, key=uses.__getitem__))
+                return Relief(Decision(Action.RELIEVE, self._machine, exchanges.changed))
+        return Relief(obstacle=Obstacle.NO_SPACE if movable else Obstacle.INCOMPLETE)
+
+    def _is_blocked(self, partition: int, node: str) -> bool:
+        """Whether the move of a replica away from the node cannot finish now."""
+        inventory, row = self._inventory, self._exchanges.rows[partition]
+        waiting = [
+            each for each, shortage in inventory.shortages.items() if partition in shortage.partitions
+        ]
+        return not inventory.is_led(partition) or any(
+            n in waiting or n not in self._seen.reports for n in row
+        )
+
+    def _may_move(self, partition: int, node: str) -> bool:
+        """A move needs the other replicas, because the new one must not be needed for a quorum."""
+        inventory, row = self._inventory, self._exchanges.rows[partition]
+        if {*inventory.voters.get(partition, ())} != {*row}:
+            return False
+        return all(other == node or inventory.serves(partition, other) for other in row)
+
+    def _uses_with(self, partition: int, node: str) -> dict[str, float]:
+        """By node that can take the replica and stay roomy, the use of its machine then."""
+        projection = self._exchanges.projection
+        return {
+            receiver: _use(space.with_more(projection.final_bytes(partition, receiver)))
+            for receiver in self._exchanges.spreading(partition, node, self._receivers)
+            if (space := projection.space_of(receiver)) and projection.fit(partition, receiver) is Fit.WELL
+        }
