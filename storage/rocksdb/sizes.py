@@ -106,7 +106,7 @@ class _Files:
         self._garbage = {name: size for name, size in self._garbage.items() if name in blobs}
         due = [name for name in tables if name not in self._shares]
         due += [name for name, file in blobs.items() if self._is_due(name, file)]
-        # First the tables that need no read. In the order of their hashes, the next files are a fair sample.
+        # First the tables that need no read. By hash, the next files are a sample of all ages.
         due.sort(key=lambda name: (name in blobs or len(self._span(tables[name])) > 1, hash(name)))
         end = monotonic() + ROUND_S
         for name in due:

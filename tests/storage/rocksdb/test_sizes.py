@@ -247,9 +247,13 @@ def test_a_replica_that_arrives_as_tables_is_measured(tmp_path, logs, truth) -> 
         fill(target, without(logs, TINY, MIXED))
         shows(target, without(truth, TINY, MIXED))
         with closing(Source(tmp_path / "checkpoint")) as source:
+            grown = {}
             for partition in (TINY, MIXED):
+                before = used(target.path)
                 copy(source, target, partition)
-        shows(target, truth)
+                flush(target)
+                grown[partition] = used(target.path) - before
+        shows(target, truth | grown)
 
 
 @pytest.mark.parametrize("commit", RELEASES)
