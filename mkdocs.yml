@@ -84,6 +84,7 @@ nav:
       - Web console: operating/console.md
       - Membership: operating/membership.md
       - Lost nodes: operating/lost-nodes.md
+      - Full disks: operating/full-disks.md
       - Retention: operating/retention.md
       - Scavenging: operating/scavenging.md
       - Move a cluster: operating/move-a-cluster.md
