@@ -1,6 +1,11 @@
 """The new replicas that this node does not host yet, because they may arrive as tables (rule 53).
 
-A replica leaves in one way, `_conclude`, which hosts it: with the verified tables if there are any, and
+    WAITING -> DOWNLOADING -> DOWNLOADED -> INSTALLING -> ENDING
+
+A download that fails or is interrupted returns to WAITING, and an interrupted installation to DOWNLOADED.
+Both keep their files, and go straight to ENDING if the copy is given up.
+
+A replica leaves in one way, `_end`, which hosts it: with the verified tables if they were installed, and
 otherwise empty, for Raft to fill. That includes a replica that the map no longer names, which rule 18 then
 drops like any other. So nothing here deletes a replica that was ever hosted.
 """
@@ -8,9 +13,11 @@ drops like any other. So nothing here deletes a replica that was ever hosted.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Coroutine, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from enum import Enum, auto
+from functools import partial
 from pathlib import Path
 
 from structlog.typing import FilteringBoundLogger
@@ -34,7 +41,8 @@ from allsource.node.copying.download import Downloader
 from allsource.storage.model.errors import AllsourceError, Corrupt, DiskFull, NotFound, StorageFault
 from allsource.storage.model.log import PartitionState
 from allsource.storage.rocksdb.copying import incoming
-from allsource.storage.rocksdb.copying.receiving import Progress, received
+from allsource.storage.rocksdb.copying.receiving import Progress, received, saved_progress
+from allsource.storage.rocksdb.copying.stream import Offer
 from allsource.storage.rocksdb.storage import RocksStorage
 
 INSTALLATION_WAIT_S = 3600.0
@@ -46,15 +54,70 @@ _BUSY_PLAN_US = 1_000_000
 _STORED_BYTES = Sample._fields.index("stored_bytes")
 
 
+class _Stage(Enum):
+    WAITING = auto()
+    """For a sender and a worker."""
+    DOWNLOADING = auto()
+    """A worker writes its tables."""
+    STOPPING = auto()
+    """Its download was interrupted, and the worker may still hold the folder."""
+    DOWNLOADED = auto()
+    """Its tables are complete and verified."""
+    INSTALLING = auto()
+    """Its tables move to the store, or wait for those of another partition."""
+    ENDING = auto()
+    """Its folder is removed, and then it is hosted."""
+
+
+_Work = Coroutine[None, None, None]
+
+
 @dataclass(slots=True)
 class _Arrival(NewReplica):
     checkpoint: str = ""
     """The id of the `sender`'s checkpoint."""
     copied: int = 0
     """The progress, in entries plus events."""
-    download: asyncio.Task[None] | None = None
-    """Runs while it occupies a worker."""
-    conclusion: asyncio.Task[None] | None = None
+    stage: _Stage = _Stage.WAITING
+    task: asyncio.Task[None] | None = None
+    """The work of the stage. None while WAITING or DOWNLOADED."""
+
+    def record(self, offer: Offer, share: float) -> None:
+        self.checkpoint, self.copied = offer.checkpoint, int(share * (offer.commit + offer.events))
+
+    def begin_download(self, sender: str, work: _Work) -> None:
+        self.sender = sender
+        self._enter(_Stage.DOWNLOADING, work)
+
+    def fail_download(self, error: Exception, now_us: int) -> None:
+        self.failures += ATTEMPTS_MAX if isinstance(error, DiskFull) else 1
+        if not isinstance(error, OSError | NotFound):
+            self.unfit.add(self.sender)
+        self.led_at_us = now_us
+        self._enter(_Stage.WAITING)
+
+    def finish_download(self) -> None:
+        self._enter(_Stage.DOWNLOADED)
+
+    def begin_installation(self, work: _Work) -> None:
+        self._enter(_Stage.INSTALLING, work)
+
+    def begin_end(self, work: _Work) -> None:
+        self._enter(_Stage.ENDING, work)
+
+    def interrupt(self) -> None:
+        """Stop a download or an installation. That is no failure, and either can continue."""
+        assert self.task is not None
+        self.task.cancel()
+        if self.stage is _Stage.INSTALLING:
+            self._enter(_Stage.DOWNLOADED)
+        else:
+            self.stage = _Stage.STOPPING
+            self.task.add_done_callback(lambda _: self._enter(_Stage.WAITING))
+
+    def _enter(self, stage: _Stage, work: _Work | None = None) -> None:
+        self.stage = stage
+        self.task = work and asyncio.create_task(work, name=f"{stage.name.lower()} a copy")
 
 
 class Arrivals:
@@ -93,20 +156,25 @@ class Arrivals:
         """Continue the copies that the last process has left."""
         for partition in self._kept:
             if incoming.is_incomplete(self._storage, partition):
-                new = self._arrivals[partition] = _Arrival(partition, self._now_us())
-                source = self._storage.get_meta(_source_key(partition)) or b""
-                new.sender, _, new.checkpoint = source.decode().partition(" ")
-                if received(self._folder(new)):
-                    self._start_conclusion(new)
-                elif new.sender and len(self._senders()) < self._capacity.workers:
-                    self._start_download(new, new.sender)
+                self._recover(partition)
+        for new in [new for new in self._in(_Stage.WAITING) if new.sender][: self._capacity.workers]:
+            new.begin_download(new.sender, self._download(new))
         self._announce()
+
+    def _recover(self, partition: int) -> None:
+        new = self._arrivals[partition] = _Arrival(partition, self._now_us())
+        stored = self._storage.get_meta(_sender_key(partition)) or b""
+        new.sender = stored.decode().partition(" ")[0]  # release 0.11 appends the checkpoint
+        if progress := saved_progress(self._folder(new)):
+            new.record(progress.offer, progress.share)
+            if progress.is_verified:
+                new.finish_download()
 
     def stop(self) -> None:
         """Interrupt all copies."""
         for new in self._arrivals.values():
-            for task in filter(None, (new.download, new.conclusion)):
-                task.cancel()
+            if new.task is not None:
+                new.task.cancel()
         self._downloader.workers.stop()
 
     def take(self, partitions: Collection[int]) -> Collection[int]:
@@ -116,7 +184,7 @@ class Arrivals:
         fresh = {p: _Arrival(p, now_us) for p in partitions if p != control and self._kept[p]}
         with suppress(AllsourceError):
             for partition in sorted(fresh.keys() - self._plan(fresh.values()).by_raft):
-                self._storage.stage_meta({_source_key(partition): b""})
+                self._storage.stage_meta({_sender_key(partition): b""})
                 incoming.mark_incomplete(self._storage, partition)
                 self._arrivals[partition] = fresh[partition]
         self._announce()
@@ -124,25 +192,42 @@ class Arrivals:
 
     def poll(self) -> None:
         """Start and cancel copies. Call this regularly."""
+        if not self._in(_Stage.WAITING, _Stage.DOWNLOADING):
+            self._downloader.workers.end_idle_soon()
         if not self._arrivals:
             return
         self._announce()
+        for new in self._in(_Stage.DOWNLOADING, _Stage.INSTALLING):
+            if not self._is_wanted(new):
+                new.interrupt()
+                self._core.copy_space.forget(new.partition)
         is_busy = len(self._senders()) >= self._capacity.cores
         if is_busy and self._now_us() - self._planned_at_us < _BUSY_PLAN_US:
             return
         self._planned_at_us = self._now_us()
-        for new in self._arrivals.values():
-            if new.conclusion is None and not self._is_wanted(new):
-                self._start_conclusion(new)
-        plan = self._plan([new for new in self._arrivals.values() if not (new.download or new.conclusion)])
-        for partition in plan.by_raft:
-            self._start_conclusion(self._arrivals[partition])
-        for partition, sender in plan.senders.items():
-            self._start_download(self._arrivals[partition], sender)
+        for new in self._in(_Stage.WAITING, _Stage.DOWNLOADED):
+            if not self._is_wanted(new):
+                new.begin_end(self._end(new))
+        self._advance()
 
     def folders(self) -> set[Path]:
         """The folders of the unfinished copies."""
         return set(map(self._folder, self._arrivals.values()))
+
+    def received_bytes(self) -> Mapping[int, int]:
+        """By partition, the bytes that an unfinished copy has in its folder, and not yet in the store."""
+        begun = [new for new in self._arrivals.values() if new.sender or new.checkpoint]
+        return {new.partition: incoming.table_bytes(self._folder(new)) for new in begun}
+
+    def _advance(self) -> None:
+        for new in self._in(_Stage.DOWNLOADED):
+            new.begin_installation(self._install(new))
+        plan = self._plan(self._in(_Stage.WAITING))
+        for partition, sender in plan.senders.items():
+            new = self._arrivals[partition]
+            new.begin_download(sender, self._download(new))
+        for new in map(self._arrivals.__getitem__, plan.by_raft):
+            new.begin_end(self._end(new))
 
     def _plan(self, waiting: Collection[_Arrival]) -> CopyPlan:
         is_slow = self._storage.pause_gate.outlasts_suspicion
@@ -177,7 +262,10 @@ class Arrivals:
         return any(quorum_needs_receiver(len(newest.nodes_of(p)), len(holders[p])) for p in own)
 
     def _senders(self) -> list[str]:
-        return [new.sender for new in self._arrivals.values() if new.download]
+        return [new.sender for new in self._in(_Stage.DOWNLOADING, _Stage.STOPPING)]
+
+    def _in(self, *stages: _Stage) -> list[_Arrival]:
+        return [new for new in self._arrivals.values() if new.stage in stages]
 
     def _is_wanted(self, new: _Arrival) -> bool:
         return self._core.node_id in self._map().nodes_of(new.partition)
@@ -188,54 +276,54 @@ class Arrivals:
     def _announce(self) -> None:
         self._core.copies = tuple((new.partition, new.copied) for new in self._arrivals.values())
 
-    # -- one attempt
-
-    def _start_download(self, new: _Arrival, sender: str) -> None:
-        new.sender = sender
-        new.download = asyncio.create_task(self._download(new), name="copying a partition")
+    # -- the work of the stages
 
     async def _download(self, new: _Arrival) -> None:
         partition, sender = new.partition, new.sender
-
-        def report(share: float) -> None:
-            new.copied = int(share * (offer.commit + offer.events))
-
         try:
             offer = await self._downloader.offer(sender, partition, new.checkpoint)
             check_term(offer.term, self._core.term_of(partition), partition)
             continues, new.checkpoint = offer.checkpoint == new.checkpoint, offer.checkpoint
-            self._storage.stage_meta({_source_key(partition): f"{sender} {new.checkpoint}".encode()})
+            self._storage.stage_meta({_sender_key(partition): sender.encode()})
             self._log.info("copying a partition", partition=partition, sender=sender, continues=continues)
-            await self._downloader.fetch(sender, offer, self._folder(new), report)
+            await self._downloader.fetch(sender, offer, self._folder(new), partial(new.record, offer))
         except Exception as error:  # whatever it is, Raft can still fill the replica
             self._log.warning("a copy failed", partition=partition, sender=sender, reason=str(error))
-            new.failures += ATTEMPTS_MAX if isinstance(error, DiskFull) else 1
-            if not isinstance(error, OSError | NotFound):
-                new.unfit.add(sender)
-            new.download, new.led_at_us = None, self._now_us()
+            new.fail_download(error, self._now_us())
         else:
-            new.download, self._planned_at_us = None, 0
-            self._start_conclusion(new)
+            new.finish_download()
+            self._planned_at_us = 0
 
-    # -- the end
-
-    def _start_conclusion(self, new: _Arrival) -> None:
-        if new.download is not None:
-            new.download.cancel()
-        new.conclusion = asyncio.create_task(self._conclude(new), name="hosting a new replica")
-
-    async def _conclude(self, new: _Arrival) -> None:
-        partition, folder = new.partition, self._folder(new)
-        if new.download is not None:
-            await asyncio.wait([new.download])
-            new.download = None
-        if all(each.conclusion for each in self._arrivals.values()):
-            await self._downloader.workers.end_idle()
+    async def _install(self, new: _Arrival) -> None:
         try:
-            if progress := received(folder):
-                await self._install(new, progress)
+            if progress := received(self._folder(new)):
+                _check_plausible(progress)
+                async with self._installing:
+                    await self._add_tables(new.partition)
         except Exception as error:
-            self._log.warning("a copy failed", partition=partition, reason=str(error))
+            self._log.warning("a copy failed", partition=new.partition, reason=str(error))
+        new.begin_end(self._end(new))
+
+    async def _add_tables(self, partition: int) -> None:
+        space = self._core.copy_space
+        installation, waited_s = incoming.Installation(self._storage, partition), 0.0
+        while True:
+            size = installation.rewritten_bytes
+            if size and not space.has_room(partition, size) and installation.overlaps():
+                await asyncio.sleep(_SPACE_RETRY_S)
+                continue
+            space.forget(partition)
+            if installation.step():
+                return
+            waited_s = waited_s + installation.pause_s if installation.waits_for else 0.0
+            if waited_s - installation.pause_s < _REPORTED_WAIT_S <= waited_s:
+                self._log.info("a copy waits", partition=partition, awaited=installation.waits_for)
+            if waited_s > INSTALLATION_WAIT_S:
+                raise StorageFault(f"its tables have waited too long for {installation.waits_for}")
+            await asyncio.sleep(installation.pause_s)
+
+    async def _end(self, new: _Arrival) -> None:
+        partition, folder = new.partition, self._folder(new)
         try:
             await asyncio.to_thread(incoming.discard, folder)
         except AllsourceError as error:  # a scavenge reports the folder, and the next start removes it
@@ -249,28 +337,6 @@ class Arrivals:
             self._log.info("copied a partition", partition=partition, entries=state.last_index)
         elif new.sender and self._is_wanted(new):
             self._log.warning("gave up a copy; Raft fills the replica instead", partition=partition)
-
-    async def _install(self, new: _Arrival, progress: Progress) -> None:
-        end = progress.log.tail
-        if max(end.last_index, end.next_position) > INDEX_MAX or end.last_timestamp_us > TIMESTAMP_US_MAX:
-            raise Corrupt("the copied log ends at an implausible index, position or time")
-        space = self._core.copy_space
-        async with self._installing:
-            installation, waited_s = incoming.Installation(self._storage, new.partition), 0.0
-            while self._is_wanted(new):
-                size = installation.rewritten_bytes
-                if size and not space.has_room(new.partition, size) and installation.overlaps():
-                    await asyncio.sleep(_SPACE_RETRY_S)
-                    continue
-                space.forget(new.partition)
-                if installation.step():
-                    return
-                waited_s = waited_s + installation.pause_s if installation.waits_for else 0.0
-                if waited_s - installation.pause_s < _REPORTED_WAIT_S <= waited_s:
-                    self._log.info("a copy waits", partition=new.partition, awaited=installation.waits_for)
-                if waited_s > INSTALLATION_WAIT_S:
-                    raise StorageFault(f"its tables have waited too long for {installation.waits_for}")
-                await asyncio.sleep(installation.pause_s)
 
     async def _final_state(self, partition: int) -> PartitionState:
         """Empty the replica unless it is complete, and load it. Waits while the store cannot write."""
@@ -287,7 +353,13 @@ class Arrivals:
                 await asyncio.sleep(_RETRY_S)
 
 
-def _source_key(partition: int) -> str:
+def _check_plausible(progress: Progress) -> None:
+    end = progress.log.tail
+    if max(end.last_index, end.next_position) > INDEX_MAX or end.last_timestamp_us > TIMESTAMP_US_MAX:
+        raise Corrupt("the copied log ends at an implausible index, position or time")
+
+
+def _sender_key(partition: int) -> str:
     return f"copied-from/{partition}"
 
 

@@ -90,6 +90,7 @@ class Workers:
         self._temporary = temporary
         self._all: set[Worker] = set()
         self._idle: list[Worker] = []
+        self._ending: asyncio.Task[None] | None = None
 
     @asynccontextmanager
     async def borrow(self) -> AsyncIterator[Worker]:
@@ -108,11 +109,18 @@ class Workers:
         while self._idle:
             await self._end(self._idle.pop())
 
+    def end_idle_soon(self) -> None:
+        """Like `end_idle`, in the background."""
+        if self._idle and (self._ending is None or self._ending.done()):
+            self._ending = asyncio.create_task(self.end_idle(), name="ending idle workers")
+
     async def _end(self, worker: Worker) -> None:
         await worker.end()
         self._all.discard(worker)
 
     def stop(self) -> None:
         """End all workers. This blocks."""
+        if self._ending is not None:
+            self._ending.cancel()
         for worker in self._all:
             worker.end_now()

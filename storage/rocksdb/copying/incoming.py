@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import shutil
 from collections import deque
+from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
@@ -46,6 +47,16 @@ _INSTALLING = keys.pack_hard(HardState(commit=NUMBERS_END))
 def folder_of(data_dir: Path, partition: int) -> Path:
     """Where the tables of a partition arrive."""
     return data_dir / INCOMING / str(partition)
+
+
+def table_bytes(folder: Path) -> int:
+    """The size of the tables in a folder. An installation moves them out, and a worker may remove one."""
+    size = 0
+    with suppress(OSError):
+        for table in folder.glob("*.sst"):
+            with suppress(FileNotFoundError):
+                size += table.stat().st_size
+    return size
 
 
 def mark_incomplete(storage: RocksStorage, partition: int) -> None:

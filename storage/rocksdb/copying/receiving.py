@@ -54,14 +54,25 @@ class Progress(msgspec.Struct):
     """The bytes of the finished tables."""
     is_verified: bool = False
 
+    @property
+    def share(self) -> float:
+        """About how much of the work is done, from 0 to 1. Each entry and each event counts once, and the
+        index rows of an entry count twice."""
+        offer, end = self.offer, self.log.tail
+        rows, wanted = (sum(each.count for each in sums.values()) for sums in (self.sums, self.log.sums))
+        log = end.last_index + min(end.next_position - 1, offer.events)
+        work = 3 * offer.last_index + offer.events
+        return (log + 2 * offer.last_index * rows / max(1, wanted)) / max(1, work)
+
 
 def received(folder: Path) -> Progress | None:
     """The progress of a copy that is complete and verified, or None."""
-    progress = _read(folder)
+    progress = saved_progress(folder)
     return progress if progress is not None and progress.is_verified else None
 
 
-def _read(folder: Path) -> Progress | None:
+def saved_progress(folder: Path) -> Progress | None:
+    """The progress from which a copy can continue, or None."""
     try:
         crc, body = msgspec.msgpack.decode((folder / _PROGRESS).read_bytes(), type=tuple[int, bytes])
         return msgspec.msgpack.decode(body, type=Progress) if checksum.crc32(body) == crc else None
@@ -95,7 +106,7 @@ class Receiver:
                 raise
 
     def _resume(self, offer: Offer) -> Progress:
-        folder, progress = self._folder, _read(self._folder)
+        folder, progress = self._folder, saved_progress(self._folder)
         if progress is None or progress.offer != offer:
             progress = Progress(offer, CheckedLog(offer.partition))
             (folder / _PROGRESS).unlink(missing_ok=True)
@@ -121,14 +132,8 @@ class Receiver:
 
     @property
     def share(self) -> float:
-        """About how much of the work is done, from 0 to 1. Each entry and each event counts once, and the
-        index rows of an entry count twice."""
-        progress, offer = self._progress, self._progress.offer
-        rows, wanted = (
-            sum(each.count for each in sums.values()) for sums in (progress.sums, progress.log.sums)
-        )
-        log = self.last_index + min(progress.log.tail.next_position - 1, offer.events)
-        return (log + 2 * offer.last_index * rows / max(1, wanted)) / (3 * offer.last_index + offer.events)
+        """See `Progress.share`."""
+        return self._progress.share
 
     @property
     def size(self) -> int:

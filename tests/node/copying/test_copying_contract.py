@@ -473,3 +473,37 @@ async def test_only_peers_get_rows_at_the_maps_rate_and_bad_requests_fail_alone(
         first, began = await ask(read), asyncio.get_running_loop().time()
         assert await asyncio.gather(*map(ask, [read] * 4)) == [first] * 4
         assert asyncio.get_running_loop().time() - began >= 3 * sum(map(len, first.batches)) / (1 << 20)
+
+
+async def test_a_downloaded_copy_shows_its_progress_and_bytes_after_a_restart(tmp_path, monkeypatch):
+    def downloaded():
+        return [received(incoming.folder_of(nodes.storage("n2").path, p)) for p in range(PARTITIONS)]
+
+    async with Growing(tmp_path) as nodes:
+        with monkeypatch.context() as patch:
+            patch.setattr(incoming.Installation, "step", lambda _: False)
+            await nodes.start("n2")
+            await until(lambda: all(downloaded()))
+            sizes = {p: progress.size for p, progress in enumerate(downloaded())}
+            await nodes.stop("n2")
+            await nodes.start("n2")
+            await until(lambda: nodes.member("n2"))
+            assert nodes.member("n2").tasks.copies.arrivals.received_bytes() == sizes
+            await nodes.shows("n2", lambda view: 0.8 < view["rebalance"]["progress"] < 1)
+        await nodes.filled()
+        assert nodes.member("n2").tasks.copies.arrivals.received_bytes() == {}
+
+
+async def test_a_copy_that_release_0_11_began_continues_from_its_sender(tmp_path, monkeypatch):
+    pages = Pages(monkeypatch)
+    async with Growing(tmp_path) as nodes:
+        await nodes.start("n2")
+        await until(lambda: pages.held)
+        first = pages.requests[0]
+        nodes.storage("n2").put_meta({f"copied-from/{first.partition}": f"n1 {first.checkpoint}".encode()})
+        await nodes.stop("n2")
+        pages.release()
+        await nodes.start("n2")
+        await nodes.filled()
+        assert (copied(nodes), nodes.logged("a copy failed")) == ([0, 1], [])
+        assert {request.checkpoint for request in pages.requests} == {first.checkpoint}
