@@ -241,6 +241,7 @@ class NodeStatus:
             timers=member.tasks.timers.counts() if member is not None else TimerCounts(),
             replication_factor=newest.replication_factor,
             map_version=newest.version,
+            paused=newest.paused,
             has_deletions=self._storage.has_deletions,
             has_format_4=self._storage.has_format_4,
             has_format_5=self._storage.has_format_5,
@@ -535,6 +536,7 @@ class NodeStatus:
     def _membership_samples(self) -> Iterator[Sample]:
         newest, moves, member = self._map(), self._moves(), self._member()
         yield "map_version", newest.version
+        yield "cluster_paused", newest.paused
         for state in MemberState:
             yield "members", sum(node.state is state for node in newest.members), state.value
         yield "members_lost", len(newest.lost)

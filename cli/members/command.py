@@ -1,4 +1,4 @@
-"""`allsource cluster apply`, `remove`, `replace`, `cancel`, `rate`, `cordon`, `uncordon` and `status`."""
+"""The commands of `allsource cluster` that change the cluster map, and `cluster status`."""
 
 from __future__ import annotations
 
@@ -38,6 +38,7 @@ from allsource.cli.members.report import (
     member_rows,
     missing_replicas,
     move_rows,
+    paused_line,
     progress_line,
     rate_limit,
     status_json,
@@ -215,6 +216,35 @@ async def _rate(settings: Settings, request: Mapping[str, Any] | None) -> None:
         )
     source = "`allsource cluster rate`" if newest.catch_up_bytes_per_s else "storage.catch_up_bytes_per_s"
     say(f"replicas are copied at {rate_limit(limits.values())}, as set by {source}")
+
+
+@cluster.command()
+@config_option
+def pause(config: Path) -> int:
+    """Stop all copies and all automatic changes.
+
+    Appends, reads and failovers continue, but no lost or corrupt replica is replaced, and no full disk is
+    relieved. Other changes are accepted, and their copies wait. The pause lasts until `resume`, also across
+    restarts.
+    """
+    run_loop(_pause(load_settings(config, as_client=True), "pause"))
+    say(f"the cluster is paused; to continue: {to_type('cluster', 'resume', '--config', config)}")
+    return 0
+
+
+@cluster.command()
+@config_option
+def resume(config: Path) -> int:
+    """Continue the copies and automatic changes after `pause`."""
+    run_loop(_pause(load_settings(config, as_client=True), "resume"))
+    say("the cluster is not paused: copies and automatic changes continue")
+    return 0
+
+
+async def _pause(settings: Settings, verb: str) -> None:
+    name_store(settings)
+    async with ClusterApi(settings) as api:
+        await _commit_unplanned(api, verb, {}, "0.12")
 
 
 @cluster.command()
@@ -411,6 +441,8 @@ def _review(change: _Change, plan: _Plan) -> None:
             say("the cluster map already matches; nothing to change")
         for line in planned.unfinished():
             say(f"unfinished: {line}")
+        if after.paused:
+            say(f"note: {paused_line()}")
         newest = merge_statuses(statuses)
         for line in stop_lines(newest) if newest else ():
             say(line)

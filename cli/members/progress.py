@@ -76,14 +76,15 @@ class ChangeProgress:
 
     @property
     def waits_only_for_blocked_moves(self) -> bool:
-        """Whether a move is blocked, and the leaders are in place as far as they can be. A node that
-        receives replicas takes a leadership only from one that should not lead."""
+        """Whether a move is blocked or the cluster is paused, and the leaders are in place as far as they
+        can be. A node that receives replicas takes a leadership only from one that should not lead."""
         newest = self.newest
         moves = newest.rebalance.moves if newest.rebalance else ()
         receivers = {node for move in moves for node in move.wanted if node not in move.holders}
         cordoned = {node.id for node in newest.nodes if node.cordoned}
         due = [p for p in self.off_preferred_leader if p.wanted[0] not in receivers or p.owner in cordoned]
-        return any(move.state == BLOCKED for move in moves) and not (due or self.late or newest.ownerless())
+        is_blocked = newest.paused or any(move.state == BLOCKED for move in moves)
+        return is_blocked and not (due or self.late or newest.ownerless())
 
     @property
     def is_done(self) -> bool:

@@ -206,13 +206,18 @@ def missing_replicas(now: ChangeProgress) -> list[str]:
     return lines
 
 
+def paused_line() -> str:
+    """Why a change does not finish during a pause."""
+    return f"copies and automatic changes wait for `{to_type('cluster', 'resume')}`"
+
+
 def progress_line(now: ChangeProgress) -> str:
     """A one-line summary of a change's progress."""
     if now.is_done:
         if remaining := problems(now):
             return f"done: no replica is moving and leaders are in place, but {'; '.join(remaining)}"
         return "done: all replicas have caught up and leaders are in place"
-    text = []
+    text = [paused_line()] if now.newest.paused else []
     if ownerless := now.newest.ownerless():
         text.append(f"{pluralize(len(ownerless), 'partition has', 'partitions have')} no owner")
     if now.awaited:
@@ -257,6 +262,7 @@ def status_json(now: ChangeProgress) -> dict[str, Any]:
         "cluster": newest.cluster,
         "map_version": newest.map_version,
         "settled": now.is_done and pauses.issuperset(problems(now)),
+        "paused": newest.paused,
         "without_owner": newest.ownerless(),
         "lost": [node.id for node in newest.nodes if node.lost],
         "without_copy": now.without_copy,

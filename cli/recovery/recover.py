@@ -156,6 +156,8 @@ def unsafe_recover(
     ):
         say(line)
     say(f"start it: {to_type('node', file, '--id', node_id)}")
+    if cluster_map.paused:
+        say(f"the cluster is paused; to copy replicas: {to_type('cluster', 'resume', '--config', file)}")
     # An earlier recovery of the map may already have allowed these nodes to rejoin empty.
     awaited = {member.id for member in cluster_map.members if is_awaited(member)}
     for line in _next_steps(

@@ -621,6 +621,10 @@ class MultiRaft(Environment):
         """Use the cluster map's rate of catching up (rule 23), or this node's own for 0."""
         self._budget.set_rate(bytes_per_s or self.config.catch_up_bytes_per_s)
 
+    def pause_copies(self, is_paused: bool) -> None:
+        """Follow the cluster map's pause (rule 56)."""
+        self._moves.pause(is_paused)
+
     def limit_copies(self, space: CopySpace) -> None:
         """Let this decide whether new replicas may store entries (rule 54)."""
         self.copy_space = space
@@ -1100,7 +1104,11 @@ class MultiRaft(Environment):
         return group is not None and group.leadership is not None
 
     def copy_waits(self, node: str, partition: int) -> bool:
-        """Whether the copy of the partition to a node, also this one, waits for disk space (rule 54)."""
+        """Whether the copy of the partition to a node, also this one, is held back (rules 54, 56)."""
+        if self._moves.awaits_resume(
+            node, partition, self.leader_of(partition), self.groups.get(partition)
+        ):
+            return True
         beat = self.newest_beats.get(node)
         shortage = self.copy_space.shortage() if node == self.node_id else beat.shortage if beat else None
         return shortage is not None and partition in shortage.partitions

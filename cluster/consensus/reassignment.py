@@ -197,6 +197,11 @@ class Reassignments:
         """Each peer's latest report."""
         self._busy: set[str] = set()
         """The nodes that are catching up from disk on a partition that this node leads."""
+        self._is_paused = False
+
+    def pause(self, is_paused: bool) -> None:
+        """Hold back all copies, or let them continue (rule 56)."""
+        self._is_paused = is_paused
 
     def adopt(
         self,
@@ -247,8 +252,30 @@ class Reassignments:
                 (replica in voters and not self._is_replaced(group.partition, replica))
                 or self._has_same_map(follower.node)
             )
-            and (replica in voters or not self._lacks_space(follower.node, group.partition))
+            and (replica in voters or not self._is_held_back(follower.node, group))
         ]
+
+    def _is_held_back(self, peer: str, group: Group) -> bool:
+        """Whether a non-voter gets no entries. Those of a group that does not move were removed from it,
+        and must learn that during a pause too."""
+        is_paused = self._pauses(group.partition) and self.is_moving(group)
+        return is_paused or self._lacks_space(peer, group.partition)
+
+    def _pauses(self, partition: int) -> bool:
+        """The cluster map is exempt, because it ends the pause."""
+        return self._is_paused and partition != self._control
+
+    def awaits_resume(self, node: str, partition: int, leader: str | None, group: Group | None) -> bool:
+        """Whether the pause holds back the node's replica. `group` is this node's own, if it has one."""
+        if not self._pauses(partition):
+            return False
+        if group is not None and group.leadership is not None:
+            voters = group.log.configuration.members()
+        else:
+            report = self._reports.get(leader or "")
+            voters = (report.voters or {}).get(partition, ()) if report else ()
+        coming = set(self.target(partition)).difference(voters)
+        return bool(voters) and node in map(node_of, coming)
 
     def _lacks_space(self, peer: str, partition: int) -> bool:
         report = self._reports.get(peer)
@@ -327,15 +354,16 @@ class Reassignments:
         """Let more non-voters catch up, up to `MOVES_MAX` partitions. Returns the partitions being served.
 
         A non-voter does not count toward the limit if it has nearly caught up, or if its node accepts no
-        entries, for example because its disk is full. One that lacks space for the copy waits (rule 54).
+        entries, for example because its disk is full. A copy may be held back (rules 54 and 56).
         """
         lagging: list[tuple[int, Progress]] = []
         at_once: set[int] = set()
         self._busy.clear()
-        led = [(group.partition, group.leadership) for group in groups if group.leadership is not None]
-        for partition, leadership in led:
+        led = [(group, group.leadership) for group in groups if group.leadership is not None]
+        for group, leadership in led:
+            partition = group.partition
             for progress in leadership.non_voters():
-                if self._lacks_space(progress.node, partition):
+                if self._is_held_back(progress.node, group):
                     progress.waits = True
                 elif leadership.lags(progress):
                     lagging.append((partition, progress))

@@ -4,6 +4,7 @@
   apply           make the members those of a config file: joins and departures in one change
   cancel          return to the members before the unfinished joins and departures
   limit_catch_up  set the rate at which every node copies
+  pause           stop all copies and all automatic changes, or resume them
   join            a node asks to join, with its data directory
   leave           drain a member: the others take over its replicas
   take_out        remove a dead member immediately
@@ -139,6 +140,11 @@ def limit_catch_up(now: ClusterMap, bytes_per_s: int) -> ClusterMap:
     if bytes_per_s == now.catch_up_bytes_per_s:
         return now
     return changed(now, version=now.version + 1, catch_up_bytes_per_s=bytes_per_s)
+
+
+def pause(now: ClusterMap, *, paused: bool) -> ClusterMap:
+    """Pause or resume all copies and all automatic changes."""
+    return now if paused == now.paused else changed(now, version=now.version + 1, paused=paused)
 
 
 def join(

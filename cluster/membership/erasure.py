@@ -44,11 +44,13 @@ class Evidence(NamedTuple):
     """Whether the map still names this replica."""
     was_read: bool
     """Whether all events of the partition have just been read from the other copies."""
+    is_paused: bool = False
+    """Whether the map is paused, and so names no new replica."""
 
 
 def decide(evidence: Evidence) -> ErasureStep:
     """Apply the rule."""
-    if evidence.leader not in evidence.healthy:
+    if evidence.leader not in evidence.healthy or (evidence.is_named and evidence.is_paused):
         return ErasureStep.KEEP
     if evidence.is_named:
         # A replica that is down may return. Another damaged one does not, and would wait for this one.

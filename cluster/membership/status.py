@@ -281,6 +281,7 @@ class ClusterView(Status, frozen=True, kw_only=True):
     ] = None
     replication_factor: int = 0
     map_version: int = 0
+    paused: Annotated[bool, Meta(description="Whether copies and automatic changes are paused.")] = False
     has_deletions: Annotated[bool, Meta(description="Whether this node's store has had deletions.")] = False
     has_format_4: Annotated[bool, Meta(description="Whether this node's store has had log format 4.")] = (
         False

@@ -199,6 +199,7 @@ class Replica:
         )
         self.core.cordon(newest.cordoned)
         self.core.limit_catch_up(newest.catch_up_bytes_per_s)
+        self.core.pause_copies(newest.paused)
 
     def host(self, state: PartitionState, generation: int) -> None:
         """Start hosting a partition as replica number `generation`, from its stored state."""

@@ -116,6 +116,8 @@ tests:
         values: 100+0x480
       - series: 'allsource_moves{job="allsource", instance="n1"}'
         values: 1+0x60 0+0x420
+      - series: 'allsource_cluster_paused{job="allsource", instance="n1"}'
+        values: 1+0x50 0+0x430
       - series: 'allsource_partitions_under_replicated{job="allsource", instance="n1"}'
         values: 8+0x3 0+0x476
       - series: 'allsource_partitions_damaged{job="allsource", instance="n1"}'
@@ -176,6 +178,8 @@ tests:
         values: 20000+0x480
       - series: 'allsource_moves{job="allsource", instance="n1"}'
         values: 1+0x480
+      - series: 'allsource_cluster_paused{job="allsource", instance="n1"}'
+        values: 1+0x480
       - series: 'allsource_partitions_damaged{job="allsource", instance="n1"}'
         values: 1+0x480
       - series: 'allsource_partitions_under_replicated{job="allsource", instance="n1"}'
@@ -214,6 +218,7 @@ tests:
           - {labels: '{alertname="AllsourceFollowerLagging"}', value: 1}
           - {labels: '{alertname="AllsourceConsumerGroupLagging"}', value: 1}
           - {labels: '{alertname="AllsourceReplicaMoveStuck"}', value: 1}
+          - {labels: '{alertname="AllsourceClusterPaused"}', value: 1}
           - {labels: '{alertname="AllsourcePartitionsUnderReplicated"}', value: 1}
           - {labels: '{alertname="AllsourceReplicaCorrupt"}', value: 1}
           - {labels: '{alertname="AllsourceStoragePressure"}', value: 1}

@@ -158,6 +158,13 @@ groups:
         annotations:
           summary: "A replica move in {{ $labels.cluster }} does not finish."
           description: "allsource cluster status shows which node it waits for."
+      - alert: AllsourceClusterPaused
+        expr: max by (job, cluster) (allsource_cluster_paused * on (job, instance) group_left (cluster) allsource_node_info) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.cluster }} has been paused for an hour, so it repairs no lost node and relieves no full disk."
+          description: "When the reason for the pause has ended, run allsource cluster resume."
       - alert: AllsourceReplicaCorrupt
         # A repair can end between two scrapes.
         expr: allsource_partitions_damaged > 0 or increase(allsource_corruptions_total[6h]) > 0

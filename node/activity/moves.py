@@ -134,6 +134,8 @@ class Observation:
         leader, wanted = self.unsettled[partition].leader, self.map.nodes_of(partition)
         if leader is None or leader in self.unavailable:
             return "there is no leader"
+        if self.map.paused and partition != self.map.control and {*wanted} - {*holders}:
+            return "the cluster is paused"
         staying = [node for node in wanted if node in holders and not self.fault(node, partition)]
         needed = [node for node in wanted if node not in holders or 2 * len(staying) <= len(wanted)]
         faults = (self.fault(node, partition) or self._lack(node, holders) for node in sorted(needed))

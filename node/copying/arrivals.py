@@ -85,6 +85,10 @@ class _Arrival(NewReplica):
     def record(self, offer: Offer, share: float) -> None:
         self.checkpoint, self.copied = offer.checkpoint, int(share * (offer.commit + offer.events))
 
+    def postpone(self, now_us: int) -> None:
+        """A pause does not count as a wait for a leader."""
+        self.led_at_us = now_us
+
     def begin_download(self, sender: str, work: _Work) -> None:
         self.sender = sender
         self._enter(_Stage.DOWNLOADING, work)
@@ -157,7 +161,8 @@ class Arrivals:
         for partition in self._kept:
             if incoming.is_incomplete(self._storage, partition):
                 self._recover(partition)
-        for new in [new for new in self._in(_Stage.WAITING) if new.sender][: self._capacity.workers]:
+        begun = [new for new in self._in(_Stage.WAITING) if new.sender and not self._map().paused]
+        for new in begun[: self._capacity.workers]:
             new.begin_download(new.sender, self._download(new))
         self._announce()
 
@@ -191,14 +196,15 @@ class Arrivals:
         return fresh.keys() & self._arrivals.keys()
 
     def poll(self) -> None:
-        """Start and cancel copies. Call this regularly."""
-        if not self._in(_Stage.WAITING, _Stage.DOWNLOADING):
+        """Start, pause and cancel copies. Call this regularly."""
+        is_paused = self._map().paused
+        if is_paused or not self._in(_Stage.WAITING, _Stage.DOWNLOADING):
             self._downloader.workers.end_idle_soon()
         if not self._arrivals:
             return
         self._announce()
         for new in self._in(_Stage.DOWNLOADING, _Stage.INSTALLING):
-            if not self._is_wanted(new):
+            if is_paused or not self._is_wanted(new):
                 new.interrupt()
                 self._core.copy_space.forget(new.partition)
         is_busy = len(self._senders()) >= self._capacity.cores
@@ -208,7 +214,10 @@ class Arrivals:
         for new in self._in(_Stage.WAITING, _Stage.DOWNLOADED):
             if not self._is_wanted(new):
                 new.begin_end(self._end(new))
-        self._advance()
+            elif is_paused:
+                new.postpone(self._planned_at_us)
+        if not is_paused:
+            self._advance()
 
     def folders(self) -> set[Path]:
         """The folders of the unfinished copies."""
@@ -231,6 +240,8 @@ class Arrivals:
 
     def _plan(self, waiting: Collection[_Arrival]) -> CopyPlan:
         is_slow = self._storage.pause_gate.outlasts_suspicion
+        if self._map().paused:
+            return CopyPlan([], {})
         if is_slow and self._awaits_peers():  # a quorum would seem to need this node
             return CopyPlan([], {})
         stalls_quorum = is_slow and self._is_needed()

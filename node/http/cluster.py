@@ -120,6 +120,10 @@ class CancelChange(_ChangeBody, forbid_unknown_fields=True, kw_only=True):
     """The version of the map whose unfinished change is to be cancelled."""
 
 
+class PauseCluster(_ChangeBody, forbid_unknown_fields=True, kw_only=True):
+    """The version of the map that is to be paused or resumed."""
+
+
 class CatchUpRate(_ChangeBody, forbid_unknown_fields=True, kw_only=True):
     """The most that each node copies to other replicas. With null, each uses its config file."""
 
@@ -273,6 +277,19 @@ class MembershipRoutes:
         """Set the rate at which each node copies to other replicas, without a restart."""
         return await self._change(request, "rate", CatchUpRate, _rate)
 
+    @_membership_change("POST /v1/cluster/pause", "pauseCluster", PauseCluster, {"map_version": 0})
+    async def pause(self, request: web.Request) -> web.Response:
+        """Stop all copies to new replicas, and all automatic changes of the map.
+
+        Appends and reads continue. Other changes are accepted, but their copies wait.
+        """
+        return await self._change(request, "pause", PauseCluster, partial(_pause, paused=True))
+
+    @_membership_change("POST /v1/cluster/resume", "resumeCluster", PauseCluster, {"map_version": 0})
+    async def resume(self, request: web.Request) -> web.Response:
+        """Continue the copies and the automatic changes after a pause."""
+        return await self._change(request, "resume", PauseCluster, partial(_pause, paused=False))
+
     @_membership_change(
         "POST /v1/cluster/cordon", "cordonMember", CordonMember, {"map_version": 0, "node": "n2"}
     )
@@ -396,6 +413,10 @@ async def _rate(controller: Controller, asked: CatchUpRate) -> ClusterMap:
     return await controller.change(make, asked.map_version)
 
 
+async def _pause(controller: Controller, asked: PauseCluster, *, paused: bool) -> ClusterMap:
+    return await controller.change(partial(changes.pause, paused=paused), asked.map_version)
+
+
 async def _cordon(controller: Controller, asked: CordonMember, *, cordoned: bool) -> ClusterMap:
     make = partial(changes.cordon, node=asked.node, cordoned=cordoned)
     return await controller.change(make, asked.map_version)
@@ -427,7 +448,7 @@ def _subject(asked: msgspec.Struct) -> str:
     """What a change is about, for the audit log."""
     if isinstance(asked, CatchUpRate):
         return CATCH_UP_RATE.show(asked.bytes_per_s) if asked.bytes_per_s else "default"
-    if isinstance(asked, CancelChange):
+    if isinstance(asked, CancelChange | PauseCluster):
         return f"at version {asked.map_version}"
     listed = [member.id for member in asked.members] if isinstance(asked, ApplyMembers) else []
     return ", ".join(listed) or getattr(asked, "node", "") or getattr(asked, "id", "")

@@ -176,6 +176,7 @@ METRICS: Table = {
     "corruptions": Counter("Corrupt replicas and indexes that this node has found, also before a restart."),
     "log_write_failures": Counter("Attempts to write the log that failed because the disk was full."),
     "map_version": Gauge("Version of the cluster map that this node has applied."),
+    "cluster_paused": Gauge("1 while copies and automatic changes are paused."),
     "members": Gauge("Members in this node's cluster map, by state.", ("state",)),
     "members_lost": Gauge("Members that were silent for reassign_after, and have not been readmitted."),
     "repair_decisions": Counter(

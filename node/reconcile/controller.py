@@ -7,7 +7,8 @@ can make a change, because the append is routed to the control partition's leade
 That leader also takes the automatic steps: it stores the first version, spreads its own voters over the
 zones, promotes joining nodes that have caught up, removes nodes that have finished leaving, and moves the
 replicas of lost nodes and full disks. Each step depends only on the map, the Raft groups and the
-heartbeats, so a new leader continues where the last one stopped.
+heartbeats, so a new leader continues where the last one stopped. A paused map gets no step after its first
+version.
 """
 
 from __future__ import annotations
@@ -163,6 +164,7 @@ class Controller:
             self._check_addresses(base, changed)
             self._check_cordons(base, changed)
             self._check_rate(base, changed)
+            self._check_pause(base, changed)
             if _resizes(base, changed) and (refusal := self._upgrades.resize_refusal(changed.members)):
                 raise refusal
             with suppress(WrongExpectedVersion):
@@ -195,11 +197,7 @@ class Controller:
     def _check_cordons(self, before: ClusterMap, after: ClusterMap) -> None:
         """An earlier release ignores a cordon, and drops it when it changes the map."""
         if {*after.cordoned} - {*before.cordoned} and (outdated := sorted(self._groups.outdated_peers)):
-            raise UpgradeRequired(
-                "a cordon needs version 0.8 on every member, and these were last seen running an older one:"
-                f" {', '.join(outdated)}. Upgrade and start them. Nothing was changed",
-                nodes=outdated,
-            )
+            raise _needs_release("a cordon", "0.8", outdated)
 
     def _check_rate(self, before: ClusterMap, after: ClusterMap) -> None:
         """An earlier release ignores the map's rate, and drops it when it changes the map."""
@@ -208,11 +206,13 @@ class Controller:
         if outdated := sorted(
             peer for peer, beat in self._groups.newest_beats.items() if beat.voters is None
         ):
-            raise UpgradeRequired(
-                "setting the rate needs version 0.11 on every member, and these were last seen running"
-                f" an older one: {', '.join(outdated)}. Upgrade and start them. Nothing was changed",
-                nodes=outdated,
-            )
+            raise _needs_release("setting the rate", "0.11", outdated)
+
+    def _check_pause(self, before: ClusterMap, after: ClusterMap) -> None:
+        """An earlier release ignores a pause, and drops it when it changes the map."""
+        outdated = sorted(peer for peer, beat in self._groups.newest_beats.items() if beat.space is None)
+        if outdated and after.paused and not before.paused:
+            raise _needs_release("a pause", "0.12", outdated)
 
     async def before_change(self) -> ClusterMap:
         """The map before the unfinished joins and departures; the newest if there are none."""
@@ -280,7 +280,7 @@ class Controller:
         groups = self._groups
         if present.version and recovery.above_logs(present, self._highest_generation) is not present:
             return _next_version  # `change` adds the offset
-        if not groups.is_leader(present.control):
+        if present.paused or not groups.is_leader(present.control):
             return None
         if present.version == 0:
             founders = [member for member in present.members if not changes.is_awaited(member)]
@@ -379,6 +379,7 @@ class Eraser:
                 successors=set(successors) - {me},
                 is_named=reconciler.map.generation_at(partition, me) == reconciler.generation_of(partition),
                 was_read=was_read,
+                is_paused=reconciler.map.paused,
             )
         )
 
@@ -408,7 +409,7 @@ class Eraser:
         def renew(now: ClusterMap) -> ClusterMap:
             return (
                 changes.renew(now, partition, self._node_id, generation)
-                if verdict() is ErasureStep.RENEW
+                if verdict() is ErasureStep.RENEW and not now.paused
                 else now
             )
 
@@ -444,6 +445,14 @@ class Eraser:
             number, last = page.next_from, newest if last is None else last
             bytes_per_s = self._reconciler.map.catch_up_bytes_per_s or self._bytes_per_s
             await asyncio.sleep(sum(len(piece.chunk.data) for piece in page.slices) / bytes_per_s)
+
+
+def _needs_release(change: str, release: str, outdated: list[str]) -> UpgradeRequired:
+    return UpgradeRequired(
+        f"{change} needs version {release} on every member, and these were last seen running an older one:"
+        f" {', '.join(outdated)}. Upgrade and start them. Nothing was changed",
+        nodes=outdated,
+    )
 
 
 def _resizes(before: ClusterMap, after: ClusterMap) -> bool:

@@ -206,6 +206,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
     core = _build_core(context, present, complete, states)
     core.cordon(present.cordoned)
     core.limit_catch_up(present.catch_up_bytes_per_s)
+    core.pause_copies(present.paused)
     core.limit_copies(_build_copy_space(context))
     driver = _build_driver(context, core, states)
     clocks, cluster_clock = context.clocks, ClusterClock()

@@ -68,6 +68,12 @@ class MoveWatch:
 
     def warnings(self) -> Iterator[ClusterWarning]:
         """All nodes use the same words, so that each warning is shown once."""
+        if self._map().paused:
+            yield ClusterWarning(
+                kind="paused",
+                message="The cluster is paused: it copies no replica, and makes no automatic change",
+                advice="To continue, run `allsource cluster resume`.",
+            )
         for node in self._shortages():
             yield ClusterWarning(
                 kind="disk_space",

@@ -439,7 +439,7 @@ class Scavenger:
             return record
         core, is_cleared = self._replica.core, progress_of(self._storage, partition).cleared >= record
         if not is_cleared and core.copy_waits(core.node_id, partition):
-            return "the copy of the replica waits for disk space"
+            return "the copy of the replica waits for disk space, or the cluster is paused"
         if record and self._copies_awaited([partition]):
             return "the copy of the replica makes no progress"
         if record and partition not in core.groups:  # its records may be of a lost history

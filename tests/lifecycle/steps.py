@@ -1261,6 +1261,25 @@ async def move_partitions(world: World, which: int) -> None:
     require(members == cluster.members.keys(), f"`cluster apply` is done, but the members are {members}")
 
 
+@step(0.5)
+async def pause_a_move(world: World) -> None:
+    """Add a fourth node during a pause. It gets no replica until the cluster resumes."""
+    needs_nodes(world)
+    cluster = world.cluster
+    only_if(cluster.is_complete and len(cluster.members) == FOUNDERS)
+    founders = set(cluster.members)
+    await world.run("cluster", "pause", *cluster.target, connects=False)
+    await start_nodes(world, cluster.add_member())
+    await world.run("cluster", "apply", cluster.config, "--yes", "--no-wait", connects=False)
+    await world.heartbeats(10)
+    view = await world.client.cluster()
+    hosts = {node for part in view["partitions"] for node in part["replicas"]}
+    require(view["paused"], "the status does not show the pause")
+    require(hosts <= founders, f"during a pause, the replicas have moved to {hosts}")
+    await world.run("cluster", "resume", *cluster.target, connects=False)
+    await world.run("cluster", "apply", cluster.config, "--yes", connects=False)
+
+
 @step(0.3)
 async def apply_to_new_machines(world: World) -> None:
     """A file that names only new nodes founds an empty cluster, which is not a move."""

@@ -29,7 +29,7 @@ EVERY_STEP = parse("""
     import_undelete(); import_csv(); rebuild_table('ledger'); relay_outbox(True);
     break_clock(0, -86400); kill_node(1); append_batch(); subscribe('ordered');
     scavenge(); fix_clock(); restart_node();
-    toggle_cordon(1); move_partitions(0); toggle_cordon(1); lose_node(2);
+    toggle_cordon(1); pause_a_move(); toggle_cordon(1); lose_node(2);
     purge_backups(False); set_policy('log-', 'count', False); append('order-4', 2);
     backup(False); restore(0, 1, True); replace_filter('search', 'orders'); reset_group('search', 'start');
     relay_outbox(False); stop_member('search', True); subscribe('ordered');

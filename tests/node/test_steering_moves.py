@@ -5,6 +5,7 @@ import json
 from dataclasses import replace
 from random import Random
 
+import aiohttp
 import pytest
 
 from allsource import BINARY, NewEvent
@@ -12,6 +13,7 @@ from allsource.cli.admin import AdminError
 from allsource.cli.members import command
 from allsource.cluster.consensus.progress import SendBudget
 from allsource.cluster.transport.peers import PeerLinks
+from allsource.storage.model.partition import AUDIT_STREAM
 from tests.node.members import streams_in
 from tests.support.nodes import Nodes, _quiet, running, settings_in
 
@@ -152,6 +154,54 @@ async def test_a_rate_is_refused_beside_a_node_of_0_10(tmp_path, monkeypatch, cl
             await cluster_command(nodes.settings, "rate 8MiB")
         assert refusal.value.code == "upgrade_required"
         assert "32M/s" in await cluster_command(nodes.settings, "rate")
+
+
+async def test_a_pause_is_refused_beside_a_node_of_0_11_but_not_its_end(
+    tmp_path, monkeypatch, cluster_command
+):
+    send = PeerLinks.send_beat
+
+    def as_0_11(links, peer, beat):
+        beat.space = None
+        send(links, peer, beat)
+
+    async with running(tmp_path, 2) as nodes:
+        await cluster_command(nodes.settings, "pause")
+        monkeypatch.setattr(PeerLinks, "send_beat", as_0_11)
+        for node in nodes.running:
+            await nodes.shows(node, lambda view: view["space"]["outdated"])
+        await cluster_command(nodes.settings, "resume")
+        with pytest.raises(AdminError) as refusal:
+            await cluster_command(nodes.settings, "pause")
+        assert refusal.value.code == "upgrade_required"
+
+
+async def test_a_pause_holds_a_removal_across_a_restart_and_a_cordon_still_ends(tmp_path, cluster_command):
+    async def status():
+        return json.loads(await cluster_command(nodes.settings, "status --json"))
+
+    async with running(tmp_path, 4, partitions=4, heartbeat_interval_ms=50) as nodes:
+        await cluster_command(nodes.settings, "pause")
+        assert "cluster resume" in await cluster_command(nodes.settings, "remove n3 --yes --no-wait")
+        await nodes.stop()
+        await nodes.start()
+        await nodes.ready()
+        await cluster_command(nodes.settings, "cordon n2")
+        paused = await status()
+        assert (paused["paused"], paused["settled"]) == (True, False)
+        assert "paused" in [warning["kind"] for warning in paused["warnings"]]
+        moves = [move for move in paused["rebalance"]["moves"] if move["partition"] < 4]
+        assert {(move["state"], "n3" in move["holders"]) for move in moves} == {("blocked", True)}
+        async with aiohttp.request(
+            "GET", f"http://127.0.0.1:{nodes.settings.node('n1').http_port}/metrics"
+        ) as scrape:
+            assert "allsource_cluster_paused 1" in await scrape.text()
+        await cluster_command(nodes.settings, "resume")
+        await nodes.shows("n1", lambda view: len(view["nodes"]) == 3)
+        assert not (await status())["paused"]
+        async with nodes.client("n1") as client:
+            records = [bytes(event.data) for event in (await client.read_stream(AUDIT_STREAM)).events]
+        assert all(any(verb in record for record in records) for verb in (b"pause at", b"resume at"))
 
 
 def test_a_lower_rate_applies_to_the_next_entries():

@@ -118,9 +118,9 @@ async def until_caught_up(subscription):
 
 
 @asynccontextmanager
-async def running(directory, size):
+async def running(directory, size, **settings):
     """A cluster that has written its first map and one event."""
-    nodes = Nodes(settings_in(directory, size))
+    nodes = Nodes(settings_in(directory, size, **settings))
     try:
         await nodes.start()
         await nodes.settled()

@@ -16,7 +16,7 @@ from allsource.cli.app import run
 from allsource.cli.recovery import recover
 from allsource.cluster.consensus.messages import AppendReply
 from allsource.cluster.consensus.validation import SURPLUS, ProtocolViolation
-from allsource.cluster.membership.changes import founding_map, is_awaited, lose, with_replica_ids
+from allsource.cluster.membership.changes import founding_map, is_awaited, lose, pause, with_replica_ids
 from allsource.cluster.membership.cluster_map import CONTROL_STREAM
 from allsource.cluster.membership.recovery import MISSED_VERSIONS_MAX
 from allsource.config.load import load_settings
@@ -103,6 +103,17 @@ def test_it_reports_what_may_be_lost_and_needs_confirmation(
         assert run(["unsafe-recover", "--config", str(file), "--id", "n2", "--dry-run", *options]) == 0
         assert told.out in capsys.readouterr().out
     assert voters() == dict.fromkeys((1, 2, CONTROL), ALL)
+
+
+def test_a_pause_outlasts_a_recovery_which_says_how_to_end_it(
+    file: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with closing(opened(file)) as storage:
+        recover._append_map(storage, pause(founding_map(load_settings(file)), paused=True))
+    options = ["--id", "n2", "--partitions", "all", "--lost", "n1,n3", "--yes"]
+    for _ in range(2):  # the second run reads the map that the first has written
+        assert run(["unsafe-recover", str(file), *options]) == 0
+        assert "cluster resume" in capsys.readouterr().out
 
 
 def test_the_node_becomes_sole_voter_of_the_named_partitions_and_logs_it(

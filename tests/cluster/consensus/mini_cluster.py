@@ -81,6 +81,7 @@ class Node:
             now,
             domains=FailureDomains(newest.members),
         )
+        self.core.pause_copies(newest.paused)
         self.begin_copies(now)
 
     def begin_copies(self, now: int) -> None:

@@ -49,6 +49,8 @@ OF_OPERATORS = (
             "replace",
             "cancel",
             "rate",
+            "pause",
+            "resume",
             "cordon",
             "uncordon",
             "join",

@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from allsource.cli.members.api import ClusterApi
-from allsource.cli.members.command import _cordon
+from allsource.cli.members.command import _cordon, _pause
 from allsource.cluster.membership import space
 from allsource.cluster.membership.copy_plan import ATTEMPTS_MAX
 from allsource.cluster.protocol.requests import OfferRows, ReadRows, RowsPage
@@ -26,6 +26,7 @@ from allsource.node.activity import stalls
 from allsource.node.checkpoints import Checkpoints, ScavengeControl
 from allsource.node.copying import sender
 from allsource.node.copying.arrivals import Arrivals
+from allsource.node.reconcile import controller
 from allsource.storage.model.errors import Corrupt, InvalidRequest, NotFound, Rejected, StorageFault
 from allsource.storage.model.events import NewEvent
 from allsource.storage.rocksdb import keys
@@ -507,3 +508,71 @@ async def test_a_copy_that_release_0_11_began_continues_from_its_sender(tmp_path
         await nodes.filled()
         assert (copied(nodes), nodes.logged("a copy failed")) == ([0, 1], [])
         assert {request.checkpoint for request in pages.requests} == {first.checkpoint}
+
+
+async def heartbeats_pass(member, peer, count=10):
+    first = member.core.newest_beats[peer].sequence
+    await until(lambda: member.core.newest_beats[peer].sequence >= first + count)
+
+
+async def test_a_paused_download_frees_its_worker_and_continues_without_a_failure(tmp_path, monkeypatch):
+    pages = Pages(monkeypatch)
+    async with Growing(tmp_path) as nodes:
+        await nodes.start("n2")
+        await until(lambda: pages.held)
+        await _pause(nodes.settings, "pause")
+        await until(lambda: not nodes.member("n2").tasks.copies.arrivals._downloader.workers._all)
+        requests = len(pages.requests)
+        pages.release()
+        await nodes.stop("n2")
+        await nodes.start("n2")
+        await nodes.ready("n2")
+        await heartbeats_pass(nodes.member("n2"), "n1")
+        assert (len(pages.requests), set(nodes.member("n2").core.groups)) == (requests, {PARTITIONS})
+        await _pause(nodes.settings, "resume")
+        await nodes.filled()
+        assert (copied(nodes), nodes.logged("a copy failed")) == ([0, 1], [])
+        assert len({request.checkpoint for request in pages.requests}) == 1
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True], ids=["resumed", "cancelled"])
+async def test_paused_tables_are_kept_unless_the_map_drops_them(tmp_path, monkeypatch, is_cancelled):
+    async with Growing(tmp_path) as nodes:
+        with monkeypatch.context() as patch:
+            patch.setattr(incoming.Installation, "step", lambda _: False)
+            await nodes.start("n2")
+            folders = [incoming.folder_of(nodes.storage("n2").path, p) for p in range(PARTITIONS)]
+            await until(lambda: all(map(received, folders)))
+            await _pause(nodes.settings, "pause")
+            await nodes.shows("n2", lambda view: view["paused"])
+            await heartbeats_pass(nodes.member("n2"), "n1", 3)
+        await heartbeats_pass(nodes.member("n2"), "n1")
+        assert (copied(nodes), all(map(received, folders))) == ([], True)
+        if is_cancelled:
+            async with ClusterApi(nodes.settings) as api:
+                await api.change("cancel", {"map_version": (await api.map()).version})
+            await until(lambda: not any(folder.exists() for folder in folders))
+            await heartbeats_pass(nodes.member("n2"), "n1", 30)
+            assert (copied(nodes), len(nodes.member("n1").placement.reconciler.map.members)) == ([], 2)
+        else:
+            await _pause(nodes.settings, "resume")
+            await nodes.filled()
+            assert len(nodes.logged("copying a partition")) == len(copied(nodes)) == PARTITIONS
+
+
+async def test_a_pause_delays_the_renewal_of_a_corrupt_replica(tmp_path, monkeypatch):
+    monkeypatch.setattr(controller, "STEP_EVERY_S", 0)
+    async with Growing(tmp_path, founders=2) as nodes:
+        await nodes.start("n3")
+        await nodes.shows("n1", lambda view: {node["membership"] for node in view["nodes"]} == {"member"})
+        await _pause(nodes.settings, "pause")
+        await nodes.shows("n3", lambda view: view["paused"])
+        member = nodes.member("n3")
+        member.driver.quarantine(0, Corrupt("an injected fault"))
+        async with ClusterApi(nodes.settings) as api:
+            paused = await api.map()
+            await heartbeats_pass(member, "n1")
+            assert await api.map() == paused
+        await _pause(nodes.settings, "resume")
+        await nodes.filled()
+        assert copied(nodes) == [0, 0, 1]

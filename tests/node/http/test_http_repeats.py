@@ -288,6 +288,8 @@ MEMBERSHIP = {
     "replaceMember": ("replace", {"map_version": 0, "node": "n3"}),
     "cancelChange": ("cancel", {"map_version": 0}),
     "setCatchUpRate": ("rate", {"map_version": 0, "bytes_per_s": 1 << 20}),
+    "pauseCluster": ("pause", {"map_version": 0}),
+    "resumeCluster": ("resume", {"map_version": 0}),
     "cordonMember": ("cordon", {"map_version": 0, "node": "n3"}),
     "uncordonMember": ("uncordon", {"map_version": 0, "node": "n2"}),
     "foundCluster": ("found", {"without": ["n3"]}),
@@ -700,7 +702,9 @@ async def test_a_node_administers_itself_once(operation, monkeypatch):
 @pytest.mark.parametrize("operation", MEMBERSHIP)
 async def test_the_membership_changes_once(operation):
     controller, (action, body) = cluster_routes.ToyController(), MEMBERSHIP[operation]
-    controller.map = replace(leave(controller.map, "n1"), version=0, cordoned=("n2",))
+    controller.map = replace(
+        leave(controller.map, "n1"), version=0, cordoned=("n2",), paused=action == "resume"
+    )
     app = cluster_routes.http_app(lambda: controller)
     status = await _signed_twice(app, cluster_routes.SECRET, "POST", f"/v1/cluster/{action}", body)
     assert controller.map.version == (status == 200)
