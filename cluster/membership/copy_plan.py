@@ -1,6 +1,6 @@
 """Decides which new replicas arrive as tables, from which peers, and in which order (rule 53).
 
-The evidence is the peers' heartbeats. A wrong decision only costs time, because the receiver verifies what
+The evidence is the `Inventory`. A wrong decision only costs time, because the receiver verifies what
 it gets, and Raft can fill any replica.
 """
 
@@ -10,6 +10,9 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
+
+from allsource.cluster.membership.cluster_map import ClusterMap
+from allsource.cluster.membership.inventory import Inventory
 
 ATTEMPTS_MAX = 3
 LEADERLESS_US = 600_000_000
@@ -29,10 +32,44 @@ class Holder(NamedTuple):
     term: int
     commit: int
     size: int
-    """An estimate of its bytes."""
     can_send: bool
     is_near: bool
     """Whether it is in the receiver's zone."""
+    is_tight: bool = False
+    """Whether its machine is short of space. A sender's checkpoint keeps files that it could remove."""
+
+
+def holders_of(
+    partitions: Collection[int],
+    inventory: Inventory,
+    present: ClusterMap,
+    receiver: str,
+    ignored: Collection[str],
+) -> dict[int, list[Holder]]:
+    """The replicas of these partitions on the receiver's peers that are up, and not `ignored`."""
+    zones, absent = (
+        {member.id: member.zone for member in present.members},
+        {receiver, *inventory.down, *ignored},
+    )
+    spaces = {node: inventory.spaces.get(machine) for node, machine in present.machines().items()}
+    tight = {node for node, space in spaces.items() if space is not None and space.is_tight}
+    return {
+        partition: [
+            Holder(
+                node,
+                held.leads,
+                held.term,
+                held.commit,
+                held.bytes,
+                can_send=node in inventory.senders,
+                is_near=zones.get(node) == zones.get(receiver),
+                is_tight=node in tight,
+            )
+            for node, held in inventory.replicas.get(partition, {}).items()
+            if held.is_hosted and node not in absent
+        ]
+        for partition in partitions
+    }
 
 
 @dataclass(slots=True)
@@ -112,16 +149,34 @@ def quorum_needs_receiver(replicas: int, holders: int) -> bool:
     return min(holders, replicas - 1) <= replicas // 2
 
 
+class _Cost(NamedTuple):
+    """What speaks against a sender, the gravest first."""
+
+    repetition: int
+    is_tight: bool
+    is_far: bool
+    is_spared_leader: bool
+    copies: int
+    leads: bool
+
+
 def _best_sender(
     new: NewReplica, able: Sequence[Holder], load: Counter[str], *, spares_leader: bool
 ) -> str:
     """With `spares_leader`, a busy follower is better than an idle leader."""
     again = {new.sender: -1 if new.failures <= 1 else 1}  # it gets a second attempt, but no third
-    ranks = {
-        h.node: (again.get(h.node, 0), not h.is_near, h.leads and spares_leader, load[h.node], h.leads)
-        for h in able
-    }
-    return min(ranks, key=ranks.__getitem__)
+
+    def cost(holder: Holder) -> _Cost:
+        return _Cost(
+            again.get(holder.node, 0),
+            holder.is_tight,
+            not holder.is_near,
+            holder.leads and spares_leader,
+            load[holder.node],
+            holder.leads,
+        )
+
+    return min(able, key=cost).node
 
 
 def _current(holders: Sequence[Holder]) -> list[Holder]:

@@ -54,6 +54,8 @@ class Inventory:
     """The running members of release 0.11 or older."""
     shortages: Mapping[str, Shortage] = field(default_factory=dict)
     """By running member whose copies wait for disk space."""
+    senders: Collection[str] = ()
+    """The running members that can send a replica as tables."""
 
     @cached_property
     def sizes(self) -> dict[int, int]:

@@ -31,12 +31,13 @@ from allsource.cluster.membership.copy_plan import (
     CopyPlan,
     Holder,
     NewReplica,
+    holders_of,
     plan_copies,
     quorum_needs_receiver,
 )
+from allsource.cluster.membership.inventory import Inventory
 from allsource.cluster.membership.space import SMALL_BYTES
 from allsource.cluster.shell.replica import Replica
-from allsource.node.activity.traffic import Sample
 from allsource.node.copying.download import Downloader
 from allsource.storage.model.errors import AllsourceError, Corrupt, DiskFull, NotFound, StorageFault
 from allsource.storage.model.log import PartitionState
@@ -51,7 +52,6 @@ _REPORTED_WAIT_S = 30.0
 _RETRY_S, _SPACE_RETRY_S = 5.0, 1.0
 _BUSY_PLAN_US = 1_000_000
 """The time between two plans while no core is spare, unless a download ends."""
-_STORED_BYTES = Sample._fields.index("stored_bytes")
 
 
 class _Stage(Enum):
@@ -121,7 +121,7 @@ class _Arrival(NewReplica):
 
     def _enter(self, stage: _Stage, work: _Work | None = None) -> None:
         self.stage = stage
-        self.task = work and asyncio.create_task(work, name=f"{stage.name.lower()} a copy")
+        self.task = asyncio.create_task(work, name=f"{stage.name.lower()} a copy") if work else None
 
 
 class Arrivals:
@@ -136,6 +136,7 @@ class Arrivals:
         *,
         host: Callable[[PartitionState, int], None],
         newest_map: Callable[[], ClusterMap],
+        inventory: Callable[[], Inventory],
         capacity: Capacity,
         bytes_min: int,
         log: FilteringBoundLogger,
@@ -148,6 +149,7 @@ class Arrivals:
         self._downloader = downloader
         self._host = host
         self._map = newest_map
+        self._inventory = inventory
         self._capacity = capacity
         self._bytes_min = bytes_min
         self._log = log
@@ -242,13 +244,13 @@ class Arrivals:
         is_slow = self._storage.pause_gate.outlasts_suspicion
         if self._map().paused:
             return CopyPlan([], {})
-        if is_slow and self._awaits_peers():  # a quorum would seem to need this node
+        if is_slow and self._unreported_peers():  # a quorum would seem to need this node
             return CopyPlan([], {})
         stalls_quorum = is_slow and self._is_needed()
         is_short = self._core.copy_space.spare_bytes() == 0  # only Raft can tell that a copy is small
         plan = plan_copies(
             waiting,
-            _holders(self._core, self._map(), {new.partition for new in waiting}) if waiting else {},
+            self._holders([new.partition for new in waiting]) if waiting else {},
             self._senders(),
             capacity=self._capacity,
             bytes_min=max(self._bytes_min, SMALL_BYTES if is_short else 0),
@@ -259,17 +261,21 @@ class Arrivals:
             self._log.info("syncs are too slow to add tables; Raft fills replicas", partitions=plan.by_raft)
         return plan
 
-    def _awaits_peers(self) -> bool:
-        """Whether a member is neither down nor has reported its replicas."""
+    def _holders(self, partitions: Collection[int]) -> dict[int, list[Holder]]:
+        receiver = self._core.node_id
+        return holders_of(partitions, self._inventory(), self._map(), receiver, self._unreported_peers())
+
+    def _unreported_peers(self) -> list[str]:
+        """The members that are neither down nor have reported their replicas."""
         core = self._core
         peers = [member.id for member in self._map().members if member.id != core.node_id]
-        return any(core.reaches(peer) and not _has_reported(core, peer) for peer in peers)
+        return [peer for peer in peers if core.reaches(peer) and not _has_reported(core, peer)]
 
     def _is_needed(self) -> bool:
         """Whether any partition's quorum needs this node. An ingestion pauses all its replicas."""
         newest = self._map()
         own = [p for p in range(newest.partitions) if self._core.node_id in newest.nodes_of(p)]
-        holders = _holders(self._core, newest, own)
+        holders = self._holders(own)
         return any(quorum_needs_receiver(len(newest.nodes_of(p)), len(holders[p])) for p in own)
 
     def _senders(self) -> list[str]:
@@ -378,22 +384,3 @@ def _has_reported(core: MultiRaft, peer: str) -> bool:
     """A peer's first heartbeats lack the size of its store."""
     beat = core.newest_beats.get(peer)
     return beat is not None and (beat.copies is None or bool(beat.sample))
-
-
-def _holders(core: MultiRaft, newest: ClusterMap, partitions: Collection[int]) -> dict[int, list[Holder]]:
-    """The replicas of these partitions, by the heartbeats. A store's size is divided by their entries."""
-    zones = {member.id: member.zone for member in newest.members}
-    holders: dict[int, list[Holder]] = {partition: [] for partition in partitions}
-    for peer, beat in core.newest_beats.items():
-        if not (core.reaches(peer) and _has_reported(core, peer)):
-            continue
-        stored = beat.sample[_STORED_BYTES] if len(beat.sample) > _STORED_BYTES else 0
-        entries = sum(line.last for line in beat.groups) or 1
-        can_send = beat.copies is not None and not beat.yields
-        is_near = zones.get(peer) == zones.get(core.node_id)
-        for line in beat.groups:
-            if line.partition in holders:
-                size, leads = stored * line.last // entries, line.leader == peer
-                holder = Holder(peer, leads, line.term, line.commit, size, can_send, is_near)
-                holders[line.partition].append(holder)
-    return holders

@@ -17,6 +17,7 @@ from allsource.cluster.membership.cluster_map import ClusterMap, Member
 from allsource.cluster.membership.copy_plan import capacity_of
 from allsource.cluster.membership.domains import FailureDomains
 from allsource.cluster.membership.founding import founding_id
+from allsource.cluster.membership.inventory import Inventory
 from allsource.cluster.membership.pauses import MEMORY_US
 from allsource.cluster.membership.recovery import highest_generation
 from allsource.cluster.membership.router import RequestRouter
@@ -216,9 +217,10 @@ def build_member(context: ReplicaContext) -> ServingNode:
 
     entries, window_us = RecentEntries(storage), settings.scavenge.deduplication_window_ms * 1000
     pages = Pages(storage, entries, settings.limits, lambda: timestamp_us() - window_us)
-    meter = SpaceMeter(storage, settings.limits.disk_free_bytes_min)
-    inventory_watch = InventoryWatch(core, map_store.map, meter.measure, clocks.steady)
-    copies = _build_copies(context, local, driver, damage)
+    copies = _build_copies(context, local, driver, damage, lambda: inventory_watch.inventory())
+    received_bytes = copies.arrivals.received_bytes if copies else dict
+    meter = SpaceMeter(storage, settings.limits.disk_free_bytes_min, received_bytes)
+    inventory_watch: InventoryWatch = InventoryWatch(core, map_store.map, meter.measure, clocks.steady)
     reconciler = _build_reconciler(context, local, driver, pages, damage, copies)
     times = _ClusterTime(context, cluster_clock, reconciler)
     run_clock = RunClock(clocks.steady, timestamp_us, times.lag_us, window_us)
@@ -335,7 +337,11 @@ def _build_reconciler(
 
 
 def _build_copies(
-    context: ReplicaContext, local: LocalReplicas, driver: Driver, damage: DamagedPartitions
+    context: ReplicaContext,
+    local: LocalReplicas,
+    driver: Driver,
+    damage: DamagedPartitions,
+    inventory: Callable[[], Inventory],
 ) -> Copies | None:
     if not context.settings.storage.traits.in_data_dir:  # the other backends run without rocksdict
         return None
@@ -360,6 +366,7 @@ def _build_copies(
         Downloader(context.network, core.reaches, Workers(), cores, core.copy_space, reserve),
         host=driver.host,
         newest_map=newest_map,
+        inventory=inventory,
         capacity=capacity,
         bytes_min=settings.storage.copy_bytes_min,
         log=context.log,

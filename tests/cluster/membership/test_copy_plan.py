@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from allsource.cluster.membership.cluster_map import ClusterMap, Member
 from allsource.cluster.membership.copy_plan import (
     ATTEMPTS_MAX,
     LEADERLESS_US,
@@ -12,9 +13,12 @@ from allsource.cluster.membership.copy_plan import (
     Holder,
     NewReplica,
     capacity_of,
+    holders_of,
     plan_copies,
     quorum_needs_receiver,
 )
+from allsource.cluster.membership.inventory import HeldReplica, Inventory
+from allsource.cluster.membership.space import Space
 
 LEADER = Holder("leader", leads=True, term=2, commit=1000, size=100, can_send=True, is_near=False)
 FAR = LEADER._replace(node="far", leads=False)
@@ -33,6 +37,9 @@ def plan(waiting, holders, running=(), workers=1, now_us=0, cores=None):
     [
         ([LEADER, FAR, NEAR], {}, "near"),
         ([LEADER, FAR], {}, "far"),
+        ([LEADER, NEAR._replace(is_tight=True)], {}, "leader"),
+        ([LEADER._replace(is_tight=True)], {}, "leader"),
+        ([LEADER, NEAR._replace(is_tight=True)], {"sender": "near"}, "near"),
         ([LEADER._replace(is_near=True), FAR], {}, "leader"),
         ([LEADER, NEAR._replace(commit=500)], {}, "leader"),
         ([LEADER, NEAR._replace(term=1, leads=True)], {}, "leader"),
@@ -55,6 +62,18 @@ def test_the_choice_of_a_sender_or_of_raft(holders, history, sender):
 )
 def test_whether_a_quorum_needs_the_receiver(replicas, holders, is_needed):
     assert quorum_needs_receiver(replicas, holders) == is_needed
+
+
+def test_the_holders_are_the_hosted_replicas_of_running_peers():
+    names = ("receiver", "down", "starting", "arriving", "old", "second")
+    members = [Member(name, "", 1, 2, zone="z", machine="first" * (name == "second")) for name in names]
+    held = dict.fromkeys(names, HeldReplica(7, is_hosted=True)) | {"arriving": HeldReplica(7, copied=1)}
+    inventory = Inventory({0: held}, spaces={"first": Space(0, 1, 7)}, down=["down"], senders=["second"])
+    holders = holders_of(
+        [0, 1], inventory, ClusterMap(1, "c", 2, 3, tuple(members), ()), "receiver", ["starting"]
+    )
+    found = [(each.node, each.size, each.can_send, each.is_tight) for each in holders[0]]
+    assert (found, holders[1]) == ([("old", 7, False, False), ("second", 7, True, True)], [])
 
 
 def test_the_fewest_replicas_come_first_and_a_small_partition_needs_no_worker():

@@ -490,6 +490,8 @@ async def test_a_downloaded_copy_shows_its_progress_and_bytes_after_a_restart(tm
             await nodes.start("n2")
             await until(lambda: nodes.member("n2"))
             assert nodes.member("n2").tasks.copies.arrivals.received_bytes() == sizes
+            inventory = nodes.member("n1").placement.inventory
+            await until(lambda: {p: inventory().bytes_at(p, "n2") for p in sizes} == sizes)
             await nodes.shows("n2", lambda view: 0.8 < view["rebalance"]["progress"] < 1)
         await nodes.filled()
         assert nodes.member("n2").tasks.copies.arrivals.received_bytes() == {}
