@@ -234,7 +234,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
     clock = _build_clock_watch(base)
     controller = _build_controller(base, states, _build_lost_nodes(base, hung_disks, inventory_watch))
     retention, timers, activity = _build_retention(base), _build_timers(base), _build_activity(base)
-    moves = MoveWatch(driver.replica, lambda: reconciler.map, activity, log)
+    moves = MoveWatch(driver.replica, lambda: reconciler.map, inventory_watch.inventory, activity, log)
     stored_errors = _build_stored_errors(base)
     last_backup = LastBackup(
         storage,

@@ -4,7 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from allsource.cluster.consensus.messages import GroupStatus
+from allsource.cluster.membership.inventory import HeldReplica, Inventory
+from allsource.cluster.membership.space import Shortage
 from allsource.node.activity.moves import NOT_STARTED, WINDOW_S, MoveHistory, Observation, Unsettled
 from tests.node.maps import founded_by
 
@@ -12,15 +13,19 @@ OLD, NEW = ("n1", "n2", "n3"), ("n1", "n2", "n4")
 MAP = replace(founded_by(*OLD, "n4", partitions=2), replicas=(OLD,) * 3).with_rows([NEW, NEW, OLD])
 
 
-def seen(*copied, voters=OLD, **unavailable):
-    """n1 and n2 each copy 1,000 entries of 10 bytes to n4, which replaces n3. None: that move is done."""
-    unsettled = {}
-    for p, entries in enumerate(copied):
-        if entries is not None:
-            lines = dict.fromkeys(OLD, GroupStatus(p, 1, OLD[p], 1000, 1000))
-            lines["n4"] = GroupStatus(p, 1, OLD[p], entries, entries, replica_generation=1)
-            unsettled[p] = Unsettled(OLD[p], voters, lines, {})
-    return Observation(MAP, unsettled, unavailable, {}, 10.0)
+def hosted(entries, size=0, **fields):
+    return HeldReplica(size, is_hosted=True, commit=entries, last=entries, **fields)
+
+
+def seen(*copied, voters=OLD, sizes=(10_000,) * 3, **unavailable):
+    """n1 and n2 each copy 1,000 entries to n4, which replaces n3. None: that move is done."""
+    replicas = {
+        p: dict.fromkeys(OLD, hosted(1000, sizes[p])) | {"n4": hosted(entries, generation=1)}
+        for p, entries in enumerate(copied)
+        if entries is not None
+    }
+    unsettled = {p: Unsettled(OLD[p], voters, {}) for p in replicas}
+    return Observation(MAP, Inventory(replicas), unsettled, unavailable, {})
 
 
 def states(view):
@@ -96,7 +101,7 @@ def test_appends_during_a_copy_delay_or_prevent_its_end(before, after, state, se
     history = MoveHistory()
     for second, (copied, lag) in [(0, before), (WINDOW_S, after)]:
         part = seen(copied).unsettled[0]._replace(lags={"n4": lag})
-        view = history.observe(replace(seen(), unsettled={0: part}), second)
+        view = history.observe(replace(seen(copied), unsettled={0: part}), second)
     assert (states(view), view.seconds_left) == ([state], seconds_left)
 
 
@@ -105,7 +110,7 @@ def test_a_growing_copy_is_not_blocked_while_it_waits_for_one_that_will_end():
     for second, copied, lags in [(0, 0, (1000, 1000)), (WINDOW_S, 300, (900, 1200))]:
         parts = seen(copied, 0).unsettled
         parts = {p: part._replace(leader="n1", lags={"n4": lags[p]}) for p, part in parts.items()}
-        view = history.observe(replace(seen(), unsettled=parts), second)
+        view = history.observe(replace(seen(copied, 0), unsettled=parts), second)
     assert states(view) == ["copying"] * 2
 
 
@@ -114,13 +119,44 @@ def test_small_appends_do_not_outweigh_a_history_of_batches(as_tables):
     """n4 copies half of 100 batches of 1,000 events in 30 s, while 1,500 single appends arrive."""
     history = MoveHistory()
     for second, batches, singles in [(0, 0, 0), (WINDOW_S, 50, 1500)]:
-        lines = dict.fromkeys(OLD, GroupStatus(0, 1, "n1", 100 + singles, 100 + singles))
-        part = Unsettled("n1", OLD, lines, {}, events=dict.fromkeys(OLD, 100_000 + singles))
-        if as_tables:
-            part = part._replace(as_tables={"n4": 1001 * batches})
-        else:
-            lines["n4"] = GroupStatus(0, 1, "n1", batches, batches, replica_generation=1)
-            part.events["n4"] = 1000 * batches
-        view = history.observe(replace(seen(), unsettled={0: part}), second)
+        held = dict.fromkeys(OLD, hosted(100 + singles, events=100_000 + singles))
+        by_raft = hosted(batches, generation=1, events=1000 * batches)
+        held["n4"] = HeldReplica(copied=1001 * batches) if as_tables else by_raft
+        view = history.observe(replace(seen(0), inventory=Inventory({0: held})), second)
     assert states(view) == ["copying"]
     assert (view.progress, view.seconds_left) == pytest.approx((0.5, WINDOW_S), rel=0.15)
+
+
+@pytest.mark.parametrize(
+    ("sizes", "progress", "left", "rate"), [((90_000, 10_000), 0.5, 50_000, 5000), ((0, 0), 0.5, 0, 0)]
+)
+def test_each_move_has_the_size_of_its_own_partition_if_that_is_known(sizes, progress, left, rate):
+    history = MoveHistory()
+    history.observe(seen(0, 0, sizes=sizes), 0)
+    view = history.observe(seen(500, 500, sizes=sizes), 10)
+    assert tuple(move.bytes_total for move in view.moves) == sizes
+    assert (view.progress, view.bytes_left, view.bytes_per_s, view.seconds_left) == (
+        progress,
+        left,
+        rate,
+        10,
+    )
+
+
+def test_a_large_partition_outweighs_a_small_one_with_as_many_entries():
+    assert MoveHistory().observe(seen(0, 1000, sizes=(900, 100)), 0).progress == pytest.approx(0.1)
+
+
+def test_a_holder_that_reports_no_events_is_assumed_to_have_as_many_per_entry():
+    held = dict.fromkeys(OLD, hosted(100, 8000)) | {"n4": hosted(25, generation=1, events=25_000)}
+    view = MoveHistory().observe(replace(seen(0), inventory=Inventory({0: held})), 0)
+    assert (view.progress, view.bytes_left) == (0.25, 6000)
+
+
+def test_a_waiting_copy_names_what_its_node_lacks_for_all_copies():
+    now = seen(500, 0, sizes=(100 << 20, 30 << 20))
+    inventory = replace(now.inventory, shortages={"n4": Shortage((0,), 15 << 20, 17 << 20)})
+    (reason,) = {
+        move.blocked_by for move in MoveHistory().observe(replace(now, inventory=inventory), 0).moves
+    }
+    assert f" {50 + 30 + 17 - 15} MiB" in reason

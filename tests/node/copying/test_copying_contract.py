@@ -115,23 +115,6 @@ async def test_a_replica_votes_after_its_copy_which_shows_progress_and_moves_no_
         await until(lambda: not any(nodes.member("n1").tasks.copies.sender.folder.iterdir()))
 
 
-async def test_the_size_of_a_move_is_the_same_beside_a_release_that_reports_no_events(tmp_path):
-    async with Growing(tmp_path, founders=2) as nodes:
-        async with nodes.client() as client:
-            for stream in STREAMS:
-                await client.append(stream, [NewEvent("T") for _ in range(100)])
-        core, moves = nodes.member("n2").core, nodes.member("n2").monitors.moves
-        await until(lambda: all(core.groups[p].log.next_position > 800 for p in range(PARTITIONS)))
-        await until(lambda: sum(core.newest_beats["n1"].events) > 1600 and core.newest_beats["n1"].sample)
-
-        def is_the_same():
-            total, beat = moves.progress().bytes_total, core.newest_beats["n1"]
-            events, beat.events = beat.events, ()
-            return events and total and 0.5 < moves.progress().bytes_total / total < 2
-
-        await until(is_the_same)
-
-
 async def test_a_senders_damage_does_not_spread(tmp_path):
     async with Growing(tmp_path) as nodes:
         intact = rows_of(nodes.storage("n1"), 0)[keys.IDS]
@@ -383,7 +366,7 @@ async def test_a_copy_waits_for_disk_space_and_the_status_says_so(tmp_path, monk
         async with nodes.client("n2") as client:
             await client.append(STREAMS[0], NewEvent("WhileTheCopyWaits"))
         assert not any(map(nodes.member("n2").core.votes, range(PARTITIONS)))
-        assert nodes.logged("copies wait for disk space")
+        await until(lambda: nodes.logged("copies wait for disk space"))
         await _cordon(nodes.settings, "cordon", "n2", waits=True)
         assert "n2 lacks disk space" in capsys.readouterr().err
         await _cordon(nodes.settings, "uncordon", "n2", waits=True)
