@@ -120,7 +120,8 @@ def report(*changes, node="n3", since=0, now=100_000, leaders=("n1", "n1", "n2",
         "samples": [],
         "initial": {"leaders": list(leaders), "nodes": dict.fromkeys(["n1", "n2", "n3"], "up")},
         "changes": [
-            {"time_ms": time, "kind": "node", "node": subject, "state": value}
+            {"time_ms": time, "kind": "node", "node": subject}
+            | ({"state": "down", "full": True} if value == "full" else {"state": value})
             if isinstance(subject, str)
             else {"time_ms": time, "kind": "leader", "partition": subject, "leader": value, "term": 2}
             for time, subject, value in changes
@@ -162,6 +163,10 @@ HISTORIES = {
     "an election without a loss": (
         [report((1000, 2, None), (1020, 2, "n2"))],
         [["election", None, [2], 20, False]],
+    ),
+    "a full disk": (
+        [report((1000, "n1", "full"), *KILL[1:], *RETURN)],
+        [LOSS, BACK],
     ),
     "a removal": ([report((1000, "n2", "removed"))], [["removal", "n2", [], 0, False]]),
     "two nodes report the same kill": ([report(*KILL, now=5000), report(*KILL, node="n2")], [LOSS]),
@@ -207,6 +212,19 @@ INCIDENTS = """async (responses) => {
 def test_responses_of_any_nodes_become_one_list_of_incidents(modules):
     found = {name: modules.evaluate(INCIDENTS, responses) for name, (responses, _) in HISTORIES.items()}
     assert found == {name: expected for name, (_, expected) in HISTORIES.items()}
+
+
+def test_a_full_node_is_called_lost_only_when_it_has_stopped(modules):
+    causes = """async (response) => {
+      const { merged } = await import("./lib/history.js");
+      const { incidentsOf } = await import("./lib/incidents.js");
+      return incidentsOf(merged(null, response)).reverse().map((one) => one.cause);
+    }"""
+    full, lost = modules.evaluate(causes, report((1000, "n1", "full"), (9000, "n1", "down")))
+    assert ("full" in full, "lost" in full, "lost" in lost) == (True, False, True)
+    earlier = report((9000, "n1", "up"))
+    earlier["initial"] |= {"nodes": {"n1": "down"}, "full": ["n1"]}
+    assert ["space" in cause for cause in modules.evaluate(causes, earlier)] == [True]
 
 
 def test_a_leader_that_is_elected_again_is_not_called_new(modules):

@@ -13,12 +13,17 @@ by undoing the later ones, and so stays right when old changes are dropped.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Collection
 from itertools import islice
-from typing import NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from allsource.cluster.membership.liveness import DOWN, UP, FailureDetector
 from allsource.cluster.membership.registry import NodeRegistry
 from allsource.node.activity.report import NodeState
+
+FULL: Final = "full"
+"""The state of a node that runs, but is down for consensus because its disk is full."""
+State = NodeState | Literal["full"]
 
 STARTUP_TIMEOUTS = 4
 """For this many suspicion timeouts after the start, a missing leader may only be unknown to this node."""
@@ -42,8 +47,8 @@ class NodeRecord(NamedTuple):
 
     at: int
     node: str
-    state: NodeState
-    before: NodeState | None
+    state: State
+    before: State | None
 
 
 Record = LeaderRecord | NodeRecord
@@ -55,7 +60,7 @@ class Timeline:
     def __init__(self, partitions: int, now: int, changes_max: int = CHANGES_MAX) -> None:
         self.leaders: list[str | None] = [None] * partitions
         self.terms = [0] * partitions
-        self.states: dict[str, NodeState] = {}
+        self.states: dict[str, State] = {}
         self.since = now
         """No change after this time has been dropped."""
         self.count = 0
@@ -71,7 +76,7 @@ class Timeline:
         self._add(LeaderRecord(at, partition, leader, term, self.leaders[partition]))
         self.leaders[partition], self.terms[partition] = leader, term
 
-    def set_state(self, node: str, state: NodeState, at: int) -> None:
+    def set_state(self, node: str, state: State, at: int) -> None:
         """Record a node's state, no earlier than its previous change."""
         self._add(NodeRecord(self._in_order(node, at), node, state, self.states.get(node)))
         self.states[node] = state
@@ -98,7 +103,7 @@ class Timeline:
         """Whether all changes since `self.count` had this value are still there."""
         return 0 <= self.count - count <= len(self._records)
 
-    def after(self, count: int) -> tuple[list[str | None], dict[str, NodeState], list[Record]]:
+    def after(self, count: int) -> tuple[list[str | None], dict[str, State], list[Record]]:
         """The remaining changes since `self.count` had this value, in the order of recording, preceded by
         the leaders and the node states before them."""
         records = list(islice(reversed(self._records), self.count - count))
@@ -161,8 +166,9 @@ class FailoverWatch:
             and now - self._looked_at <= self._overdue_us
         )
 
-    def poll(self, now: int) -> list[str]:
-        """Record what has changed since the last call. Returns the nodes that are no longer members."""
+    def poll(self, now: int, full: Collection[str] = ()) -> list[str]:
+        """Record what has changed since the last call. `full` are the nodes that cannot write their logs
+        for lack of space. Returns the nodes that are no longer members."""
         timeline, registry = self.timeline, self._registry
         if (
             now - self._looked_at > self._suspicion_us
@@ -170,7 +176,7 @@ class FailoverWatch:
             self._pause = self._looked_at, now
             timeline.set_state(self._detector.self_id, DOWN, self._looked_at)
         self._looked_at, self._detector_version = now, self._detector.version
-        removed = self._look_at_nodes(now)
+        removed = self._look_at_nodes(now, full)
         has_changed, self._version = registry.version != self._version, registry.version
         for partition in range(registry.partition_count) if has_changed else sorted(self._unheard):
             self._look_at_partition(partition, now)
@@ -183,10 +189,11 @@ class FailoverWatch:
             self._is_starting = is_early and None in timeline.leaders
         return removed
 
-    def _look_at_nodes(self, now: int) -> list[str]:
+    def _look_at_nodes(self, now: int, full: Collection[str]) -> list[str]:
         timeline, members = self.timeline, self._registry.all_nodes()
         for node in members:
-            state, before = self._detector.state(node.id), timeline.states.get(node.id)
+            state: State = FULL if node.id in full else self._detector.state(node.id)
+            before = timeline.states.get(node.id)
             if state != before:
                 timeline.set_state(
                     node.id, state, self._worked_until(node.id, now) if before == UP else now

@@ -18,13 +18,14 @@ from allsource.cluster.consensus.messages import Heartbeat
 from allsource.cluster.membership.clocks import ClusterClock
 from allsource.cluster.membership.liveness import DOWN
 from allsource.cluster.shell.replica import Replica
-from allsource.node.activity.failovers import FailoverWatch, LeaderRecord, Record
+from allsource.node.activity.failovers import FULL, FailoverWatch, LeaderRecord, Record, State
 from allsource.node.activity.lag import ReplicaLag
 from allsource.node.activity.report import (
     ClusterActivity,
     InitialState,
     LeaderChange,
     NodeChange,
+    NodeState,
     TrafficSample,
 )
 from allsource.node.activity.slowness import SlownessWatch
@@ -102,11 +103,12 @@ class ActivityRecorder:
         """A peer's heartbeat has passed the checks of consensus."""
         now = self._steady_us()
         if self._replica.core.registry.get_node(peer) is not None:
-            self._failovers.record_heartbeat(peer, now)
-            self._lag.record_heartbeat(peer, beat.groups, now)
             self._traffic.add(peer, beat.sample)
-            self.slowness.record_beat(peer)
-        if not self._failovers.is_current(now):
+            if not beat.stuck:
+                self._failovers.record_heartbeat(peer, now)
+                self._lag.record_heartbeat(peer, beat.groups, now)
+                self.slowness.record_beat(peer)
+        if beat.stuck or not self._failovers.is_current(now):
             self.poll()
 
     def sent(self) -> None:
@@ -122,11 +124,16 @@ class ActivityRecorder:
     def poll(self) -> None:
         """Record the changes of leaders and node states since the last call."""
         try:
-            for node in self._failovers.poll(self._steady_us()):
+            for node in self._failovers.poll(self._steady_us(), self._full_nodes()):
                 self._traffic.forget(node)
                 self._lag.forget(node)
         except Exception:
             self._failed()
+
+    def _full_nodes(self) -> list[str]:
+        core = self._replica.core
+        peers = [peer for peer in core.stuck_peers if not core.newest_beats[peer].outage]
+        return peers if self._replica.stuck is None or core.outage else [*peers, self._node_id]
 
     def tick(self) -> None:
         """Take a sample or close a row if that is due. Call this once per heartbeat interval."""
@@ -165,8 +172,8 @@ class ActivityRecorder:
             for node, groups in self._lag.newest().items()
             if core.detector.state(node) != DOWN
         }
-        if self._replica.sync_running_us() > core.config.suspicion_us:  # it is down for its peers too
-            replicas.pop(self._node_id, None)
+        if self._replica.stuck is not None or self._replica.sync_running_us() > core.config.suspicion_us:
+            replicas.pop(self._node_id, None)  # it is down for its peers too
         self.stalls.measure(replicas, now)
 
     def _median_us(self, now: int) -> int:
@@ -236,6 +243,7 @@ class ActivityRecorder:
         changes = sorted(map(self._change, records), key=attrgetter("time_ms"))
         now_ms, since_ms = self._ms(now), self._ms(timeline.since)
         initial_ms = since_ms if seen is None else changes[0].time_ms if changes else now_ms
+        full = [node for node, state in states.items() if state == FULL]
         rows = [] if redacted else self._traffic.after(rows_seen)
         return ClusterActivity(
             node=self._node_id,
@@ -246,7 +254,9 @@ class ActivityRecorder:
             complete=seen is None,
             redacted=redacted,
             samples=[TrafficSample(self._ms(row.at), row.nodes) for row in rows],
-            initial=InitialState(initial_ms, leaders, states),
+            initial=InitialState(
+                initial_ms, leaders, {node: _reported(states[node]) for node in states}, full
+            ),
             changes=changes,
             lag=[] if redacted else self.lags(timeline.leaders),
         )
@@ -287,7 +297,11 @@ class ActivityRecorder:
         time_ms = self._ms(max(record.at, self._failovers.timeline.since))
         if isinstance(record, LeaderRecord):
             return LeaderChange(time_ms, record.partition, record.leader, record.term)
-        return NodeChange(time_ms, record.node, record.state)
+        return NodeChange(time_ms, record.node, _reported(record.state), full=record.state == FULL)
 
     def _ms(self, at: int) -> int:
         return (at + self._offset_us) // 1000
+
+
+def _reported(state: State) -> NodeState:
+    return DOWN if state == FULL else state

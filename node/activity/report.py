@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, field
 
 NodeState = Literal["up", "suspect", "down", "removed"]
 
@@ -49,6 +49,7 @@ class NodeChange(Struct, tag="node", tag_field="kind", gc=False):
     time_ms: int
     node: str
     state: NodeState
+    full: Annotated[bool, Meta(description="It is `down` only because its disk is full.")] = False
 
 
 class InitialState(Struct):
@@ -57,6 +58,9 @@ class InitialState(Struct):
     time_ms: int
     leaders: list[str | None]
     nodes: dict[str, NodeState]
+    full: Annotated[list[str], Meta(description="Those that are `down` only for a full disk.")] = field(
+        default_factory=list
+    )
 
 
 class ClusterActivity(Struct, kw_only=True):

@@ -109,8 +109,7 @@ class ServingNode:
             self.monitors.cluster_clock.record_peer_time(machine, beat.wall_us, self.monitors.steady_us())
         self._reporter.instruments.beat_received()
         self.monitors.peers.poll()
-        if not beat.stuck:
-            self.monitors.activity.record_heartbeat(peer, beat)
+        self.monitors.activity.record_heartbeat(peer, beat)
 
     def connected(self, peer: str, incarnation: int) -> None:
         """The connections to the peer are established."""

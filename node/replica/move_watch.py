@@ -112,7 +112,8 @@ class MoveWatch:
         for member in newest.members:
             is_own = member.id == core.node_id
             if self._replica.stuck is not None if is_own else member.id in core.stuck_peers:
-                reasons[member.id] = "cannot write its log"
+                has_outage = core.outage if is_own else core.newest_beats[member.id].outage
+                reasons[member.id] = "cannot write its log" if has_outage else "has a full disk"
             elif is_awaited(member):
                 reasons[member.id] = NOT_STARTED
             elif not is_own and core.detector.state(member.id) == DOWN:

@@ -15,6 +15,8 @@ from allsource.cluster.membership import changes
 from allsource.cluster.membership.registry import Readiness
 from allsource.cluster.protocol.requests import AppendRequest, AppendResult, ReadStream, StreamPage
 from allsource.cluster.shell.replica import DISK_FULL_RETRY_US
+from allsource.node.activity import stalls
+from allsource.node.activity.report import NodeChange
 from allsource.node.replica import monitors as watch
 from allsource.node.replica.exit import EXIT_STORAGE
 from allsource.storage.interface import Refusal
@@ -206,6 +208,28 @@ async def test_a_follower_with_a_full_disk_waits_quietly_and_grows_no_buffers() 
         await until(lambda: commits(cluster, node) == commits(cluster, leader_id), "catching up")
         await cluster.settled()
         assert "the log can be written again" in [one["event"] for one in heard.entries]
+
+
+@pytest.mark.long
+async def test_a_stuck_node_is_reported_as_full_with_its_traffic_and_not_as_too_slow() -> None:
+    async with Cluster(3) as cluster:
+        leader = cluster.leader(0).core.node_id
+        node, stream = next(one for one in cluster.members if one != leader), streams_in(0, 1)[0]
+        recorders = [cluster.members[each].monitors.activity for each in (leader, node)]
+        fill(cluster, node)
+        while cluster.members[node].replica.stuck is None:
+            await cluster.ask(leader, append((stream, events())))
+        await until(lambda: cluster.members[leader].core.detector.state(node) == "down", "it to look dead")
+        for recorder in recorders:
+            changes = [each for each in recorder.report().changes if isinstance(each, NodeChange)]
+            assert [(each.state, each.full) for each in changes if each.node == node][-1] == ("down", True)
+            initial = recorder.report(recorder.report().cursor).initial
+            assert (initial.nodes[node], initial.full) == ("down", [node])
+        cursor = recorders[0].report().cursor
+        await until(lambda: sum(node in row.nodes for row in recorders[0].report(cursor).samples) > 1)
+        for _ in range(2 + stalls.INTERVALS_MIN):
+            recorders[1]._measure_backlogs(0)
+        assert recorders[1].stalls.warnings() == []
 
 
 @pytest.mark.long

@@ -10,7 +10,7 @@
  * @property {number} since
  * @property {number} now
  * @property {Track[]} leaders By partition.
- * @property {Map<string, Track>} nodes The states of the nodes.
+ * @property {Map<string, Track>} nodes The states of the nodes. One that is down only for its full disk is "full".
  * @property {{time_ms: number, nodes: object}[]} samples
  * @property {number} interval The time between two samples.
  * @property {object[]} lag
@@ -64,18 +64,18 @@ export function merged(history, response) {
 function initialTracks({ initial, since_ms: time }) {
   return {
     leaders: initial.leaders.map((value) => [{ time, value }]),
-    nodes: new Map(Object.entries(initial.nodes).map(([id, value]) => [id, [{ time, value }]])),
+    nodes: new Map(Object.entries(initial.nodes).map(([id, value]) => [id, [{ time, value: initial.full?.includes(id) ? "full" : value }]])),
   };
 }
 
 function withChanges(tracks, changes) {
   const leaders = tracks.leaders.map((track) => [...track]);
   const nodes = new Map([...tracks.nodes].map(([id, track]) => [id, [...track]]));
-  for (const { kind, time_ms: time, partition, leader, term, node, state } of changes) {
+  for (const { kind, time_ms: time, partition, leader, term, node, state, full } of changes) {
     if (kind === "leader") add(leaders[partition], { time, value: leader, term });
     if (kind !== "node") continue;
     if (!nodes.has(node)) nodes.set(node, []);
-    add(nodes.get(node), { time, value: state });
+    add(nodes.get(node), { time, value: full ? "full" : state });
   }
   return { leaders, nodes };
 }

@@ -61,8 +61,8 @@ export function incidentsOf(history) {
   assign("outages", (outage) =>
     losses.find((loss) => lostLeader(loss, outage)) ?? losses.findLast((loss) => lostQuorum(loss, outage)));
   // A node that was only suspected for a moment, without consequences, is not an incident.
-  const noticed = losses.filter((loss) => loss.isDown || loss.outages.length);
-  const returns = [...noticed, ...absences.filter((one) => !one.wasUp && one.isDown)]
+  const noticed = losses.filter((loss) => loss.isDown || loss.isFull || loss.outages.length);
+  const returns = [...noticed, ...absences.filter((one) => !one.wasUp && (one.isDown || one.isFull))]
     .filter((one) => one.next === "up")
     .map((one) => ({ ...one, outages: [] }))
     .sort((a, b) => a.end - b.end);
@@ -87,18 +87,19 @@ export function closeUp({ time, outages }) {
   return { from: start - margin, to: end + margin };
 }
 
-/** The periods in which a node was suspect or down. `next` is the state that ended one. */
+/** The periods in which a node was suspect or down, and those in which it was full. `next` is the state that ended one. */
 function absencesOf(node, track) {
   const found = [];
   let open = null;
   track.forEach(({ time, value }, index) => {
-    if (value === "suspect" || value === "down") {
-      if (!open) found.push((open = { node, start: time, end: Infinity, wasUp: track[index - 1]?.value === "up" }));
-      open.isDown ||= value === "down";
-    } else if (open) {
+    const [isSilent, isFull] = [value === "suspect" || value === "down", value === "full"];
+    if (open && !(open.isFull ? isFull : isSilent)) {
       Object.assign(open, { end: time, next: value });
       open = null;
     }
+    if (!isSilent && !isFull) return;
+    if (!open) found.push((open = { node, start: time, end: Infinity, isFull, wasUp: ["up", "full"].includes(track[index - 1]?.value) }));
+    open.isDown ||= value === "down";
   });
   return found;
 }
@@ -139,20 +140,21 @@ function bursts(outages) {
   return found;
 }
 
-function lossIncident({ node, start, isDown, outages, handedOver: given, rebalanced: moved }) {
+function lossIncident({ node, start, isDown, isFull, outages, handedOver: given, rebalanced: moved }) {
   const effect = [
     given.length && `It first handed over ${transferred(given)}.`,
     recovery(outages),
     moved.length && `Rebalancing then moved ${transferred(moved)}.`,
   ].filter(Boolean).join(" ");
-  if (given.length && !outages.length) return incident("stop", start, node, given, `${node} stopped.`, effect);
-  const cause = `${node} ${given.length ? "stopped" : isDown ? "was lost" : "did not respond for a moment"}.`;
+  if (given.length && !outages.length && !isFull) return incident("stop", start, node, given, `${node} stopped.`, effect);
+  const cause = isFull ? `The disk of ${node} became full.` : `${node} ${given.length ? "stopped" : isDown ? "was lost" : "did not respond for a moment"}.`;
   const found = incident("loss", start, node, outages, cause, effect || "No partition changed its leader.");
   return { ...found, related: [...given, ...moved] };
 }
 
-function returnIncident({ node, start, end, wasUp, outages }) {
-  const cause = wasUp ? `${node} was back after ${duration(end - start)}.` : `${node} came up.`;
+function returnIncident({ node, start, end, wasUp, isFull, outages }) {
+  const after = wasUp ? ` after ${duration(end - start)}` : "";
+  const cause = `${node} ${isFull ? "had disk space again" : wasUp ? "was back" : "came up"}${after}.`;
   return incident("return", end, node, outages, cause, outages.length ? `It took over ${transferred(outages)}.` : "");
 }
 
