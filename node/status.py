@@ -55,7 +55,7 @@ from allsource.node.observe.prometheus import Sample
 from allsource.node.replica.member import ServingNode
 from allsource.node.replica.monitors import ClockMetrics
 from allsource.node.replica.move_watch import led_moves, move_samples
-from allsource.node.replica.space_status import space_view
+from allsource.node.replica.space_status import space_samples, space_view
 from allsource.node.requests.context import AppendContext
 from allsource.node.requests.queue import LockFreeEventQueue
 from allsource.node.retention.service import Retention
@@ -530,6 +530,8 @@ class NodeStatus:
         yield "storage_pressure", self.refuses_appends
         if member is not None:
             yield from _retention_samples(member.tasks.retention)
+            node, machine = self._node_id, self._map().machines().get(self._node_id, "")
+            yield from space_samples(member.placement.inventory(), settings.partitions, node, machine)
             for group in hosted:
                 yield from _partition_samples(group, member.replica.commit_index(group.partition))
 

@@ -88,6 +88,7 @@ def merge_statuses(statuses: Sequence[ClusterStatus]) -> ClusterStatus | None:
     return replace(
         newest,
         rebalance=max(rebalances, key=lambda each: each.bytes_total, default=None),
+        space=next((view.space for view in (newest, *alike) if view.space is not None), None),
         partitions=tuple(map(leader_view, newest.partitions)),
         nodes=with_stop_reasons(newest.nodes, statuses),
         moves=tuple(moves[partition] for partition in sorted(moves)),

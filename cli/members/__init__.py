@@ -6,6 +6,7 @@
 - `progress` computes from their responses how far a change is.
 - `planned` adds bytes and times to a plan, and formats it.
 - `report` formats the status and the progress.
+- `space_report` formats the disks and the partitions' sizes.
 
 The cluster moves the replicas itself, so a change continues when the command exits.
 """

@@ -44,6 +44,7 @@ from allsource.cli.members.report import (
     status_json,
     waiting_moves,
 )
+from allsource.cli.members.space_report import DISK_COLUMNS, disk_rows, size_lines
 from allsource.cli.numbers import as_setting
 from allsource.cli.options import (
     check_option,
@@ -608,6 +609,10 @@ def show(now: ChangeProgress) -> None:
     """Print the current member status."""
     say(head(now))
     echo_table("", MEMBER_COLUMNS, member_rows(now))
+    if rows := disk_rows(now.newest.space):
+        echo_table("", DISK_COLUMNS, rows)
+    for line in size_lines(now.newest.space):
+        say(line)
     if rows := move_rows(now):
         echo_table("moves", MOVE_COLUMNS, rows)
     notes = *warning_lines(now.newest), *waiting_moves(now), *missing_replicas(now)
@@ -622,8 +627,10 @@ def _lines(now: ChangeProgress) -> list[str]:
     moves = plain_table(MOVE_COLUMNS, rows[:_MOVES_SHOWN]) if rows else []
     more = [f"... and {len(rows) - _MOVES_SHOWN} more"] if len(rows) > _MOVES_SHOWN else []
     members = plain_table(MEMBER_COLUMNS, member_rows(now))
+    disks = disk_rows(now.newest.space)
+    space = [*(plain_table(DISK_COLUMNS, disks) if disks else ()), *size_lines(now.newest.space)[:1]]
     notes = [*warning_lines(now.newest), *waiting_moves(now)[:_MOVES_SHOWN], *missing_replicas(now)]
-    return [head(now), *members, *moves, *more, *notes, *stop_lines(now.newest), progress_line(now)]
+    return [head(now), *members, *space, *moves, *more, *notes, *stop_lines(now.newest), progress_line(now)]
 
 
 class _Screen:

@@ -10,6 +10,7 @@ from msgspec import to_builtins
 
 from allsource.cli.control.status import ClusterStatus, lost_lines
 from allsource.cli.members.progress import ChangeProgress, listening, rates
+from allsource.cli.members.space_report import bar
 from allsource.cli.numbers import describe_partitions, duration, size
 from allsource.cli.output import to_type
 from allsource.cluster.membership.addresses import Endpoint
@@ -21,7 +22,6 @@ from allsource.storage.model.printable import pluralize
 
 MEMBER_COLUMNS = ("node", "member", "state", "zone", "address", "http", "copies", "leads")
 MOVE_COLUMNS = ("partition", "now", "wanted", "missing entries", "state", "copied")
-_BAR_WIDTH = 20
 
 
 def written_addresses(at: Endpoint) -> tuple[str, str]:
@@ -245,7 +245,7 @@ def _moving(now: ChangeProgress) -> list[str]:
         return [f"{moving}, {pluralize(count, 'entry', 'entries')} missing" if count else moving]
     if blocked := sum(move.state == BLOCKED for move in rebalance.moves):
         moving += f", {blocked} blocked"
-    copied = f"[{'#' * int(rebalance.progress * _BAR_WIDTH):-<{_BAR_WIDTH}}] {_copied(rebalance)}"
+    copied = f"{bar(rebalance.progress)} {_copied(rebalance)}"
     if rebalance.bytes_per_s:
         limits = rates([now.newest]).values()
         copied += f" at {size(rebalance.bytes_per_s)}/s" + (f" ({rate_limit(limits)})" if limits else "")
@@ -273,6 +273,7 @@ def status_json(now: ChangeProgress) -> dict[str, Any]:
             for row, node in zip(member_rows(now), newest.nodes, strict=True)
         ],
         "rebalance": to_builtins(newest.rebalance),
+        "space": to_builtins(newest.space),
         "moves": [
             {
                 "partition": move.partition,

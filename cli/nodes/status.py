@@ -27,6 +27,7 @@ from allsource.cli.control.status import (
 from allsource.cli.loop import run_loop
 from allsource.cli.members.progress import ChangeProgress
 from allsource.cli.members.report import check_health
+from allsource.cli.members.space_report import tight_lines
 from allsource.cli.nodes.member_views import (
     MemberView,
     ask_members,
@@ -174,7 +175,7 @@ def _show_status(status: ClusterStatus, view: dict[str, Any], groups: list[Group
     if status.transition:
         say(f"TRANSITIONAL: {status.transition}")
     clocks = (f"CLOCK: {sentence}" for sentence in status.clock_warnings)
-    for line in (*warning_lines(status), *clocks, *stop_lines(status)):
+    for line in (*warning_lines(status), *tight_lines(status.space), *clocks, *stop_lines(status)):
         say(line)
     for line in _retention_notes(view):
         say(f"RETENTION: {line}")

@@ -85,7 +85,9 @@ def test_the_nodes_of_one_machine_are_shown_with_it(page: Page, cluster: Nodes) 
     rows = page.get_by_role("region", name="Members").get_by_role("row")
     expect(rows).to_contain_text(["n1UpMembern1", "n2UpMembern1", "n3UpMembern3"])
     page.goto(cluster.url("/"))
-    expect(page.get_by_role("columnheader", name="Machine")).to_be_visible()
+    expect(
+        page.get_by_role("region", name="Nodes").get_by_role("columnheader", name="Machine")
+    ).to_be_visible()
     page.unroute_all(behavior="ignoreErrors")
 
 

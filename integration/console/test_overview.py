@@ -26,6 +26,20 @@ def leaders(cluster, node="n1"):
     return [one["owner"] for one in cluster.call("GET", "/v1/cluster", node=node)[1]["partitions"]]
 
 
+def test_shows_each_disk_and_the_size_of_each_partition(page, cluster):
+    page.goto(cluster.url("/"))
+    disks = page.get_by_role("region", name="Disks")
+    expect(disks.get_by_role("progressbar")).to_have_count(3)
+    status = cluster.call("GET", "/v1/cluster")[1]
+    states = [("roomy", 75, None), ("tight", 25, 7200), ("full", 0, 0)]
+    for disk, (level, free, seconds) in zip(status["space"]["machines"], states, strict=True):
+        disk |= {"level": level, "total_bytes": 100, "free_bytes": free, "seconds_left": seconds}
+    status["space"]["partitions"][0]["bytes"] = 3 << 30
+    page.route("**/v1/cluster", lambda route: route.fulfill(json=status))
+    expect(disks.get_by_role("row")).to_contain_text(["roomy25%", "tight75%2 h", "full100%"])
+    expect(page.get_by_role("link", name="Partition 0,")).to_contain_text("3 GiB")
+
+
 def test_shows_health_traffic_and_partitions_that_lead_to_their_events(page, cluster):
     ages = dict.fromkeys(cluster.process.ids, "NaN")  # a node never forgets a backup, so they are made up
     for node in ages:
@@ -45,7 +59,9 @@ def test_shows_health_traffic_and_partitions_that_lead_to_their_events(page, clu
     owners = leaders(cluster)
     for node in cluster.process.ids:
         expect(partitions(page, f"Led by {node}")).to_have_count(owners.count(node))
-        expect(page.get_by_role("row").filter(has_text=node)).to_contain_text(re.compile(r"up.*iB"))
+        expect(
+            page.get_by_role("region", name="Nodes").get_by_role("row").filter(has_text=node)
+        ).to_contain_text(re.compile(r"up.*iB"))
 
     chart = page.get_by_role("slider", name="Appends")
     written = cluster.append("overview-traffic", {"type": "Counted", "data": {}})

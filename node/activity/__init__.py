@@ -5,7 +5,8 @@
     failovers  derives the changes of leaders and node states from this node's view, and keeps a timeline
     lag        how far each replica is behind its leader, from heartbeats
     stalls     which nodes cannot catch up, from heartbeats
-    moves      the progress of all replica moves, from heartbeats
+    moves      the progress of all replica moves, from the inventory
+    growth     how fast this node's replicas grow
     slowness   whether this node's disk or one of its links is slow
     recorder   connects these to the node, its clocks and its heartbeats
 

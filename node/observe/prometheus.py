@@ -148,6 +148,7 @@ METRICS: Table = {
         "1 for the partition's leader, if this node knows it.", ("partition", "owner")
     ),
     "partition_leads": Gauge("1 if this node leads the partition.", _PARTITION),
+    "partition_bytes": Gauge("Bytes of this node's replica.", _PARTITION),
     "partition_term": Gauge("Raft term.", _PARTITION),
     "partition_commit_index": Gauge(
         "Index of the last entry that this node knows to be committed.", _PARTITION
@@ -254,6 +255,15 @@ METRICS: Table = {
     ),
     "pauses": Counter(
         "Times that the process or a sync stalled for longer than suspicion_timeout, by cause.", ("cause",)
+    ),
+    "disk_total_bytes": Gauge("Size of the file system of this node's machine."),
+    "disk_stored_bytes": Gauge("Bytes of all replicas on this node's machine."),
+    "disk_level": Gauge(
+        "1 for the level of this node's machine: roomy, filling, tight or full.", ("level",)
+    ),
+    "disk_time_left_seconds": Gauge(
+        "Time until this node's machine has only its reserve free, at the recent growth of"
+        " its replicas; NaN if they do not grow."
     ),
     "disk_hung": Gauge("1 while a sync of this node does not return."),
     "disk_slow": Gauge("1 while most syncs of this node are slow."),

@@ -141,4 +141,6 @@ def _spaces(
             disks[machines[node]].append(measured[node])
         elif beat.repair is not None and beat.repair.free_bytes is not None:
             disks[machines[node]].append(DiskReport(beat.repair.free_bytes, 0, reserve))
-    return {machine: Space.of(reports, stored[machine]) for machine, reports in disks.items()}
+    return {
+        machine: Space.of(reports, stored[machine]) for machine in stored if (reports := disks[machine])
+    }

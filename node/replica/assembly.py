@@ -219,7 +219,9 @@ def build_member(context: ReplicaContext) -> ServingNode:
     pages = Pages(storage, entries, settings.limits, lambda: timestamp_us() - window_us)
     copies = _build_copies(context, local, driver, damage, lambda: inventory_watch.inventory())
     received_bytes = copies.arrivals.received_bytes if copies else dict
-    meter = SpaceMeter(storage, settings.limits.disk_free_bytes_min, received_bytes)
+    meter = SpaceMeter(
+        storage, settings.limits.disk_free_bytes_min, received_bytes, core.groups, clocks.steady
+    )
     inventory_watch: InventoryWatch = InventoryWatch(core, map_store.map, meter.measure, clocks.steady)
     reconciler = _build_reconciler(context, local, driver, pages, damage, copies)
     times = _ClusterTime(context, cluster_clock, reconciler)

@@ -1,6 +1,9 @@
-"""Describes the inventory's sizes and disks for the status."""
+"""Describes the inventory's sizes and disks for the status and the metrics."""
 
 from __future__ import annotations
+
+from collections.abc import Iterator
+from math import nan
 
 from allsource.cluster.membership.inventory import Inventory
 from allsource.cluster.membership.space import Space
@@ -13,6 +16,7 @@ from allsource.cluster.membership.status import (
     PartitionSize,
     SpaceView,
 )
+from allsource.node.observe.prometheus import Sample
 
 
 def space_view(inventory: Inventory, partitions: int) -> SpaceView:
@@ -33,8 +37,23 @@ def space_view(inventory: Inventory, partitions: int) -> SpaceView:
     )
 
 
+def space_samples(inventory: Inventory, partitions: int, node: str, machine: str) -> Iterator[Sample]:
+    """The metrics of a node's replicas, and of its machine if that measures its disk."""
+    for partition in range(partitions):
+        if node in inventory.replicas.get(partition, ()):
+            yield "partition_bytes", inventory.bytes_at(partition, node), str(partition)
+    if machine in inventory.spaces:
+        disk = _machine(machine, inventory.spaces[machine])
+        yield "disk_total_bytes", disk.total_bytes
+        yield "disk_stored_bytes", disk.stored_bytes
+        yield "disk_time_left_seconds", nan if disk.seconds_left is None else disk.seconds_left
+        for level in (ROOMY, FILLING, TIGHT, FULL):
+            yield "disk_level", disk.level == level, level
+
+
 def _machine(machine: str, space: Space) -> MachineSpace:
     is_full = space.free < space.reserve
+    usable = max(0, space.free + space.reclaimable - space.reserve)
     return MachineSpace(
         machine=machine,
         level=FULL if is_full else TIGHT if space.is_tight else ROOMY if space.is_roomy else FILLING,
@@ -43,4 +62,5 @@ def _machine(machine: str, space: Space) -> MachineSpace:
         reclaimable_bytes=space.reclaimable,
         reserve_bytes=space.reserve,
         stored_bytes=space.stored,
+        seconds_left=usable // space.growth_per_s if space.growth_per_s else None,
     )

@@ -591,6 +591,21 @@ def test_no_command_waits_for_a_lost_member_to_join(three: ClusterMap) -> None:
         assert (now.is_done, now.awaited) == (lost, [] if lost else ["n3"])
 
 
+def test_status_shows_the_space_that_any_node_reports(
+    three: ClusterMap, capsys: pytest.CaptureFixture[str]
+) -> None:
+    disk = {"machine": "n2", "level": "tight", "total_bytes": 4 << 30, "free_bytes": 1 << 30}
+    disk |= {"reclaimable_bytes": 0, "reserve_bytes": 0, "stored_bytes": 3 << 30, "seconds_left": 7200}
+    sizes = [{"partition": p, "bytes": (p + 1) << 20, "replicas": {}} for p in range(32)]
+    space = {"machines": [disk], "partitions": sizes, "outdated": ["n1"], "overdue": []}
+    views = describe(three, node="n1"), {**describe(three, node="n2"), "space": space}
+    now = progress(list(map(ClusterStatus.read, views)))
+    members_command.show(now)
+    for shown in (capsys.readouterr().out, "\n".join(members_command._lines(now))):
+        assert all(part in shown for part in (f"[{'#' * 15}-----]", "tight", "2h00m", "32M"))
+    assert list(members_command.status_json(now)["space"]["partitions"]) == sizes
+
+
 def test_status_shows_the_progress_of_the_node_that_has_seen_most(three: ClusterMap) -> None:
     def status(node: str, total: int) -> ClusterStatus:
         amounts = {"progress": 1 - 10 / total, "bytes_total": total << 20, "bytes_left": 10 << 20}

@@ -15,6 +15,7 @@ PURE = (
     "allsource.cli.certs.issue",
     "allsource.cli.users.edit",
     "allsource.node.activity.failovers",
+    "allsource.node.activity.growth",
     "allsource.node.activity.lag",
     "allsource.node.activity.moves",
     "allsource.node.activity.report",

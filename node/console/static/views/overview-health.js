@@ -40,12 +40,14 @@ const LEVELS = ["bad", "warn", "info"];
 /**
  * Each partition with its leader (null if it has none that is alive) and the state of its replicas.
  * @returns {{partition: number, leader: string|null, term: number, hasQuorum: boolean, spare: number,
- *   isMoving: boolean, replicas: {node: string, state: "up"|"down"|"full"|"damaged", lag: number|null}[]}[]}
- *   `spare` is the number of replicas that the partition can still lose.
+ *   isMoving: boolean, size: number|null, replicas: {node: string, state: "up"|"down"|"full"|"damaged", lag: number|null}[]}[]}
+ *   `spare` is the number of replicas that the partition can still lose. `size` is in bytes.
  */
 export function partitionsOf(cluster, lag = []) {
   const nodes = new Map(cluster.nodes.map((node) => [node.id, node]));
   const isDown = (id) => (nodes.get(id)?.state ?? "down") === "down" || nodes.get(id).disk_hangs;
+  const sizes = cluster.space?.partitions.map((one) => one.bytes) ?? [];
+  const hasSizes = sizes.some(Boolean);
   return withHolders(cluster).map((one) => {
     const isDamaged = (id) => nodes.get(id).damaged.includes(one.partition) || (id === cluster.node && one.damaged);
     const replicas = one.replicas.map((id) => ({
@@ -61,6 +63,7 @@ export function partitionsOf(cluster, lag = []) {
       replicas,
       hasQuorum: spare >= 0,
       spare,
+      size: hasSizes ? sizes[one.partition] : null,
       isMoving: [...one.replicas].sort().join() !== [...one.wanted].sort().join(),
     };
   });
@@ -234,7 +237,7 @@ function fullDisks(cluster, partitions) {
     level: rejecting.length ? "bad" : "warn",
     title: `The disk is ${full.every((node) => node.full) ? "full" : "nearly full"} on ${listed(full.map((node) => node.id))}`,
     steps: [
-      { text: `${effect} Enlarge the disk, or list the checkpoints and remove old ones:`, command: "allsource checkpoint" },
+      { text: `${effect} Enlarge the disk, add a node, or list the checkpoints and remove old ones:`, command: "allsource checkpoint" },
       { text: "To free the space of deleted events now:", command: "allsource scavenge" },
     ],
   };

@@ -1,4 +1,4 @@
-/** The overview: health, warnings, charts, nodes and partitions. `overview-health.js` decides what it says. */
+/** The overview: health, warnings, charts, nodes, disks and partitions. `overview-health.js` decides what it says. */
 
 import { followHistory, rangeOf, rangePicker } from "../lib/activity.js";
 import { lineChart } from "../lib/chart.js";
@@ -13,6 +13,7 @@ import { badge, card, copyButton, errorBox, icon, loading, nodeLabel, notice, pa
 import { listed } from "../lib/words.js";
 import { movesSummary } from "./operations/moves.js";
 import { followChecks } from "./overview-checks.js";
+import { disksCard } from "./overview-disks.js";
 import { healthOf, LAG_MAX, lagOf, partitionsOf, stopReasonsOf, warningsOf } from "./overview-health.js";
 import { highest, latest, ofNode, total } from "./overview-traffic.js";
 
@@ -79,7 +80,7 @@ function render(root, params, signal) {
   const lastIncident = h("div", { class: "health-incident" });
   const warnings = h("section", { class: "warnings", "aria-label": "Warnings" });
   const [nodes, owners] = [h("div"), h("div", { class: "owners" })];
-  const moves = h("div", { class: "moves" });
+  const [moves, disks] = [h("div", { class: "moves" }), h("div", { class: "disks" })];
   const detail = h("p", { class: "hint partition-detail", "aria-hidden": true });
   const traffic = trafficCharts(seconds);
   const picker = rangePicker("/", seconds);
@@ -91,6 +92,7 @@ function render(root, params, signal) {
     moves,
     traffic.element,
     card("Nodes", nodes),
+    disks,
     card({ title: "Partitions", hint: "By leader. A mark stands for each replica." }, owners, detail)));
 
   let [history, checks] = [null, null];
@@ -103,6 +105,7 @@ function render(root, params, signal) {
     update(warnings, found.map((warning) => warningBox(warning, isOpen)));
     update(moves, movesSummary(status));
     update(nodes, nodeTable(status, partitions, history, checks));
+    update(disks, disksCard(status));
     drawOwners(owners, status, partitions);
   };
   followChecks((newest) => {
@@ -264,11 +267,12 @@ function partitionTile(one) {
     : [isKnown ? "in sync" : `${working.length} of ${working.length}`];
   const replicas = one.replicas.map(({ node, state, lag: behind }) =>
     `${node} ${node === one.leader ? "leads" : state !== "up" ? `is ${state}` : behind ? `lags by ${count(behind)}` : "follows"}`);
-  const title = `Partition ${one.partition}, term ${one.term}: ${replicas.join(", ")}.`;
+  const title = `Partition ${one.partition}, term ${one.term}: ${replicas.join(", ")}.${one.size === null ? "" : ` It holds ${bytes(one.size)}.`}`;
   const link = can("read") ? { href: href("/partition", { id: one.partition }) } : { role: "img", tabindex: 0 };
   return h("a", { ...link, class: "partition", title, "aria-label": title },
     h("b", null, one.partition),
     h("span", { class: "replicas" },
       one.replicas.map(({ node, state }) => h("i", { class: state, style: { "--color": nodeColor(node) } }))),
-    h("small", { class: kind }, note));
+    h("small", { class: kind }, note),
+    one.size !== null && h("small", { class: "size" }, bytes(one.size)));
 }

@@ -34,7 +34,7 @@ function totals({ rebalance, partitions }) {
   const moving = moves.filter((move) => move.partition < partitions.length).length;
   const what = [moving && plural(moving, "partition"), moving < moves.length && "cluster map"].filter(Boolean).join(", ");
   return h("div", { class: "move-totals" },
-    bar(rebalance.progress, "All moves", blocked > 0),
+    bar(rebalance.progress, "All moves", blocked > 0 && "warn"),
     facts([
       ["Moving", what],
       total > 0 && ["Copied", `${bytes(total - left)} of ${bytes(total)}`],
@@ -53,12 +53,13 @@ function moveRow({ partition, holders, wanted, state, blocked_by: why, progress,
     labels(holders.filter((id) => !wanted.includes(id))),
     labels(wanted.filter((id) => !holders.includes(id))),
     [badge(...(STATES[state] ?? ["muted", state])), why && ` ${why}`],
-    bar(progress, isMap ? "Cluster map" : `Partition ${partition}`, state === "blocked"),
+    bar(progress, isMap ? "Cluster map" : `Partition ${partition}`, state === "blocked" && "warn"),
     bytes(total ? left : null),
   ];
 }
 
-function bar(value, label, isBlocked) {
-  return h("div", { class: ["move-progress", isBlocked && "blocked"] },
+/** A fraction as a bar. `kind` is "warn" or "bad" for the colours of `badge`. */
+export function bar(value, label, kind) {
+  return h("div", { class: ["move-progress", kind] },
     h("progress", { value, "aria-label": label }), h("span", null, `${Math.floor(100 * value)}%`));
 }
