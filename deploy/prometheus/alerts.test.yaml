@@ -591,3 +591,112 @@ tests:
           - {labels: '{alertname="AllsourceConsumerGroupRetrying", job="shop"}', value: 1}
           - {labels: '{alertname="AllsourceConsumerGroupStalled", job="shop"}', value: 1}
           - {labels: '{alertname="AllsourceTimersLate", job="shop"}', value: 1}
+
+  - name: blocked moves and a machine without relief alert only if they last
+    interval: 1m
+    input_series:
+      - series: 'up{job="allsource", instance="a1"}'
+        values: 1+0x480
+      - series: 'allsource_node_info{job="allsource", instance="a1", cluster="shop"}'
+        values: 1+0x480
+      - series: 'allsource_node_info{job="allsource", instance="a2", cluster="shop"}'
+        values: 1+0x480
+      - series: 'allsource_moves_blocked{job="allsource", instance="a1"}'
+        values: 2+0x10 0+0x5 2+0x30
+      - series: 'allsource_moves_blocked{job="allsource", instance="a2"}'
+        values: 2+0x10 0+0x5 1+0x30
+      - series: 'allsource_node_info{job="allsource", instance="b1", cluster="paused"}'
+        values: 1+0x50
+      - series: 'allsource_moves_blocked{job="allsource", instance="b1"}'
+        values: 1+0x50
+      - series: 'allsource_cluster_paused{job="allsource", instance="b1"}'
+        values: 1+0x50
+      - series: 'allsource_disk_unrelieved{job="allsource", instance="a1"}'
+        values: 1+0x5 0+0x10 1+0x30
+      - series: 'allsource_disk_unrelieved{job="allsource", instance="a2"}'
+        values: 0+0x50
+    promql_expr_test:
+      - expr: count by (alertname, cluster, instance) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: []
+      - expr: count by (alertname, cluster, instance) (ALERTS{alertstate="firing"})
+        eval_time: 25m
+        exp_samples: []
+      - expr: count by (alertname, cluster, instance) (ALERTS{alertstate="firing"})
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="AllsourceMovesBlocked", cluster="shop"}', value: 1}
+          - {labels: '{alertname="AllsourceDiskUnrelieved", instance="a1"}', value: 1}
+
+  - name: a disk that fills is silent while its cluster moves replicas and has space
+    interval: 1m
+    input_series:
+      - series: 'up{job="allsource", instance="a1"}'
+        values: 1+0x480
+      # a1 is relieved, and a2 receives a replica.
+      - series: 'allsource_node_info{job="allsource", instance="a1", cluster="relieved"}'
+        values: 1+0x480
+      - series: 'allsource_node_info{job="allsource", instance="a2", cluster="relieved"}'
+        values: 1+0x480
+      - series: 'allsource_node_info{job="allsource", instance="a3", cluster="relieved"}'
+        values: 1+0x480
+      - series: 'allsource_repair_decisions_total{job="allsource", instance="a3", action="relieve"}'
+        values: 0+0x30 1+0x450
+      - series: 'allsource_storage_disk_free_bytes{job="allsource", instance="a1"}'
+        values: 1000-1x480
+      - series: 'allsource_storage_disk_free_bytes{job="allsource", instance="a2"}'
+        values: 9000+0x240 6000+0x240
+      - series: 'allsource_storage_disk_free_bytes{job="allsource", instance="a3"}'
+        values: 90000-1x480
+      # b1 receives a replica after a node has left.
+      - series: 'allsource_node_info{job="allsource", instance="b1", cluster="moved"}'
+        values: 1+0x480
+      - series: 'allsource_node_info{job="allsource", instance="b2", cluster="moved"}'
+        values: 1+0x480
+      - series: 'allsource_moves{job="allsource", instance="b2"}'
+        values: 0+0x230 1+0x10 0+0x240
+      - series: 'allsource_storage_disk_free_bytes{job="allsource", instance="b1"}'
+        values: 9000+0x240 6000+0x240
+      - series: 'allsource_storage_disk_free_bytes{job="allsource", instance="b2"}'
+        values: 90000+0x480
+      # Nothing has moved.
+      - series: 'allsource_node_info{job="allsource", instance="c1", cluster="still"}'
+        values: 1+0x480
+      - series: 'allsource_node_info{job="allsource", instance="c2", cluster="still"}'
+        values: 1+0x480
+      - series: 'allsource_storage_disk_free_bytes{job="allsource", instance="c1"}'
+        values: 1000-1x480
+      - series: 'allsource_storage_disk_free_bytes{job="allsource", instance="c2"}'
+        values: 90000+0x480
+      # All disks together fill within a day.
+      - series: 'allsource_node_info{job="allsource", instance="d1", cluster="growing"}'
+        values: 1+0x480
+      - series: 'allsource_node_info{job="allsource", instance="d2", cluster="growing"}'
+        values: 1+0x480
+      - series: 'allsource_repair_decisions_total{job="allsource", instance="d2", action="relieve"}'
+        values: 0+0x30 1+0x450
+      - series: 'allsource_storage_disk_free_bytes{job="allsource", instance="d1"}'
+        values: 1000-1x480
+      - series: 'allsource_storage_disk_free_bytes{job="allsource", instance="d2"}'
+        values: 2000-1x480
+      # e1 can no longer give a replica away.
+      - series: 'allsource_node_info{job="allsource", instance="e1", cluster="limited"}'
+        values: 1+0x480
+      - series: 'allsource_node_info{job="allsource", instance="e2", cluster="limited"}'
+        values: 1+0x480
+      - series: 'allsource_repair_decisions_total{job="allsource", instance="e2", action="relieve"}'
+        values: 0+0x30 1+0x450
+      - series: 'allsource_disk_unrelieved{job="allsource", instance="e1"}'
+        values: 0+0x240 1+0x240
+      - series: 'allsource_storage_disk_free_bytes{job="allsource", instance="e1"}'
+        values: 1000-1x480
+      - series: 'allsource_storage_disk_free_bytes{job="allsource", instance="e2"}'
+        values: 90000+0x480
+    promql_expr_test:
+      - expr: count by (alertname, cluster, instance) (ALERTS{alertstate="firing"})
+        eval_time: 7h
+        exp_samples:
+          - {labels: '{alertname="AllsourceDiskFillingUp", instance="c1"}', value: 1}
+          - {labels: '{alertname="AllsourceDiskFillingUp", instance="d1"}', value: 1}
+          - {labels: '{alertname="AllsourceDiskFillingUp", instance="e1"}', value: 1}
+          - {labels: '{alertname="AllsourceDiskUnrelieved", instance="e1"}', value: 1}

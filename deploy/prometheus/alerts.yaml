@@ -165,6 +165,16 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }} has been paused for an hour, so it repairs no lost node and relieves no full disk."
           description: "When the reason for the pause has ended, run allsource cluster resume."
+      - alert: AllsourceMovesBlocked
+        # A pause blocks them on purpose, and has its own rule.
+        expr: >-
+          max by (job, cluster) ((allsource_moves_blocked unless on (job, instance) allsource_cluster_paused == 1)
+          * on (job, instance) group_left (cluster) allsource_node_info) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Replica moves in {{ $labels.cluster }} are blocked."
+          description: "allsource cluster status gives the reason, such as a node that is down or lacks disk space."
       - alert: AllsourceReplicaCorrupt
         # A repair can end between two scrapes.
         expr: allsource_partitions_damaged > 0 or increase(allsource_corruptions_total[6h]) > 0
@@ -181,15 +191,30 @@ groups:
           summary: "{{ $labels.instance }} rejects appends: its disk is nearly full or too slow, or its PostgreSQL server is unavailable."
           description: "Run allsource status. See A full disk in docs/operating/troubleshooting.md, or docs/operating/postgresql-outages.md."
       - alert: AllsourceDiskFillingUp
-        # `and` ends the forecast for a node that no longer reports.
+        # `and` ends the forecast for a node that no longer reports. Moves shift bytes between disks, so
+        # in a cluster that moves replicas, the sum of all forecasts must be negative too.
         expr: >-
           predict_linear(allsource_storage_disk_free_bytes[6h], 24 * 3600) < 0
           and allsource_storage_disk_free_bytes
+          unless on (job, instance) (
+          allsource_node_info
+          and on (job, cluster) (allsource_node_info and on (job, instance)
+          (max_over_time(allsource_moves[6h]) > 0 or increase(allsource_repair_decisions_total{action="relieve"}[1d]) > 0))
+          and on (job, cluster) sum by (job, cluster) (predict_linear(allsource_storage_disk_free_bytes[6h], 24 * 3600)
+          * on (job, instance) group_left (cluster) allsource_node_info) > 0
+          unless on (job, instance) allsource_disk_unrelieved == 1)
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "The disk of {{ $labels.instance }} will be full within a day."
-          description: "Enlarge the disk, delete checkpoints, or add nodes."
+          summary: "At the rate of the last 6 hours, the disk of {{ $labels.instance }} fills within a day."
+          description: "A tight machine gives replicas to roomy ones that lack them; allsource cluster status shows the disks. If there are none, enlarge the disk, delete checkpoints, or add nodes."
+      - alert: AllsourceDiskUnrelieved
+        expr: allsource_disk_unrelieved == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is tight, and the cluster cannot move a replica away."
+          description: "allsource cluster status gives the reason, and how long the space lasts. Add a node, or enlarge the disk."
       - alert: AllsourceClockWrong
         expr: abs(allsource_clock_offset_seconds) > 5 or allsource_clock_step_seconds != 0
         for: 5m

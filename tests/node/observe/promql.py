@@ -46,7 +46,8 @@ def labels_in(expression: str) -> Iterator[Use]:
         for label in filter(None, map(str.strip, labels.split(","))):
             # The result of a join has the labels of one side.
             of_one_side = word.startswith("group_") or (word == "by" and _JOIN.search(operand) is not None)
-            yield Use(label, frozenset(metrics_in(operand)), of_one_side)
+            is_added = f"group_left ({label})" in operand
+            yield Use(label, frozenset(metrics_in(operand)), of_one_side or (word == "on" and is_added))
 
 
 def grouped_by(expression: str) -> set[str] | None:
