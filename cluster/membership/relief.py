@@ -90,7 +90,8 @@ class _Machine:
             obstacle = Obstacle.UNMEASURED
         if obstacle is None and (rows := self._without_copies()):
             return Relief(Decision(Action.GIVE_UP, self._machine, rows))
-        own = [(p, node) for p in self._partitions for node in self._running if self._is_named(p, node)]
+        named = [(p, node) for p in self._partitions for node in self._running if self._is_named(p, node)]
+        own = [(p, node) for p, node in named if node in self._inventory.voters.get(p, (node,))]
         if not (self._is_tight and own):
             return Relief()
         return Relief(obstacle=obstacle) if obstacle else self._give_one(own)
