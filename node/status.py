@@ -261,6 +261,7 @@ class NodeStatus:
         """The current warnings, for every description of the cluster."""
         if (member := self._member()) is not None:
             yield from member.monitors.hung_disks.warnings()
+            yield from member.monitors.disk.warnings()
             yield from member.monitors.activity.stalls.warnings()
             yield from member.monitors.activity.slowness.warnings()
             yield from pause_warnings(member.core)
@@ -430,6 +431,8 @@ class NodeStatus:
 
     def _own_faults(self, member: ServingNode) -> list[str]:
         faults = ["the disk is full: the log cannot be written"] if member.replica.stuck is not None else []
+        if faults and (missing_mib := member.monitors.disk.missing_mib):
+            faults.append(f"free {missing_mib} MiB on its disk, and this node continues by itself")
         if self._remote is not None and (outage := self._remote.outage) is not None:
             faults.append(f"the log cannot be written: {outage}")
         elif self._disk_hangs(self._node_id):

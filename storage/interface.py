@@ -59,7 +59,7 @@ class Refusal(NamedTuple):
     error: type[Unavailable]
     """The error to raise: the disk is full or cannot keep up, or the server is unavailable."""
     reason: str
-    up_to: Priority = Priority.MEMBERSHIP
+    up_to: Priority = Priority.CLUSTER_MAP
     """The highest priority that is rejected."""
 
     def applies_to(self, request: AppendRequest) -> bool:
@@ -143,6 +143,11 @@ class OnLocalDisk(Protocol):
     def reclaimable_bytes(self) -> int:
         """About how many bytes the storage will free by itself, such as those of dropped replicas. Call it
         like `replica_bytes`."""
+        ...
+
+    def missing_bytes(self) -> int:
+        """How much an operator must free before the storage can write its log, or reclaim the space of
+        dropped partitions. It is 0 while the storage needs no help."""
         ...
 
 
@@ -348,7 +353,7 @@ class Storage(Protocol):
 
     def stage_meta(self, values: Mapping[str, bytes]) -> None:
         """Like `put_meta`, but it never waits: the values are visible at once, and the next sync stores
-        them."""
+        them. Raises `DiskFull`."""
         ...
 
     def sync_meta(self) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -66,7 +66,7 @@ class _Checkpoint:
     unfinished: set[tuple[str, int]] = field(default_factory=set)
     """The receiver and the partition of each copy that has not had its last page."""
     is_retired: bool = False
-    """It may hold erased data, so no further copy begins from it."""
+    """It may hold erased data or a dropped replica, so no further copy begins from it."""
     is_closed: bool = False
     """It accepts no request, and is being removed."""
 
@@ -79,6 +79,11 @@ class _Checkpoint:
         number, commit = self.replicas.get(group.partition, (-1, 0))
         is_recent = now - self.taken_at < SHARED_S and 2 * commit >= group.commit
         return is_recent and number == group.replica_generation and not (self.is_retired or self.is_closed)
+
+    def holds_released(self, groups: Mapping[int, Group]) -> bool:
+        """Whether it links the files of a replica that is no longer hosted, and so keeps their space."""
+        hosted = {(partition, group.replica_generation) for partition, group in groups.items()}
+        return any((partition, number) not in hosted for partition, (number, _) in self.replicas.items())
 
     def is_expired(self, now: float) -> bool:
         if self.is_retired:
@@ -169,6 +174,7 @@ class Sender:
         while self._faults and self._core.is_settled():
             self._storage.note_damage(self._faults.popitem()[1])
         for checkpoint in self._checkpoints:
+            checkpoint.is_retired |= checkpoint.holds_released(self._groups)
             if checkpoint.is_expired(self._loop.time()) or self._lacks_space():
                 self._close(checkpoint)
 

@@ -14,7 +14,7 @@ from allsource.node.reconcile.controller import Controller
 from allsource.node.reconcile.local_replicas import DamagedPartitions
 from allsource.node.reconcile.reconciler import Reconciler
 from allsource.node.replica.hung_disks import HungDisks
-from allsource.node.replica.monitors import ClockWatch, PeerWatch, Poller
+from allsource.node.replica.monitors import ClockWatch, DiskWatch, PeerWatch, Poller
 from allsource.node.replica.move_watch import MoveWatch
 from allsource.node.replica.planned_pauses import PlannedPauses
 from allsource.node.replica.scavenger import Scavenger
@@ -55,6 +55,7 @@ class Monitors:
     """The components that follow the peers' heartbeats and clocks."""
 
     peers: PeerWatch
+    disk: DiskWatch
     hung_disks: HungDisks
     activity: ActivityRecorder
     moves: MoveWatch

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from math import ceil
 from typing import NamedTuple
 
 from structlog.typing import FilteringBoundLogger
@@ -13,10 +14,11 @@ from allsource.cluster.consensus.multiraft import MultiRaft
 from allsource.cluster.membership.clocks import DIFFERENCE_MAX_US, ClusterClock
 from allsource.cluster.membership.liveness import DOWN, SUSPECT, UP
 from allsource.cluster.membership.registry import Readiness
+from allsource.cluster.membership.status import ClusterWarning
 from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.log_backoff import LogBackoff
 from allsource.node.replica.hung_disks import HungDisks
-from allsource.storage.interface import Refusal, Storage
+from allsource.storage.interface import OnLocalDisk, Refusal, Storage
 from allsource.storage.model.appends.priority import Priority
 from allsource.storage.model.errors import DiskFull, Unavailable
 
@@ -97,7 +99,7 @@ class PeerWatch:
 
 class DiskWatch:
     """Moves leadership to other nodes while this node rejects appends for lack of disk space (rule 24), or
-    because its database server is unavailable."""
+    because its database server is unavailable. Says how much to free if the node cannot help itself."""
 
     def __init__(
         self,
@@ -108,6 +110,8 @@ class DiskWatch:
         log: FilteringBoundLogger,
     ) -> None:
         self._storage = storage
+        self._disk = storage if isinstance(storage, OnLocalDisk) else None
+        self._log_backoff = LogBackoff(clock)
         self._core = core
         self._yield_leadership = yield_leadership
         self._clock = clock
@@ -115,8 +119,28 @@ class DiskWatch:
         self.full_at = 0
         """When the disk was last found nearly full, or the server unavailable."""
 
+    @property
+    def missing_mib(self) -> int:
+        """How much an operator must free, rounded up; 0 if nothing."""
+        return 0 if self._disk is None else ceil(self._disk.missing_bytes() / (1 << 20))
+
+    def warnings(self) -> Iterator[ClusterWarning]:
+        """A warning while this node waits for free space."""
+        if missing_mib := self.missing_mib:
+            node = self._core.node_id
+            yield ClusterWarning(
+                kind="disk_space",
+                message=f"{node} lacks disk space to write its log, or to remove replicas that have moved",
+                advice=f"Free {missing_mib} MiB on the disk of {node}. The node then continues by itself.",
+            )
+
     def poll(self) -> None:
         """Check the free space, and yield or resume leadership."""
+        if (missing_mib := self.missing_mib) and self._log_backoff.holds():
+            self._log.error(
+                f"the disk is full; free {missing_mib} MiB, and this node continues by itself",
+                missing_mib=missing_mib,
+            )
         refusal, now = self._storage.pressure(), self._clock()
         self._core.cannot_store = _cannot_store(refusal)
         readiness = self._core.registry.readiness(self._core.node_id)

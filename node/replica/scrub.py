@@ -20,13 +20,14 @@ from __future__ import annotations
 import time
 from asyncio import TimerHandle
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from math import ceil
 
 from structlog.typing import FilteringBoundLogger
 
 from allsource.cluster.membership.status import ClusterWarning
 from allsource.storage.interface import Storage, Suspect
-from allsource.storage.model.errors import AllsourceError, Corrupt
+from allsource.storage.model.errors import AllsourceError, Corrupt, DiskFull
 from allsource.storage.model.printable import pluralize
 from allsource.storage.pacing import BACKGROUND_GRACE_S, background_scan, pacer_of
 
@@ -232,7 +233,8 @@ class Scrub:
         if self._partition == self._partitions:
             self._partition, self.passed_s = 0, int(self._now_s())
         progress = f"{self._partition} {self._began_s} {self.passed_s}"
-        self._storage.stage_meta({_PROGRESS_KEY: progress.encode()})  # a loss only repeats some work
+        with suppress(DiskFull):  # a loss only repeats some work
+            self._storage.stage_meta({_PROGRESS_KEY: progress.encode()})
 
     def _report(self, partition: int, fault: Corrupt) -> None:
         if self._hosts(partition):

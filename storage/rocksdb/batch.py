@@ -201,7 +201,6 @@ class BatchBuilder(RowBuilder):
         super().__init__(batch or database.batch(), database.handles, cache)
         self.tails: dict[int, Tail] = {}
         """The new tails."""
-        self.has_entries = False
         self.appended: list[tuple[PartitionWrite, int]] = []
         """The writes with entries, and the bytes that those and their index rows add to the batch."""
         self.replaced_bytes = 0
@@ -231,7 +230,6 @@ class BatchBuilder(RowBuilder):
             before = self.size()
             tail = self.append(partition, write.entries, tail)
             self.appended.append((write, self.size() - before))
-            self.has_entries = True
         self.tails[partition] = tail
         return truncates
 

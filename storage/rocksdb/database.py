@@ -115,6 +115,7 @@ class Database:
         protect_from_children(self)
         self.path = path
         self.pause_gate = PauseGate()
+        self.write_buffer_bytes = options.write_buffer_bytes
         self._links = _link_files(path, cuts or {}) if read_only else None
         access = AccessType.read_only(False) if read_only else AccessType.read_write()
         self._options, self._cache = options, Cache(options.block_cache_bytes)

@@ -7,6 +7,9 @@ every synced write (`database.open_recovered`), and that the two belong together
 from __future__ import annotations
 
 import shutil
+from contextlib import suppress
+from math import ceil
+from pathlib import Path
 from time import monotonic
 from typing import NamedTuple
 
@@ -14,12 +17,16 @@ from allsource.storage.files.checkpoint import sweep
 from allsource.storage.files.directory import CHECKPOINTS, INCOMING, DataDirectory
 from allsource.storage.files.durable import flush_drive_cache
 from allsource.storage.files.synced import SyncedMark
-from allsource.storage.model.errors import STORE_ADVICE, Corrupt
+from allsource.storage.model.errors import STORE_ADVICE, Corrupt, DiskFull
 from allsource.storage.model.identity import Identity
 from allsource.storage.model.log import INCOMPLETE, damage_key
 from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.database import Database, open_recovered
 from allsource.storage.rocksdb.options import RocksOptions
+from allsource.storage.rocksdb.pressure import free_bytes
+
+_START_BYTES = 1 << 20
+"""For the new MANIFEST, options and log messages."""
 
 
 class Opened(NamedTuple):
@@ -95,6 +102,17 @@ def open_database(directory: DataDirectory, options: RocksOptions, *, read_only:
         opened.close()
         raise
     return opened
+
+
+def with_missing_bytes(full: DiskFull, path: Path) -> DiskFull:
+    """Add to the error of an opening how much to free. Recovery turns the write-ahead log into tables."""
+    with suppress(OSError):
+        missing = sum(log.stat().st_size for log in path.glob("*.log")) + _START_BYTES - free_bytes(path)
+        if missing > 0:
+            return DiskFull(
+                f"{full.message}. A start needs {ceil(missing / (1 << 20))} MiB more", **full.details
+            )
+    return full
 
 
 def _remove_ended_copies(directory: DataDirectory, database: Database) -> None:

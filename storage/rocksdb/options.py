@@ -69,6 +69,11 @@ class RocksOptions:
     write-ahead log, so call `database.opens_without_indexes` first."""
 
 
+def table_bytes(write_buffer_bytes: int) -> int:
+    """The size at which a compaction starts a new table."""
+    return min(_LEVEL0_FILES * write_buffer_bytes, 64 << 20)
+
+
 def database_options(options: RocksOptions) -> Options:
     """Options of the database as a whole."""
     o = _from_file()[0]
@@ -158,12 +163,11 @@ def _family(cache: Cache, write_buffer_bytes: int, *, background_jobs: int) -> O
     o.set_max_write_buffer_number(MEMTABLES_MAX)
     # Each compaction of level 0 rewrites the whole next level, so keep that about as large as level 0.
     o.set_max_bytes_for_level_base(_LEVEL0_FILES * write_buffer_bytes)
-    table_bytes = min(_LEVEL0_FILES * write_buffer_bytes, 64 << 20)
-    o.set_target_file_size_base(table_bytes)
+    o.set_target_file_size_base(table_bytes(write_buffer_bytes))
     # A new table spans all partitions. If that fits into one job, a purge moves it down whole, and then
     # rewrites all tables below it. This limit makes RocksDB split it at their boundaries. Small jobs also
     # need little free space, and leave the threads to other families in between.
-    o.set_max_compaction_bytes(TABLES_PER_JOB * table_bytes)
+    o.set_max_compaction_bytes(TABLES_PER_JOB * table_bytes(write_buffer_bytes))
     o.set_level_compaction_dynamic_level_bytes(True)
     o.set_max_subcompactions(background_jobs)
     # Never stall the writer, which is the event loop.

@@ -2,14 +2,16 @@
 
 RocksDB blocks its writer when flushes or compactions lag, and fails permanently if the disk fills up during
 a write. That writer is the event loop, which also sends heartbeats. The node therefore checks here before
-it assigns versions. It rejects appends while space remains for essential writes: votes, entries that
-another leader has already sent, and appends of a higher `Priority`.
+it assigns versions. It rejects appends while space remains for entries that another leader has already
+sent, and for appends of a higher `Priority`. It rejects those while space remains for `reclaim`, and for
+the small, *essential* writes that can end a shortage: votes, changes of the cluster map, and drops.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from time import monotonic
 from typing import NamedTuple
@@ -36,10 +38,11 @@ _RESERVE_BYTES_MAX = 64 << 20
 # The free space that appends of these priorities need, in multiples of that reserve.
 _BOOKKEEPING_RESERVES = 2.0
 _MEMBERSHIP_RESERVES = 1.125
-
+LAST_BYTES = 128 << 10
+"""What even essential writes and `reclaim` leave free, for RocksDB's MANIFEST, options and log messages."""
 
 # RocksDB creates a file for each flush, compaction and write-ahead log. New appends need the first number
-# of free inodes, and essential writes the second: 40 files last for some minutes of flushing.
+# of free inodes, and other entries the second: 40 files last for some minutes of flushing.
 _INODES_MIN = 128
 _INODES_RESERVE = 40
 
@@ -62,6 +65,14 @@ def free_bytes(path: Path) -> int:
     return room(path).free_bytes
 
 
+class Claim(NamedTuple):
+    """The space that the running step of `reclaim` needs."""
+
+    size: int
+    written_max: int
+    """Up to this total of admitted entries, they cannot have taken that space."""
+
+
 class Pressure:
     """Decides on backpressure. It polls RocksDB at most every 20 ms, and the disk every 100 ms."""
 
@@ -78,6 +89,13 @@ class Pressure:
         self._database = database
         self._disk_free_bytes_min = disk_free_bytes_min
         self._reserve_bytes = min(disk_free_bytes_min // 4, _RESERVE_BYTES_MAX)
+        self._last_bytes = min(self._reserve_bytes, LAST_BYTES)
+        self._claim = Claim(0, 0)
+        self._written = 0
+        """The bytes of all entries that were admitted."""
+        self._refused = 0
+        """The size of the latest entries if they were refused, or 0."""
+        self._is_reclaiming = False
         self._clock = clock
         self._measure = measure
         self._free = self._inodes = _UNKNOWN
@@ -94,19 +112,72 @@ class Pressure:
         return self._refusal
 
     def refuses(self, size: int) -> str | None:
-        """Why even an essential write of `size` bytes must be rejected, or None.
+        """Why even replicated entries of `size` bytes must be rejected, or None.
 
-        This limit is lower than that of `refusal`. The space between them is for votes and replicated
-        entries.
+        This limit is lower than that of `refusal`. The space between them is for those entries.
         """
-        now = self._clock()
-        self._poll_disk(now)
-        self._free -= size  # an estimate until the next measurement
-        if self._free < self._reserve_bytes:
-            return f"{max(self._free, 0)} bytes are free on the disk of {self._database.path}"
+        self._poll_disk(self._clock())
+        if self._free - size < self._kept_bytes(size):
+            self._refused = size
+            return self._free_bytes_text()
         if self._inodes < _INODES_RESERVE:
             return f"{self._inodes} inodes are free on the disk of {self._database.path}"
+        self._free -= size  # an estimate until the next measurement
+        self._written += size
+        self._refused = 0
         return None
+
+    def refuses_essential(self, size: int) -> str | None:
+        """Why even an essential write of `size` bytes must be rejected, or None."""
+        self._poll_disk(self._clock())
+        if self._free - size < self._last_bytes:
+            return self._free_bytes_text()
+        self._free -= size
+        return None
+
+    def _kept_bytes(self, size: int) -> int:
+        """The free space that these entries must leave. A node that catches up would otherwise take what
+        each step of `reclaim` frees, before the next step can use it."""
+        kept, claim = self._reserve_bytes, self._claim
+        if self._is_reclaiming and self._refused:
+            kept = self._disk_free_bytes_min
+        return max(kept, claim.size) if self._written + size > claim.written_max else kept
+
+    def _free_bytes_text(self) -> str:
+        return f"{max(self._free, 0)} bytes are free on the disk of {self._database.path}"
+
+    def missing_bytes(self, awaited: int) -> int:
+        """See `OnLocalDisk`. `awaited` is the free space for which `reclaim` waits, or 0."""
+        self._poll_disk(self._clock())
+        needed = max(awaited, self._reserve_bytes + self._refused)
+        if self._free >= needed or (self._is_reclaiming and not awaited):
+            return 0
+        return max(needed, self._disk_free_bytes_min) - self._free
+
+    def spare_bytes(self, free: int) -> int:
+        """How much of `free` can be used without rejecting a kind of write that is accepted now."""
+        return free - (
+            self._disk_free_bytes_min if free > self._disk_free_bytes_min else self._reserve_bytes
+        )
+
+    @contextmanager
+    def reclaiming(self) -> Iterator[None]:
+        """While the block frees space, entries that were refused wait until appends are accepted again."""
+        self._is_reclaiming = True
+        try:
+            yield
+        finally:
+            self._is_reclaiming = False
+
+    @contextmanager
+    def claiming(self, size: int, free: int) -> Iterator[None]:
+        """Keep `size` of the `free` bytes for the block. An entry is in the write-ahead log and in a table
+        at the same time, so entries get half of the rest."""
+        self._claim = Claim(size, self._written + (free - size) // 2)
+        try:
+            yield
+        finally:
+            self._claim = Claim(0, 0)
 
     def _poll_disk(self, now: float) -> None:
         if now >= self._disk_at:
@@ -130,9 +201,11 @@ class Pressure:
         return Refusal(DiskFull, f"the disk is nearly full: {left}", self._refused_priority())
 
     def _refused_priority(self) -> Priority:
-        """The highest priority that a nearly full disk rejects. Every priority stops above the reserve:
-        below it a replica cannot write its log, and then serves no reads either."""
-        if self._has_less_than(_MEMBERSHIP_RESERVES) or self._stall_reason() is not None:
+        """The highest priority that a nearly full disk rejects. Every priority stops before `refuses` or
+        `refuses_essential` applies to it, because a replica that cannot write serves no reads either."""
+        if self._free < 2 * self._last_bytes or self._stall_reason() is not None:
+            return Priority.CLUSTER_MAP
+        if self._has_less_than(_MEMBERSHIP_RESERVES):
             return Priority.MEMBERSHIP
         return Priority.BOOKKEEPING if self._has_less_than(_BOOKKEEPING_RESERVES) else Priority.EVENTS
 

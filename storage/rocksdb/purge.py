@@ -33,7 +33,7 @@ from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.blobs import in_groups, live_blobs
 from allsource.storage.rocksdb.database import BlobFile, Database
 from allsource.storage.rocksdb.pressure import free_bytes
-from allsource.storage.rocksdb.reclaim import collecting, files_to_collect, unshared
+from allsource.storage.rocksdb.reclaim import collecting, files_to_collect, property_of, unshared
 from allsource.storage.rocksdb.small_files import Table, table_names, tables_of
 from allsource.storage.rocksdb.superseded import EVERYTHING, Extent, Superseded
 
@@ -117,7 +117,7 @@ class Purge:
         purged now."""
         self._check()
         database = self._database
-        stored = _table_bytes(database.events) + _property(database.events, "live-blob-file-size")
+        stored = _table_bytes(database.events) + property_of(database.events, "live-blob-file-size")
         frees_space = self._complete or removed_bytes >= max(REMOVED_BYTES_MIN, WORTHWHILE * stored)
         due = [
             role
@@ -143,7 +143,7 @@ class Purge:
 
     def _are_many(self, role: str, tombstones: int) -> bool:
         """Whether so many tombstones are worth a rewrite of all tables of a family."""
-        values = _property(self._database.families[role], "estimate-num-keys") + tombstones
+        values = property_of(self._database.families[role], "estimate-num-keys") + tombstones
         return tombstones >= max(TOMBSTONES_MIN, WORTHWHILE * values)
 
     def _merge(self, roles: Sequence[str]) -> None:
@@ -156,7 +156,7 @@ class Purge:
 
     def _flush(self) -> None:
         families = [self._database.db, *self._database.families.values()]
-        self._need(sum(_property(family, "cur-size-all-mem-tables") for family in families))
+        self._need(sum(property_of(family, "cur-size-all-mem-tables") for family in families))
         for family in families:
             self._check()
             family.flush(wait=True)
@@ -204,7 +204,7 @@ class Purge:
                 self._check()
                 self._need(_BASE_LEVEL_BYTES // 2)
                 self._superseded.write_again([blob.key for blob in group])
-                if _property(self._database.events, "num-immutable-mem-table") > 1:
+                if property_of(self._database.events, "num-immutable-mem-table") > 1:
                     self._flush()  # appends are refused if the flushes fall behind
         self._merge([keys.EVENTS])
 
@@ -213,13 +213,13 @@ class Purge:
     ) -> None:
         """rocksdict discards the result of a compaction, so a failure shows only in a counter."""
         self._check()
-        errors = _property(self._database.db, "background-errors")
+        errors = property_of(self._database.db, "background-errors")
         options = CompactOptions()
         bottom = BottommostLevelCompaction.force_optimized() if forced else BottommostLevelCompaction.skip()
         options.set_bottommost_level_compaction(bottom)
         family.compact_range(begin, end, options)
         self._check()
-        if _property(self._database.db, "background-errors") > errors:
+        if property_of(self._database.db, "background-errors") > errors:
             raise StorageFault(f"a compaction failed; {self._database.path / 'LOG'} has the reason")
         self._database.delete_obsolete_files()
 
@@ -289,12 +289,8 @@ class Purge:
         )
 
 
-def _property(family: Rdict, name: str) -> int:
-    return family.property_int_value(f"rocksdb.{name}") or 0
-
-
 def _table_bytes(family: Rdict) -> int:
-    return _property(family, "live-sst-files-size")
+    return property_of(family, "live-sst-files-size")
 
 
 def _table_count(family: Rdict) -> int:
@@ -303,10 +299,10 @@ def _table_count(family: Rdict) -> int:
 
 def _keeps_old_tables(family: Rdict) -> bool:
     """Whether RocksDB knows of replaced tables that a reader holds, or that await their deletion."""
-    is_held = _property(family, "total-sst-files-size") != _table_bytes(family)
-    return is_held or _property(family, "obsolete-sst-files-size") > 0
+    is_held = property_of(family, "total-sst-files-size") != _table_bytes(family)
+    return is_held or property_of(family, "obsolete-sst-files-size") > 0
 
 
 def _version(family: Rdict) -> tuple[int, int]:
     """A value that changes with the family's set of tables."""
-    return _property(family, "current-super-version-number"), _table_bytes(family)
+    return property_of(family, "current-super-version-number"), _table_bytes(family)

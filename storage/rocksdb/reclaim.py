@@ -9,38 +9,71 @@ partitions are often moved because a disk is full. So the space is reclaimed at 
    files. It is enabled only for this step; otherwise every compaction would copy them. A copy needs free
    space before it frees any, so each round takes only as many of the oldest files as fit.
 
+RocksDB fails if the disk fills up. So each flush and compaction waits until the most that it may write is
+free, and claims that space from `pressure`.
+
 Tombstones and the garbage counts are stored in the database, so the work resumes after a restart.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from itertools import accumulate
 from threading import Timer
 
-from rocksdict import BottommostLevelCompaction, CompactOptions
+from rocksdict import BottommostLevelCompaction, CompactOptions, Rdict
 
 from allsource.storage.model.errors import Overloaded, StorageFault
 from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.database import BlobFile, Database
-from allsource.storage.rocksdb.options import BLOB_FILE_BYTES
-from allsource.storage.rocksdb.pressure import free_bytes
+from allsource.storage.rocksdb.options import BLOB_FILE_BYTES, TABLES_PER_JOB, table_bytes
+from allsource.storage.rocksdb.pressure import LAST_BYTES, Pressure, free_bytes
 from allsource.storage.rocksdb.repair import Damage
 
 RETRY_S = 10.0
-"""Pause while garbage collection waits for free space, or for a checkpoint to be removed."""
+"""The longest pause while the work waits for free space, or for a checkpoint to be removed."""
+_FIRST_RETRY_S = 0.25
 _GARBAGE_MIN = 1 / 100
 """A smaller share of garbage is not worth copying the rest."""
-# Small files let the next collection start with little free space.
-_COLLECTING = {"enable_blob_garbage_collection": "true", "blob_file_size": str(32 << 20)}
+_LEVEL_MIB = re.compile(r"^ +\d+ +\d+ +(\d+)", re.MULTILINE)
 _NOT_COLLECTING = {"enable_blob_garbage_collection": "false", "blob_file_size": str(BLOB_FILE_BYTES)}
 
 
-def has_garbage(files: Sequence[BlobFile]) -> bool:
-    """Whether the blob files hold enough garbage to be collected."""
-    return sum(file.garbage for file in files) > _GARBAGE_MIN * sum(file.size for file in files)
+class _Waits(Exception):
+    """The next step cannot run yet. It needs this much free space, or 0 if it waits for something else."""
+
+    def __init__(self, needed: int = 0) -> None:
+        self.needed = needed
+
+
+def worth_collecting(files: Sequence[BlobFile], tables: int) -> Sequence[BlobFile]:
+    """The oldest files whose garbage pays best for copying them, and for rewriting `tables` bytes. RocksDB
+    cannot collect a file without all older ones."""
+    gains = [0.0, *(gain - _GARBAGE_MIN * tables for gain in accumulate(map(_gain, files)))]
+    return files[: gains.index(max(gains))]
+
+
+def _gain(file: BlobFile) -> float:
+    return file.garbage - _GARBAGE_MIN * file.size
+
+
+def property_of(family: Rdict, name: str) -> int:
+    """A numeric property of RocksDB."""
+    return family.property_int_value(f"rocksdb.{name}") or 0
+
+
+def compaction_bytes(database: Database, family: Rdict) -> int:
+    """The most that a compaction writes, besides collected blobs, before it frees any space. It flushes,
+    merges all of level 0 with the base level, and continues with a few tables at a time."""
+    mib = [int(size) + 1 for size in _LEVEL_MIB.findall(family.property_value("rocksdb.levelstats") or "")]
+    first_job = (mib[0] + mib[property_of(family, "base-level")]) << 20
+    later_job = (TABLES_PER_JOB + 1) * table_bytes(database.write_buffer_bytes)
+    tables, flushed = (property_of(family, n) for n in ("live-sst-files-size", "cur-size-all-mem-tables"))
+    # The flushed table is written twice. It is small if all tables are, because blob files get the rest.
+    return flushed + min(flushed, tables) + min(tables, max(first_job, later_job))
 
 
 def files_to_collect(files: Sequence[BlobFile], free: int) -> int:
@@ -64,8 +97,14 @@ def unshared(files: Sequence[BlobFile]) -> int:
 def collecting(database: Database, count: int, total: int) -> Iterator[None]:
     """Make compactions copy the live entries of the `count` oldest of `total` blob files."""
     events, cutoff = database.events, min(1.0, (count + 0.5) / total)
+    options = {
+        "enable_blob_garbage_collection": "true",
+        "blob_garbage_collection_age_cutoff": str(cutoff),
+        # Small files let the next collection start with little free space.
+        "blob_file_size": str(min(database.write_buffer_bytes // 2, 32 << 20)),
+    }
     with database.pause_gate.pause():
-        events.set_options({**_COLLECTING, "blob_garbage_collection_age_cutoff": str(cutoff)})
+        events.set_options(options)
     try:
         yield
     finally:
@@ -76,9 +115,17 @@ def collecting(database: Database, count: int, total: int) -> Iterator[None]:
 class Reclaimer:
     """The thread that reclaims space, and its queue of work."""
 
-    def __init__(self, database: Database, damage: Damage) -> None:
+    def __init__(self, database: Database, damage: Damage, pressure: Pressure) -> None:
+        self.awaited_bytes = 0
+        """The free space for which the work waits, or 0."""
         self._database = database
         self._damage = damage
+        self._pressure = pressure
+        self._unflushed: list[str] = []
+        """The families that were not flushed since the last drop."""
+        self._uncompacted: dict[str, set[int]] = {family: set() for family in keys.BY_PARTITION}
+        """By family, the dropped partitions that are still in its tables."""
+        self._retry_s = _FIRST_RETRY_S
         self._thread = ThreadPoolExecutor(1, "allsource-tidy")  # starts with the first task
         self._last: Future[None] | None = None
         self._retry: Timer | None = None
@@ -87,7 +134,7 @@ class Reclaimer:
     def dropped(self, partitions: Iterable[int]) -> None:
         """Reclaim the space of these partitions, and any garbage in the blob files."""
         waiting = list(partitions)
-        if waiting or has_garbage(self._database.blob_files()):
+        if waiting or self._worth_collecting(self._database.blob_files()):
             with suppress(RuntimeError):  # the main thread has returned; the next start resumes the work
                 self._last = self._thread.submit(self._reclaim, waiting)
 
@@ -128,27 +175,67 @@ class Reclaimer:
             self._retry.cancel()
 
     def _reclaim(self, partitions: Sequence[int]) -> None:
-        with suppress(Exception):  # the next write reports any error that matters
-            # `events` comes last: its tombstones tell the next start that work is left.
-            for family in reversed(keys.BY_PARTITION):
-                for partition in partitions:
-                    begin, end = keys.partition_prefix(partition), keys.partition_prefix(partition + 1)
-                    self._compact(family, begin, end)
-            if partitions:  # the write-ahead log holds the newest entries until every family is flushed
-                for handle in list(self._database.families.values()):
-                    handle.flush(wait=True)
-            self._collect_blobs()
+        if partitions:
+            self._unflushed, self._retry_s = list(keys.COLUMN_FAMILIES), _FIRST_RETRY_S
+            for left in self._uncompacted.values():
+                left.update(partitions)
+        awaited = 0
+        with suppress(Exception), self._pressure.reclaiming():  # the next write reports what matters
+            try:
+                self._compact_dropped()
+                self._flush()
+                self._collect_blobs()
+            except _Waits as waits:
+                self._retry_later()
+                awaited = waits.needed and max(waits.needed, self._largest_step())
+        self.awaited_bytes = awaited
+
+    def _compact_dropped(self) -> None:
+        """A small family frees space for a larger one. `events` comes last in any case: its tombstones tell
+        the next start that work is left."""
+        for name in (*sorted(keys.INDEXES, key=self._compaction_bytes), keys.EVENTS):
+            for partition in sorted(self._uncompacted[name]):
+                with self._claiming(self._compaction_bytes(name)):
+                    self._compact(name, *map(keys.partition_prefix, (partition, partition + 1)))
+                self._uncompacted[name].remove(partition)
+
+    def _flush(self) -> None:
+        """The write-ahead log holds the newest entries until every family is flushed."""
+        while self._unflushed and not self._is_closing:
+            with self._claiming(self._compaction_bytes(self._unflushed[-1])):  # a flush can start one
+                self._database.families[self._unflushed[-1]].flush(wait=True)
+            self._unflushed.pop()
 
     def _collect_blobs(self) -> None:
-        oldest = None
-        while not self._is_closing and has_garbage(files := self._database.blob_files()):
-            count = unshared(files[: files_to_collect(files, free_bytes(self._database.path))])
+        database, oldest = self._database, None
+        while not self._is_closing and (files := self._worth_collecting(stored := database.blob_files())):
+            tables = self._compaction_bytes(keys.EVENTS)
+            spare = self._pressure.spare_bytes(free_bytes(database.path)) - tables
+            count = unshared(files[: files_to_collect(files, spare) or 1])  # one file may use the reserve
             if not count or files[0].path == oldest or keys.EVENTS in self._damage.families:
-                self._retry_later()
-                return
+                raise _Waits
             oldest = files[0].path
-            with collecting(self._database, count, len(files)):
+            copied = sum(file.size - file.garbage for file in files[:count])
+            with self._claiming(tables + copied), collecting(database, count, len(stored)):
                 self._compact(keys.EVENTS, None, None)
+
+    def _worth_collecting(self, files: Sequence[BlobFile]) -> Sequence[BlobFile]:
+        return worth_collecting(files, property_of(self._database.events, "live-sst-files-size"))
+
+    def _compaction_bytes(self, name: str) -> int:
+        return compaction_bytes(self._database, self._database.families[name])
+
+    def _largest_step(self) -> int:
+        """The free space with which none of the remaining steps waits."""
+        blobs = max((file.size - file.garbage for file in self._database.blob_files()), default=0)
+        return max(map(self._compaction_bytes, keys.BY_PARTITION)) + blobs + LAST_BYTES
+
+    def _claiming(self, size: int) -> AbstractContextManager[None]:
+        needed, free = size + LAST_BYTES, free_bytes(self._database.path)
+        if needed > free:
+            raise _Waits(needed)
+        self.awaited_bytes = 0
+        return self._pressure.claiming(needed, free)
 
     def _compact(self, family: str, begin: bytes | None, end: bytes | None) -> None:
         # A compaction must not read a corrupt block. `repair` copies only what was not dropped.
@@ -162,7 +249,8 @@ class Reclaimer:
     def _retry_later(self) -> None:
         if self._retry is not None:
             self._retry.cancel()
-        self._retry = Timer(RETRY_S, self._try_again)
+        self._retry_s = min(2 * self._retry_s, RETRY_S)
+        self._retry = Timer(self._retry_s, self._try_again)
         self._retry.daemon = True
         self._retry.start()
 

@@ -24,7 +24,9 @@ from allsource.storage.files.disk_full import disk_ran_full, means_full
 from allsource.storage.files.format import STANDALONE
 from allsource.storage.interface import Refusal
 from allsource.storage.model.entry import (
+    CONFIG,
     FORMAT_WITH_ARCHIVES,
+    NOOP,
     Configuration,
     Entry,
 )
@@ -55,7 +57,7 @@ from allsource.storage.rocksdb.file_watch import FileWatch
 from allsource.storage.rocksdb.label_backlog import BEHIND_LABELS, LABELS_AT_ONCE, LABELS_MAX, LabelBacklog
 from allsource.storage.rocksdb.metrics import database_metrics, unflushed_bytes
 from allsource.storage.rocksdb.migration import ConvertedCopy, migrated
-from allsource.storage.rocksdb.opening import open_database
+from allsource.storage.rocksdb.opening import open_database, with_missing_bytes
 from allsource.storage.rocksdb.options import RocksOptions
 from allsource.storage.rocksdb.pressure import Pressure, free_bytes
 from allsource.storage.rocksdb.purge import Purge
@@ -123,7 +125,7 @@ class RocksStorage(RocksReader):
             self._superseded = Superseded(self._database, self._commit, self.sync)
             self._damage = Damage(self._database, directory, self, self.partition_count + 1)
             self._pressure.uncompacted = self._damage.families
-            self._reclaimer = Reclaimer(self._database, self._damage)
+            self._reclaimer = Reclaimer(self._database, self._damage, self._pressure)
             dropped = self._check_logs(self.partition_count + 1)
             if directory.format.cluster_id == STANDALONE and not self._damage.families:
                 with suppress(Exception):  # the next write reports any error that matters
@@ -148,6 +150,8 @@ class RocksStorage(RocksReader):
                 indexes = [] if read_only else indexes_to_rebuild(self._directory.database, options, fault)
                 if not indexes:
                     raise
+            except DiskFull as full:
+                raise with_missing_bytes(full, self._directory.database) from full
             self._open(replace(options, compacts=False, checks_tables=False), read_only=False)
             with closing(self._opened):
                 rebuild_indexes(self._database, indexes, self, self.partition_count + 1, self._opened.sync)
@@ -239,8 +243,8 @@ class RocksStorage(RocksReader):
         if self._defers_indexing and self._backlog.labels <= LABELS_MAX:
             builder.labels_left = LABELS_AT_ONCE
         truncated = builder.add_all(combined(writes))
-        if builder.has_entries and (full := self._pressure.refuses(builder.size())):
-            raise DiskFull(f"{full}: nothing was written; free some space", path=str(self.path))
+        refuses = self._pressure.refuses_essential if self._is_essential(writes) else self._pressure.refuses
+        self._admit(refuses(builder.size()))
         self._raise_format(builder)
         if builder.unindexed:
             self._directory.note_backlog(has_backlog=True)
@@ -258,13 +262,25 @@ class RocksStorage(RocksReader):
         if builder.unindexed:
             self._backlog.add(builder.unindexed)
 
+    def _is_essential(self, writes: Sequence[PartitionWrite]) -> bool:
+        """Whether these are only what elections, moves and the cluster map need (rule 24)."""
+        for write in writes:
+            if write.partition != self.partition_count:
+                for entry in write.entries:
+                    if entry.kind not in (NOOP, CONFIG):
+                        return False
+        return True
+
+    def _admit(self, refusal: str | None) -> None:
+        if refusal is not None:
+            raise DiskFull(f"{refusal}: nothing was written; free some space", path=str(self.path))
+
     @named_faults
     def ingest(self, partition: int, load: Load, *, moves: bool = False) -> None:
         """Extend a log that nobody reads yet. With `moves`, take the load's files."""
         if self._fault is not None:
             raise self._fault
-        if full := self._pressure.refuses(load.size):
-            raise DiskFull(f"{full}: nothing was written; free some space", path=str(self.path))
+        self._admit(self._pressure.refuses(load.size))
         self._raise_format(load)
         self._tails.pop(partition, None)
         self._forget_entries(partition)
@@ -395,6 +411,7 @@ class RocksStorage(RocksReader):
             raise self._fault
         self.pause_gate.run_deferred()  # a drop causes compactions, which must not read a corrupt block
         batch = NotingBatch(self._database, dropping(self._database, partitions, meta or {}))
+        self._admit(self._pressure.refuses_essential(batch.size_in_bytes()))
         batch.note_dropped(partitions)
         self._superseded.commit(batch)
         self._backlog.forget(partitions)
@@ -536,7 +553,9 @@ class RocksStorage(RocksReader):
     def stage_meta(self, values: Mapping[str, bytes]) -> None:
         if self._fault is not None:
             raise self._fault
-        self._commit(dropping(self._database, (), values))
+        batch = dropping(self._database, (), values)
+        self._admit(self._pressure.refuses_essential(batch.size_in_bytes()))
+        self._commit(batch)
 
     @named_faults
     def sync_meta(self) -> None:
@@ -580,6 +599,10 @@ class RocksStorage(RocksReader):
         """The partitions with data. An empty log has had its tail since the start, or since its drop."""
         empty = {partition for partition, tail in self._tails.items() if not tail.last_index}
         return [partition for partition in range(self.partition_count + 1) if partition not in empty]
+
+    def missing_bytes(self) -> int:
+        """See `OnLocalDisk`."""
+        return self._pressure.missing_bytes(self._reclaimer.awaited_bytes if self._reclaimer else 0)
 
     # -- checkpoints
 

@@ -28,8 +28,9 @@ class Priority(IntEnum):
     BOOKKEEPING = 1
     """Marks and cancellations without events, the streams of consumer groups, and audit records."""
     MEMBERSHIP = 2
-    """Versions of the cluster map, deletions with their receipts, and retention policies. Each can end the
-    shortage."""
+    """Deletions with their receipts, and retention policies. Each can end the shortage."""
+    CLUSTER_MAP = 3
+    """Versions of the cluster map, which followers store even when they can store no events."""
 
 
 def priority_of(request: AppendRequest) -> Priority:
@@ -43,6 +44,8 @@ def priority_of(request: AppendRequest) -> Priority:
 
 
 def _of_stream(stream: str) -> Priority:
-    if stream in (CONTROL_STREAM, POLICY_STREAM) or stream.startswith(DELETIONS):
+    if stream == CONTROL_STREAM:
+        return Priority.CLUSTER_MAP
+    if stream == POLICY_STREAM or stream.startswith(DELETIONS):
         return Priority.MEMBERSHIP
     return Priority.BOOKKEEPING if stream == AUDIT_STREAM or stream.startswith(GROUPS) else Priority.EVENTS

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import shutil
 from contextlib import closing, suppress
 from pathlib import Path
@@ -10,11 +11,14 @@ from time import monotonic, sleep
 
 import pytest
 
+from allsource.storage.model.errors import DiskFull
 from allsource.storage.rocksdb import reclaim as tidying
-from allsource.storage.rocksdb.reclaim import BlobFile, files_to_collect
+from allsource.storage.rocksdb.pressure import FreeSpace, Pressure
+from allsource.storage.rocksdb.reclaim import BlobFile, files_to_collect, worth_collecting
 from tests.storage.contract import check_equal
 from tests.storage.logs import LogModel
 from tests.support.rocksdb import copy_while_open, open_rocks, wait_until_idle
+from tests.support.small_disks import MIB, SmallDisks
 
 pytestmark = pytest.mark.long
 
@@ -121,3 +125,97 @@ def test_files_that_a_checkpoint_shares_are_collected_after_its_removal(tmp_path
 def test_a_round_takes_the_files_that_fit_up_to_the_last_with_garbage(free, count) -> None:
     files = [BlobFile(Path(), *sizes) for sizes in ((100, 50), (50, 0), (100, 50), (100, 0))]
     assert files_to_collect(files, free) == count
+
+
+@pytest.mark.parametrize(
+    ("garbage", "tables", "count"),
+    [([30, 30, 30], 0, 3), ([500, 0, 0, 1], 0, 1), ([0, 0, 500], 0, 3), ([500], 100_000, 0), ([], 0, 0)],
+)
+def test_a_little_garbage_does_not_pay_for_copying_much(garbage, tables, count) -> None:
+    assert len(worth_collecting([BlobFile(Path(), 1000, each) for each in garbage], tables)) == count
+
+
+@pytest.mark.parametrize("size", [3000, LARGE_EVENT])
+def test_the_work_waits_for_space_and_continues_when_the_missing_bytes_are_free(
+    tmp_path, monkeypatch, size
+) -> None:
+    monkeypatch.setattr(tidying, "RETRY_S", 0.01)
+    disks = SmallDisks(monkeypatch)
+    with closing(open_rocks(tmp_path, disk_free_bytes_min=MIB // 4)) as storage:
+        logs = filled(storage, size)
+        before, blobs = used(tmp_path), set(tmp_path.glob("db/*.blob"))
+        disks.leave(tmp_path, MIB // 4)
+        storage.drop(0, 2)
+        wait_until_idle(storage)
+        assert used(tmp_path) > 0.9 * before
+        assert set(tmp_path.glob("db/*.blob")) == blobs
+        while not (missing := storage.missing_bytes()):  # until the next measurement
+            sleep(0.01)
+        disks.enlarge(tmp_path, missing)
+        wait_until_halved(storage, before)
+        check_equal(storage, logs[1::2])
+
+
+def test_a_round_leaves_the_reserve_free(tmp_path, monkeypatch) -> None:
+    disks, reserve, spare = SmallDisks(monkeypatch), 8 * MIB, 2 * MIB
+    with closing(open_rocks(tmp_path, disk_free_bytes_min=reserve)) as storage:
+        filled(storage, LARGE_EVENT)
+        before, rounds, collecting = used(tmp_path), [], tidying.collecting
+
+        def watched(database, count, total):
+            copied = sum(file.size - file.garbage for file in database.blob_files()[:count])
+            rounds.append(disks.free(tmp_path) - copied)
+            return collecting(database, count, total)
+
+        monkeypatch.setattr(tidying, "collecting", watched)
+        disks.leave(tmp_path, reserve + spare)
+        storage.drop(0, 2)
+        wait_until_halved(storage, before)
+        assert len(rounds) > 1
+        assert min(rounds) > reserve
+
+
+def test_entries_leave_the_space_that_the_work_needs(tmp_path) -> None:
+    with closing(open_rocks(tmp_path)) as storage:
+        pressure = Pressure(
+            storage.database, 256 * MIB, clock=float, measure=lambda _: FreeSpace(200 * MIB, 10**6)
+        )
+        with pressure.claiming(150 * MIB, 200 * MIB):
+            assert pressure.refuses(20 * MIB) is None
+            assert pressure.refuses(40 * MIB) is not None
+        with pressure.reclaiming():  # between two steps
+            assert pressure.refuses(40 * MIB) is not None
+            assert pressure.missing_bytes(0) == 0
+        assert pressure.refuses(40 * MIB) is None
+
+
+def test_a_disk_without_any_space_rejects_every_write_and_harms_nothing(tmp_path, monkeypatch) -> None:
+    disks = SmallDisks(monkeypatch)
+    with closing(open_rocks(tmp_path, disk_free_bytes_min=8 * MIB)) as storage:
+        logs, other = filled(storage, SMALL_EVENT), LogModel(4)
+        disks.leave(tmp_path, 0)
+        while not storage.missing_bytes():  # until the next measurement
+            sleep(0.01)
+        for write in (
+            lambda: storage.drop(0),
+            lambda: storage.put_meta({"a": b"b"}),
+            lambda: storage.write([other.write(other.noop())]),
+        ):
+            with pytest.raises(DiskFull):
+                write()
+        check_equal(storage, logs)
+
+
+def test_a_start_without_space_says_how_much_to_free(tmp_path, monkeypatch) -> None:
+    def no_space(*_, **__):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    live, killed = tmp_path / "live", tmp_path / "killed"
+    with closing(open_rocks(live)) as storage:
+        log = LogModel(0)
+        storage.write([log.write(log.events(("a", 1), data=Random(1).randbytes(MIB // 2)))])
+        copy_while_open(storage, live, killed)
+    SmallDisks(monkeypatch).leave(killed, 0)
+    monkeypatch.setattr("allsource.storage.rocksdb.opening.open_recovered", no_space)
+    with pytest.raises(DiskFull, match=" 2 MiB"):
+        open_rocks(killed)

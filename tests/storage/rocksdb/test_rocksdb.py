@@ -377,8 +377,9 @@ def test_backpressure_comes_before_rejection(tmp_path: Path) -> None:
     now, free = 2.0, 63 << 20
     before = log.copy()
     with pytest.raises(DiskFull, match="nothing was written"):
-        storage.write([log.write(log.noop())])
-    storage.write([PartitionWrite(0, HardState(9, "n2", 1))])  # so is a vote
+        storage.write([log.write(log.events(("a", 1)))])
+    storage.write([before.write(before.noop())])  # an election needs almost no space
+    storage.write([PartitionWrite(0, HardState(9, "n2", 1))])
     before.hard = HardState(9, "n2", 1)
     check_equal(storage, [before])
 
@@ -570,10 +571,11 @@ def test_a_disk_without_inodes_is_full_too(tmp_path: Path) -> None:
     assert refusal is not None
     assert refusal.error is DiskFull
     assert "100 inodes" in refusal.reason
-    storage.write([PartitionWrite(1, entries=[entry_of(1, 1)])])  # replication continues
+    log = LogModel(1)
+    storage.write([log.write(log.events(("a", 1)))])  # replication continues
     inodes[0] = 10
     with pytest.raises(DiskFull, match="10 inodes"):
-        storage.write([PartitionWrite(1, entries=[entry_of(1, 2)])])
+        storage.write([log.write(log.events(("a", 1)))])
     assert storage.load(1).last_index == 1
     storage.close()
 

@@ -1,0 +1,48 @@
+"""Lets data directories report the free space of small file systems, without root."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+MIB = 1 << 20
+
+
+class SmallDisks:
+    """A directory's free space is its capacity minus its files. A write beyond that still succeeds."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self._capacities: dict[Path, int] = {}
+        real = os.statvfs
+
+        def statvfs(path: Path) -> os.statvfs_result:
+            for disk, capacity in list(self._capacities.items()):
+                if Path(path).is_relative_to(disk):
+                    free = self.free(disk)
+                    return os.statvfs_result((1, 1, capacity, free, free, 0, 0, 0, 0, 255))
+            return real(path)
+
+        monkeypatch.setattr(os, "statvfs", statvfs)
+
+    def leave(self, disk: Path, free: int) -> None:
+        """Resize the disk, so that this much is free now."""
+        self._capacities[disk] = _used(disk) + free
+
+    def enlarge(self, disk: Path, by: int) -> None:
+        self._capacities[disk] += by
+
+    def free(self, disk: Path) -> int:
+        return max(0, self._capacities[disk] - _used(disk))
+
+
+def _used(disk: Path) -> int:
+    sizes = {}
+    for folder, _, names in os.walk(disk):
+        for name in names:
+            with suppress(FileNotFoundError):
+                stat = Path(folder, name).stat()
+                sizes[stat.st_ino] = stat.st_size
+    return sum(sizes.values())
