@@ -45,6 +45,7 @@ from allsource.cluster.consensus.messages import (
     size_of,
 )
 from allsource.cluster.consensus.progress import SLICE_US, SendBudget
+from allsource.cluster.consensus.quorum import has_majority
 from allsource.cluster.consensus.reads import INCARNATION_SHIFT, ReadRounds
 from allsource.cluster.consensus.reassignment import Reassignment, Reassignments
 from allsource.cluster.consensus.syncs import StoredEnd, Syncs
@@ -169,6 +170,8 @@ class MultiRaft(Environment):
         self._beats_heard_at: dict[str, int] = {}
         self.stuck_peers: dict[str, int] = {}
         """The peers that cannot write their logs, and when each last said so."""
+        self._short_peers: set[str] = set()
+        """The peers whose disks are so full that the next events can make them stuck."""
         self._notice_due = NEVER
         self._notice_for: dict[int, None] = {}
         self._beat_now = False
@@ -382,6 +385,8 @@ class MultiRaft(Environment):
             self.outdated_peers ^= {sender}
             self._update_readiness()
         self.damaged[sender] = beat.damaged
+        if (beat.cannot_store and not beat.outage) != (sender in self._short_peers):
+            self._short_peers ^= {sender}
         self._balance.beat(sender, beat)
         self._moves.record_heartbeat(sender, beat)
         if not self.detector.skip_tick(now):
@@ -747,6 +752,7 @@ class MultiRaft(Environment):
         self._beats_heard_at.pop(peer, None)
         self.newest_beats.pop(peer, None)
         self.stuck_peers.pop(peer, None)
+        self._short_peers.discard(peer)
         self.outdated_peers.discard(peer)
         self.damaged.pop(peer, None)
         self._out.pop(peer, None)
@@ -799,6 +805,21 @@ class MultiRaft(Environment):
                 self._forget_group(partition)
                 self._released.append(partition)
 
+    def release_moved(self) -> list[int]:
+        """Remove the groups that have moved to other nodes, while this node cannot write (rule 57). Returns
+        their partitions, and no Ready reports them. The caller must discard their unwritten entries."""
+        moved = [p for p, group in self.groups.items() if self._moves.has_moved(group)]
+        for partition in moved:
+            group = self.groups[partition]
+            self._forget_group(partition)
+            self._report(RoleChange(partition, group.term, Role.FOLLOWER, group.leader))  # it may have led
+        return moved
+
+    def _report(self, change: RoleChange) -> None:
+        """Report the last role of a group that was removed."""
+        self._changes.append(change)
+        self._role_changed(change)
+
     def _forget_group(self, partition: int) -> None:
         del self.groups[partition]
         self.copy_space.forget(partition)
@@ -822,9 +843,7 @@ class MultiRaft(Environment):
             fallback_successor = self._balance.fallback_successor(group.leadership, partition)
             if fallback_successor is not None:
                 self._send(fallback_successor, TimeoutNow(partition, group.term))
-        change = RoleChange(partition, group.term, Role.FOLLOWER, None)
-        self._changes.append(change)
-        self._role_changed(change)
+        self._report(RoleChange(partition, group.term, Role.FOLLOWER, None))
         self._damaged.append(Damage(partition, reason))
         self._set_damaged({*self.damaged[self.node_id], partition})
 
@@ -1112,6 +1131,17 @@ class MultiRaft(Environment):
         beat = self.newest_beats.get(node)
         shortage = self.copy_space.shortage() if node == self.node_id else beat.shortage if beat else None
         return shortage is not None and partition in shortage.partitions
+
+    def short_of_space(self) -> Collection[int]:
+        """The partitions that this node leads, and in which every quorum has a follower that cannot store
+        more events (rule 24)."""
+        if not self._short_peers:
+            return ()
+        return {p for p in self._led if self._is_short(self.groups[p].log.configuration)}
+
+    def _is_short(self, voters: Configuration) -> bool:
+        able = [name for name in voters.members() if node_of(name) not in self._short_peers]
+        return not has_majority(voters, able)
 
     def votes(self, partition: int) -> bool:
         """Whether this node's replica is a voter in its own log, which means that it has caught up."""

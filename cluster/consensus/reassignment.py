@@ -5,7 +5,8 @@ The map names the replicas that should host each partition. The new replicas fir
 
 Each node decides for itself when to drop its replica: a committed entry in its own log has removed it, the
 map does not name it, and its leader has nothing left to change. So no replica is dropped on another node's
-word alone (rule 18), or just after another node has begun to rely on it.
+word alone (rule 18), or just after another node has begun to rely on it. Only a node with a full disk does
+without that entry, which it cannot store (rule 57).
 
 Catching up loads disks and networks, so a leader serves the non-voters of a few partitions at a time. The
 first ones then finish early, instead of all finishing late (rule 23).
@@ -431,13 +432,18 @@ class Reassignments:
         group matches this same map. After that, adding it again takes a leader whose map names the node, a
         heartbeat showing that the node uses that map too, and an acknowledgement in that leader's term.
         """
-        if not self._rows or group.leadership is not None or self._wants(group):
-            return False
-        leader, partition = group.leader or "", group.partition
-        if not (self._has_same_map(leader) and self.is_settled_by(leader, partition, group.term)):
+        if not self.has_moved(group):
             return False
         configurations = group.log.configurations_from(group.commit)
         return not any(group.replica in configuration.members() for configuration in configurations)
+
+    def has_moved(self, group: Group) -> bool:
+        """Whether the map does not name this node, and the leader of the group's term has reported that the
+        voters match that same map. That is enough for a node that cannot extend its own log (rule 57)."""
+        if not self._rows or group.leadership is not None or self._wants(group):
+            return False
+        leader = group.leader or ""
+        return self._has_same_map(leader) and self.is_settled_by(leader, group.partition, group.term)
 
     def _wants(self, group: Group) -> bool:
         if group.partition == self._control and self._is_member:

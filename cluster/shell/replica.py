@@ -17,7 +17,8 @@ This module keeps two guarantees about the disk:
 A node whose disk is too full is *stuck*, and retries the write four times a second. Any reply would depend
 on a write, so it drops messages, like a lossy network, and stops the core's clock, like a paused process.
 No work accumulates. At each retry it tells its peers that it is stuck. It still learns from heartbeats
-which nodes are alive and which lead, and its listeners forward requests to them.
+which nodes are alive and which lead, and its listeners forward requests to them. It also releases the
+replicas that have moved to other nodes, because their space may end the shortage (rule 57).
 
 An unreadable record affects only its partition on this node (rule 17): the core gives up the group
 (`MultiRaft.quarantine`), whether a write, the core or a reader found the corruption.
@@ -151,6 +152,7 @@ class Replica:
         self.is_leader = core.is_leader
         self.is_complete = core.is_complete
         self.can_propose = core.can_propose
+        self.short_of_space = core.short_of_space
         self.entry_term = core.entry_term
         self.lineage = core.lineage
         self.next_index = core.next_index
@@ -258,7 +260,7 @@ class Replica:
         """Carry out the next `Ready`, or retry one that found the disk full.
 
         Returns None if there is no work, or if the disk is still full. In that case `stuck` is set, and
-        nothing else is carried out, not even heartbeats.
+        nothing else is carried out, not even heartbeats. Only released replicas are still reported.
         """
         unwritten = self._unwritten
         if unwritten is None:
@@ -273,7 +275,7 @@ class Replica:
             ready = unwritten.ready
         if ready.writes and not self._write(ready):
             self._send_beats(self.core.stuck_beats())
-            return None
+            return self._release_moved(ready)
         self._unwritten = self.stuck = None
         beats = self._send_beats(ready.beats) if ready.beats else 0
         applied, committed = self._applied, ready.committed
@@ -296,6 +298,18 @@ class Replica:
                 self._syncs.request(ready.number)
         self.outcomes += 1
         return Outcome(ready.changes, committed, ready.reads, ready.damaged, ready.released, beats, took_us)
+
+    def _release_moved(self, unwritten: Ready) -> Outcome | None:
+        """Release what a stuck node no longer needs, and discard its writes (rule 57)."""
+        released, unwritten.released = [*unwritten.released, *self.core.release_moved()], []
+        if not released:
+            return None
+        for partition in released:
+            _leave_out(unwritten, partition)
+            self._applied.pop(partition, None)
+        unwritten.changes = [change for change in unwritten.changes if change.partition not in released]
+        self.outcomes += 1
+        return Outcome(released=released)
 
     def _send_beats(self, beats: Mapping[str, Heartbeat]) -> int:
         """Send the heartbeats, unless the disk is stalled. Returns how many were sent."""
@@ -325,7 +339,8 @@ class Replica:
                 self._storage.write(ready.writes)
                 return True
             except DiskFull as full:
-                self._unwritten, self.stuck = _Unwritten(ready, self._clock() + DISK_FULL_RETRY_US), full
+                self._unwritten = _Unwritten(ready, self._clock() + DISK_FULL_RETRY_US)
+                self.stuck = full.with_traceback(None)  # its frames would keep the database open
                 return False
             except Corrupt as error:
                 partition = error.details.get("partition")

@@ -11,7 +11,7 @@ whether a failure is a definite error or an unknown outcome.
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from enum import Enum
 from itertools import islice
 from typing import Protocol
@@ -83,6 +83,8 @@ class ReplicaState(Protocol):
     def is_handing_over(self, partition: int) -> bool: ...
 
     def quorum_is_up(self, partition: int) -> bool: ...
+
+    def short_of_space(self) -> Collection[int]: ...
 
     def commit_index(self, partition: int) -> int: ...
 

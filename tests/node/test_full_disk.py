@@ -161,7 +161,20 @@ async def test_if_all_disks_are_full_only_higher_priority_appends_succeed(refuse
         ]
         for request in bookkeeping:
             assert await accepted(cluster, request) == (refused < Priority.BOOKKEEPING)
-        assert await map_changes(cluster) == (refused < Priority.MEMBERSHIP)
+        assert await map_changes(cluster) == (refused < Priority.CLUSTER_MAP)
+
+
+@pytest.mark.parametrize("short", [("n2",), ("n2", "n3")])
+async def test_a_leader_rejects_events_that_would_make_a_quorum_stuck(short: tuple[str, ...]) -> None:
+    async with Cluster(3) as cluster:
+        press(cluster, FULL._replace(up_to=Priority.BOOKKEEPING), *short)
+        await until(lambda: not any(led_by(cluster, node) for node in short), "the leaderships to move")
+        await cluster.settled()
+        assert await accepted(cluster, append(("a", events()))) == (len(short) == 1)
+        assert await map_changes(cluster)
+        press(cluster, None, *short)
+        await until(lambda: not cluster.members["n1"].core.short_of_space(), "n1 to learn of the space")
+        assert await accepted(cluster, append(("a", events())))
 
 
 # -- no room at all

@@ -141,7 +141,10 @@ class Hosting:
     def released(self, partitions: Sequence[int]) -> None:
         """The core has released these replicas."""
         for partition in partitions:
-            self._node.invariants.releasing(self._node, partition)
+            if self._node.driver is not None and self._node.driver.replica.stuck is not None:
+                self._node.invariants.releasing_unwritten(self._node, partition)
+            else:
+                self._node.invariants.releasing(self._node, partition)
             self._node.service.hosts_no_more(partition)
             self._drop(partition)
         self.begin_copies()

@@ -154,6 +154,16 @@ class Invariants:
         """A replica is removed."""
         self._ended[node.replica(partition), partition] = node.disk.durable[partition]
 
+    def releasing_unwritten(self, node: Process, partition: int) -> None:
+        """Rule 57: a node that cannot write releases a replica only if no quorum can count it any more."""
+        replica, log = node.replica(partition), self.canonical[partition].entries
+        newest = next(entry for entry in reversed(log) if entry.kind == CONFIG)
+        if replica in Configuration.decode(newest.payload()).members():
+            raise Violation(
+                "rule 57, a full node keeps the replicas that vote",
+                f"{node.name} gives up {replica} of {partition}, which votes by entry {newest.index}",
+            )
+
     def releasing(self, node: Process, partition: int) -> None:
         """Rule 18: a node releases a replica only if, by its own log, that replica is no longer a voter."""
         committed = self._verified[node.name, partition]

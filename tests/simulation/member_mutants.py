@@ -147,6 +147,13 @@ MEMBER_MUTANTS: dict[str, tuple[str, Callable[[], AbstractContextManager[object]
 }
 """By name: what is broken, and how to break it temporarily."""
 
+FULL_MUTANTS: dict[str, tuple[str, Callable[[], AbstractContextManager[object]]]] = {
+    "rule-57-released-by-the-map": (
+        "A full node releases a replica without its leader's report",
+        _patched(Reassignments, "has_moved", _over_by_the_map),
+    ),
+}
+
 MACHINE_MUTANTS: dict[str, tuple[str, Callable[[], AbstractContextManager[object]]]] = {
     "rule-47-any-machine": (
         "The steps of a change take each node for a machine",

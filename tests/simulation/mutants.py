@@ -43,7 +43,7 @@ from tests.simulation.disaster_mutants import DISASTER_MUTANTS
 from tests.simulation.following_mutants import FOLLOWING_MUTANTS
 from tests.simulation.group_mutants import GROUP_MUTANTS
 from tests.simulation.losses import LOSS_MUTANTS
-from tests.simulation.member_mutants import MACHINE_MUTANTS, MEMBER_MUTANTS
+from tests.simulation.member_mutants import FULL_MUTANTS, MACHINE_MUTANTS, MEMBER_MUTANTS
 from tests.simulation.node import NodeComponents
 from tests.simulation.node_mutants import NODE_MUTANTS, NODE_THEMES
 from tests.simulation.order_mutants import ORDER_MUTANTS
@@ -447,6 +447,10 @@ MUTANTS: dict[str, Mutant] = {
     **{
         name: Mutant(what, broken=broken, theme="exchanges")
         for name, (what, broken) in MEMBER_MUTANTS.items()
+    },
+    **{
+        name: Mutant(what, broken=broken, theme="full_members")
+        for name, (what, broken) in FULL_MUTANTS.items()
     },
     **{
         name: Mutant(what, broken=broken, theme="machines")

@@ -390,6 +390,18 @@ def _members(plan: Plan, random: Random) -> Plan:
     )
 
 
+def _full_members(plan: Plan, random: Random) -> Plan:
+    """Like `members`, while nodes cannot write for long enough that their replicas move away, and sometimes
+    back (rule 57)."""
+    plan = _members(plan, random)
+    full = [
+        replace(fault, targets=(random.randrange(plan.nodes),))
+        for fault in _scatter(plan, random, 5, ("stuck_disk",), (2, 4, 8))
+    ]
+    faults = sorted((*plan.faults, *full), key=lambda fault: fault.at_us)
+    return replace(plan, real_node=True, faults=tuple(faults))
+
+
 def _large(plan: Plan, random: Random) -> Plan:
     """The largest cluster, often with fewer partitions than nodes. Every other one has a cluster map, and
     grows to that size or loses members while the faults go on."""
@@ -725,5 +737,6 @@ THEMES: dict[str, tuple[float, Callable[[Plan, Random], Plan]]] = {
     "large": (0, _large),
     "copies": (0, _copies),
     "losses": (0, _losses),
+    "full_members": (0, _full_members),
 }
 """By name: how often a seed draws it, and how it shapes the mixed plan."""

@@ -139,7 +139,7 @@ class Batcher:
         """Serve appends until the time or the slots are used up, or the next one needs steps. Then propose
         the batches. Returns True if more can be proposed."""
         clock, queue, responder = self._clock, self._queue, self._responder
-        self._proposer.pressure = self._store.pressure()
+        self._proposer.begin_run(self._store.pressure())
         clock.timestamp_us = clock.wall_us()
         clock.last_us = clock.now_us()
         end = clock.last_us + budget_us

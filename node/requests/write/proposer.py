@@ -7,6 +7,8 @@ exist. Until then the batch is in no log, so the appends of a dropped batch were
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from allsource.node.requests.context import AppendContext, ReplicaState
 from allsource.node.requests.upgrade_gate import UpgradeGate
 from allsource.node.requests.write.pending import PendingAppends, Proposed, Responder
@@ -18,16 +20,21 @@ from allsource.storage.model.appends.append import (
 from allsource.storage.model.appends.decision import (
     size_in_record,
 )
+from allsource.storage.model.appends.priority import Priority
 from allsource.storage.model.clock import AHEAD_MAX_US, too_far_ahead
 from allsource.storage.model.entry import NewAppend, archives
 from allsource.storage.model.errors import (
     AllsourceError,
+    DiskFull,
     InvalidRequest,
     NoMajority,
     Overloaded,
 )
 from allsource.storage.model.times import time_of_append
 from allsource.storage.reading.log_view import LogView
+
+_FULL_FOLLOWERS = Refusal(DiskFull, "the disks of too many replicas are nearly full", Priority.BOOKKEEPING)
+"""Such appends would make a quorum stuck, which ends reads and changes of the cluster map too."""
 
 
 class Proposer:
@@ -40,14 +47,20 @@ class Proposer:
         self._upgrades = upgrades
         self._clock = clock
         self._responder = responder
-        self.pressure: Refusal | None = None
+        self._pressure: Refusal | None = None
         """Why storage refused writes at the start of the run."""
+        self._short: Collection[int] = ()
+        """The partitions whose followers lacked disk space at the start of the run."""
         self._open: list[PendingAppends] = []
         """The partitions in which this run opened a batch. Some may be proposed already."""
         self.unwritten: dict[int, LogView] = {}
         """By partition, the views with proposed entries that storage may still lack."""
 
     # -- joining a batch
+
+    def begin_run(self, pressure: Refusal | None) -> None:
+        """Note which appends this run must reject. `pressure` is the refusal of this node's storage."""
+        self._pressure, self._short = pressure, self._replica.short_of_space()
 
     def add(
         self,
@@ -83,7 +96,9 @@ class Proposer:
             self._responder.refuse(context, too_early)
             return
         size = size_in_record(new)
-        refusal = None if self.pressure is None else _refusal_of(context, self.pressure)
+        refusal = None if self._pressure is None else _refusal_of(context, self._pressure)
+        if refusal is None and partition in self._short:
+            refusal = _refusal_of(context, _FULL_FOLLOWERS)
         if pending.is_open and not pending.has_room(size) and not self._propose(pending):
             self._responder.retry(context)
         elif refusal is None and replica.can_propose(partition) and replica.quorum_is_up(partition):

@@ -69,6 +69,11 @@ class World:
     def tick(self, now: int) -> None:
         self.ticks += 1
 
+    def release_moved(self) -> list[int]:
+        return []
+
+    short_of_space = release_moved
+
     def stuck_beats(self) -> dict[str, Heartbeat]:
         return {}
 

@@ -11,12 +11,16 @@ from typing import Any
 import structlog
 from structlog.testing import LogCapture
 
+from allsource.cluster.protocol.requests import ReadRows
+from allsource.node.copying import sender
 from allsource.node.running import start_node
 from allsource.storage.model.events import BINARY, NewEvent
+from allsource.storage.rocksdb.copying.stream import Cursor
 from tests.node.members import streams_in
 from tests.support.copying import rows_of
 from tests.support.nodes import DEADLINE_S, Nodes, apply, settings_in
 
+FIRST = Cursor().encode()
 PARTITIONS = 2
 STREAMS = [stream for p in range(PARTITIONS) for stream in streams_in(p, 8, PARTITIONS)]
 
@@ -30,6 +34,35 @@ async def until(condition: Any) -> None:
     async with asyncio.timeout(DEADLINE_S):
         while not condition():  # noqa: ASYNC110
             await asyncio.sleep(0.01)
+
+
+class Pages:
+    """Records the requests for pages, and holds back all but a partition's first until `release`."""
+
+    def __init__(self, monkeypatch):
+        self.requests, self.held, self._is_open = [], [], False
+        submit = sender.Sender.submit
+
+        def holding(node, peer, request, reply):
+            if isinstance(request, ReadRows):
+                self.requests.append(request)
+                if request.cursor != FIRST and not self._is_open:
+                    self.held.append(lambda: submit(node, peer, request, reply))
+                    return
+            submit(node, peer, request, reply)
+
+        monkeypatch.setattr(sender.Sender, "submit", holding)
+
+    def release(self):
+        self._is_open = True
+        for submit in self.held:
+            submit()
+
+
+async def response_to(member, peer, request):
+    response = asyncio.get_running_loop().create_future()
+    member.tasks.copies.sender.submit(peer, request, response.set_result)
+    return await response
 
 
 class Growing(Nodes):

@@ -32,17 +32,25 @@ from allsource.storage.model.events import NewEvent
 from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.copying import incoming
 from allsource.storage.rocksdb.copying.receiving import received
-from allsource.storage.rocksdb.copying.stream import Cursor, Offer
+from allsource.storage.rocksdb.copying.stream import Offer
 from allsource.storage.rocksdb.pressure import free_bytes
 from allsource.storage.rocksdb.storage import RocksStorage
-from tests.node.copying.growing import PARTITIONS, STREAMS, Growing, data_of, until
+from tests.node.copying.growing import (
+    FIRST,
+    PARTITIONS,
+    STREAMS,
+    Growing,
+    Pages,
+    data_of,
+    response_to,
+    until,
+)
 from tests.support.copying import rows_of
 from tests.support.nodes import DEADLINE_S
 from tests.support.rocksdb import flip
 
 pytestmark = pytest.mark.process
 
-FIRST = Cursor().encode()
 COPYING, INCOMING = "allsource.node.copying", incoming.__name__
 
 
@@ -51,37 +59,8 @@ def _one_worker(monkeypatch):
     monkeypatch.setattr("allsource.node.replica.assembly.usable_cores", lambda: 1)
 
 
-class Pages:
-    """Records the requests for pages, and holds back all but a partition's first until `release`."""
-
-    def __init__(self, monkeypatch):
-        self.requests, self.held, self._is_open = [], [], False
-        submit = sender.Sender.submit
-
-        def holding(node, peer, request, reply):
-            if isinstance(request, ReadRows):
-                self.requests.append(request)
-                if request.cursor != FIRST and not self._is_open:
-                    self.held.append(lambda: submit(node, peer, request, reply))
-                    return
-            submit(node, peer, request, reply)
-
-        monkeypatch.setattr(sender.Sender, "submit", holding)
-
-    def release(self):
-        self._is_open = True
-        for submit in self.held:
-            submit()
-
-
 def copied(nodes):
     return sorted(line["partition"] for line in nodes.logged("copied a partition"))
-
-
-async def response_to(member, peer, request):
-    response = asyncio.get_running_loop().create_future()
-    member.tasks.copies.sender.submit(peer, request, response.set_result)
-    return await response
 
 
 def failing(*_):

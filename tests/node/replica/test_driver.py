@@ -54,6 +54,11 @@ class Core:
     def persisted(self, number: int, now: int) -> None:
         self.done.append(number)
 
+    def release_moved(self) -> list[int]:
+        return []
+
+    short_of_space = release_moved
+
     def stuck_beats(self) -> dict[str, Heartbeat]:
         return {}
 

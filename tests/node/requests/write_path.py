@@ -63,6 +63,9 @@ class Core:
     def is_handing_over(self, partition: int) -> bool:
         return self.moving
 
+    def short_of_space(self) -> tuple[int, ...]:
+        return ()
+
     def quorum_is_up(self, partition: int) -> bool:
         return self.quorum
 
