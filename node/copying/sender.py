@@ -19,6 +19,7 @@ from structlog.typing import FilteringBoundLogger
 
 from allsource.cluster.consensus.group import Group
 from allsource.cluster.consensus.multiraft import MultiRaft
+from allsource.cluster.membership.space import Space
 from allsource.cluster.protocol.requests import OfferRows, ReadRows, RowsOffer, RowsPage
 from allsource.node.copying import jobs
 from allsource.node.copying.workers import Workers
@@ -41,7 +42,8 @@ from allsource.storage.rocksdb.storage import RocksStorage
 
 SHARED_S = 3600.0
 IDLE_S = 60.0
-"""How long a checkpoint waits for another copy."""
+"""How long a checkpoint waits for another copy, if its machine is roomy. On any other, the files that it
+pins could make the machine tight, which would then give replicas away."""
 INTERRUPTED_S, INTERRUPTED_RETIRED_S = 600.0, 10.0
 """How long it waits for the receiver of an unfinished copy, and how long if an erasure waits for it."""
 PAGE_BYTES = 640 << 10
@@ -85,11 +87,11 @@ class _Checkpoint:
         hosted = {(partition, group.replica_generation) for partition, group in groups.items()}
         return any((partition, number) not in hosted for partition, (number, _) in self.replicas.items())
 
-    def is_expired(self, now: float) -> bool:
+    def is_expired(self, now: float, idle_s: float) -> bool:
         if self.is_retired:
             wait_s = INTERRUPTED_RETIRED_S if self.unfinished else 0.0
         else:
-            wait_s = INTERRUPTED_S if self.unfinished else IDLE_S
+            wait_s = INTERRUPTED_S if self.unfinished else idle_s
         return not self.requests and now - self.read_at >= wait_s
 
 
@@ -104,10 +106,11 @@ class Sender:
         *,
         bytes_per_s: Callable[[], int],
         disk_free_bytes_min: int,
+        space: Callable[[], Space | None],
         on_corruption: Callable[[], None],
         log: FilteringBoundLogger,
     ) -> None:
-        """A worker holds one of the `cores` while it handles a page."""
+        """A worker holds one of the `cores` while it handles a page. `space` is that of this machine."""
         self.folder = storage.path.absolute() / f".outgoing-{storage.identity.incarnation}{UNFINISHED}"
         """Holds the checkpoints. Every release removes a folder of such a name when it starts."""
         self.checkpointing = asyncio.Lock()
@@ -120,6 +123,7 @@ class Sender:
         self._cores = cores
         self._bytes_per_s = bytes_per_s
         self._disk_free_bytes_min = disk_free_bytes_min
+        self._space = space
         self._log = log
         self._loop = asyncio.get_running_loop()
         self._checkpoints: list[_Checkpoint] = []
@@ -175,7 +179,7 @@ class Sender:
             self._storage.note_damage(self._faults.popitem()[1])
         for checkpoint in self._checkpoints:
             checkpoint.is_retired |= checkpoint.holds_released(self._groups)
-            if checkpoint.is_expired(self._loop.time()) or self._lacks_space():
+            if checkpoint.is_expired(self._loop.time(), self._idle_s()) or self._lacks_space():
                 self._close(checkpoint)
 
     def stop(self) -> None:
@@ -262,6 +266,10 @@ class Sender:
         for folder in (self.folder, checkpoint.folder):
             folder.mkdir(DIRECTORY_MODE, exist_ok=True)
         return self._storage.prepare_snapshot()
+
+    def _idle_s(self) -> float:
+        space = self._space()
+        return IDLE_S if space is None or space.is_roomy else 0.0
 
     def _lacks_space(self) -> bool:
         try:

@@ -379,6 +379,7 @@ def _build_copies(
         cores,
         bytes_per_s=lambda: newest_map().catch_up_bytes_per_s or settings.storage.catch_up_bytes_per_s,
         disk_free_bytes_min=RESERVES_KEPT * reserve,
+        space=lambda: inventory().spaces.get(newest_map().machines().get(core.node_id, "")),
         on_corruption=damage.corruptions.add,
         log=context.log,
     )

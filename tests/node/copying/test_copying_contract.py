@@ -402,6 +402,27 @@ async def test_short_disks_get_small_replicas_by_raft_and_keep_no_checkpoint(tmp
         await until(lambda: not any(nodes.member("n1").tasks.copies.sender.folder.iterdir()))
 
 
+async def test_a_machine_that_is_not_roomy_keeps_a_checkpoint_only_during_a_copy(tmp_path, monkeypatch):
+    pages = Pages(monkeypatch)
+    monkeypatch.setattr(sender, "IDLE_S", float("inf"))
+    async with Growing(tmp_path) as nodes:
+        await nodes.start("n2")
+        await until(lambda: pages.held)
+        free = 2 * nodes.settings.limits.disk_free_bytes_min + len(STREAMS) * len(data_of(STREAMS[0])) // 6
+        folder, measure = nodes.member("n1").tasks.copies.sender.folder, RocksStorage.disk_space
+        monkeypatch.setattr(
+            RocksStorage,
+            "disk_space",
+            lambda storage: (free, 0) if storage.path.absolute() == folder.parent else measure(storage),
+        )
+        await nodes.shows("n1", lambda view: view["space"]["machines"][0]["level"] != "roomy")
+        pages.release()
+        await nodes.filled()
+        assert copied(nodes) == [0, 1]
+        assert nodes.logged("a copy failed") == []
+        await until(lambda: not any(folder.iterdir()))
+
+
 async def test_a_cancelled_move_ends_its_copies(tmp_path, monkeypatch):
     pages = Pages(monkeypatch)
     async with Growing(tmp_path) as nodes:
