@@ -29,7 +29,7 @@ EVERY_STEP = parse("""
     import_undelete(); import_csv(); rebuild_table('ledger'); relay_outbox(True);
     break_clock(0, -86400); kill_node(1); append_batch(); subscribe('ordered');
     scavenge(); fix_clock(); restart_node();
-    toggle_cordon(1); pause_a_move(); toggle_cordon(1); lose_node(2);
+    toggle_cordon(1); pause_a_move(); toggle_cordon(1); relieve_machine(); lose_node(2);
     purge_backups(False); set_policy('log-', 'count', False); append('order-4', 2);
     backup(False); restore(0, 1, True); replace_filter('search', 'orders'); reset_group('search', 'start');
     relay_outbox(False); stop_member('search', True); subscribe('ordered');
@@ -52,7 +52,7 @@ def test_a_run_of_every_step_holds(backend: str) -> None:
     outcome = run(0, EVERY_STEP, backend=backend)
     assert not outcome.failure, outcome.report(f"scripts/lifecycle --backend {backend}")
     left_out = STEPS.keys() - {"restore_dump"} - {call.name for call in outcome.calls}
-    assert left_out == ({"move", "checkpoint"} if backend == "postgres" else {"move"})
+    assert left_out == ({"move", "checkpoint", "relieve_machine"} if backend == "postgres" else {"move"})
     assert outcome.seen["event erased while a node was lost"]
     assert outcome.seen["restore that resumes"]
     assert outcome.seen["deletion undone"]
