@@ -2,6 +2,7 @@
 
 - `command` runs a drill, and `rounds` injects each fault and waits for recovery.
 - `repairs` has the rounds in which nodes stay away, and the cluster replaces their replicas.
+- `filling` fills disks of different sizes and adds a node, on the file systems of `small_disks`.
 - `writers` append events and record the results in a `history`.
 - `readback` reads every replica, `checks` finds violations (pure), and `report` prints them.
 - For `--report`, `timeline` records the faults and the leaders, and `page/` renders everything as HTML.

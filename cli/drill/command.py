@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import os
 import secrets
+import shutil
 import tempfile
 from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -22,13 +24,21 @@ from allsource.cli.control.adopted import AdoptedNode
 from allsource.cli.control.cluster import ClusterFault, ClusterProcess, local_settings
 from allsource.cli.control.scratch import Scratch, copy_config
 from allsource.cli.drill.checks import judge
+from allsource.cli.drill.filling import (
+    FOUNDERS,
+    FillDrill,
+    Filling,
+    FillOptions,
+    write_founders,
+)
 from allsource.cli.drill.page.document import render
 from allsource.cli.drill.readback import read_back
 from allsource.cli.drill.repairs import LOSE, bring_back, lose_machine
 from allsource.cli.drill.report import INTERRUPTED, Report, report_json, round_line, verdict_lines
 from allsource.cli.drill.rounds import KILL, KILL_MACHINE, PAUSE, STOP, InjectedFault, run_round
+from allsource.cli.drill.small_disks import enter_namespace, mounted
 from allsource.cli.drill.timeline import DrillTimeline, watch_leaders
-from allsource.cli.drill.writers import Clock, Writers
+from allsource.cli.drill.writers import Appender, Clock, Writers
 from allsource.cli.init.files import found_or_temporary_config
 from allsource.cli.loop import run_loop
 from allsource.cli.options import (
@@ -233,6 +243,85 @@ def lose_nodes(config: Path | None, nodes: int | None, **options: Any) -> int:
         )
 
 
+@drill.command("fill-disks")
+@click.option(
+    "--disk-mib",
+    type=click.IntRange(192, 4096),
+    default=288,
+    show_default=True,
+    help="The size of each large disk.",
+)
+@click.option(
+    "--event-bytes",
+    type=click.IntRange(1024, 65_536),
+    default=32_768,
+    show_default=True,
+    help="The size of an event.",
+)
+@click.option(
+    "--mib-per-s",
+    type=click.IntRange(1, 100),
+    default=6,
+    show_default=True,
+    help="How fast the writers append. They use a tenth of it during a relief.",
+)
+@click.option("--seed", type=int, help="Seed for the writers; every drill prints its seed.")
+@json_option()
+def fill_disks(disk_mib: int, event_bytes: int, mib_per_s: int, seed: int | None, as_json: bool) -> int:
+    """Fill unequal disks, and then add a node.
+
+    Five temporary nodes, one with a third of the others' disk, take writes until 80 % of their space is
+    used and a machine is tight. Then a sixth node joins. At the end, the drill compares all replicas with
+    the acknowledged writes.
+
+    It fails if a disk becomes full, an append is rejected for lack of space, or a machine stays tight for
+    ten minutes. The disks are in memory, and need Linux with user namespaces, but not root. The drill uses
+    no config file.
+    """
+    seed = secrets.randbits(32) if seed is None else seed
+    sizes = f"--disk-mib={disk_mib}", f"--event-bytes={event_bytes}", f"--mib-per-s={mib_per_s}"
+    enter_namespace("drill", "fill-disks", *sizes, f"--seed={seed}", *(["--json"] if as_json else []))
+    options = FillOptions(disk_mib << 20, event_bytes, mib_per_s << 20)
+    report = Report("fill-disks", len(FOUNDERS), seed, filling=Filling())
+    directory = Path(tempfile.mkdtemp(prefix="allsource-drill-"))
+    try:
+        with ExitStack() as disks:
+            for node, size in options.disks().items():
+                disks.enter_context(mounted(directory / node, size))
+            run_loop(_fill(write_founders(directory), options, report))
+    except (ClusterFault, AllsourceError) as error:
+        report.stopped = str(error)
+    finally:
+        if report.ok:
+            shutil.rmtree(directory)
+        else:
+            note(f"the logs of the cluster are kept in {directory}")
+    return _print_report(report, as_json=as_json)
+
+
+async def _fill(config: Path, options: FillOptions, report: Report) -> None:
+    assert report.filling is not None
+    async with ClusterProcess(config) as cluster:
+        note(
+            f"{report.name}: {pluralize(report.nodes, 'node')} with {report.storage}, --seed {report.seed}"
+        )
+        await cluster.start_all()
+        async with connect(cluster.settings) as client:
+            writers = _writers(client, cluster, report.seed, options.pause_s)
+            writers.start()
+            try:
+                await FillDrill(cluster, writers, options, report.filling).run()
+            finally:
+                await writers.stop()
+                report.count(writers.history)
+        await _judge(cluster, writers, report)
+
+
+def _writers(client: Appender, cluster: ClusterProcess, seed: int, pause_s: float) -> Writers:
+    partitions, run = cluster.settings.partitions, secrets.token_hex(4)
+    return Writers(client, partitions=partitions, run=run, seed=seed, clock=Clock(), pause_s=pause_s)
+
+
 def _drill(
     fault: InjectedFault, *, config: Path | None, as_json: bool, seed: int | None, **options: Any
 ) -> int:
@@ -370,14 +459,8 @@ async def _perform(plan: _DrillOptions, config: Path, report: Report, timeline: 
             cluster.start()
         await cluster.settled()
         async with connect(cluster.settings) as client:
-            writers = Writers(
-                client,
-                partitions=cluster.settings.partitions,
-                run=secrets.token_hex(4),
-                seed=plan.seed,
-                clock=Clock(),
-                pause_s=_REPAIR_WRITE_PAUSE_S if plan.fault is LOSE else _WRITE_PAUSE_S,
-            )
+            pause_s = _REPAIR_WRITE_PAUSE_S if plan.fault is LOSE else _WRITE_PAUSE_S
+            writers = _writers(client, cluster, plan.seed, pause_s)
             await _rounds(plan, cluster, writers, report, timeline)
         if not report.stopped:
             await _judge(cluster, writers, report)

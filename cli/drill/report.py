@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from allsource.cli.drill.checks import KINDS, Fault
+from allsource.cli.drill.filling import Filling
 from allsource.cli.drill.history import ACKNOWLEDGED, CONFLICT, REJECTED, UNKNOWN, History
 from allsource.cli.drill.repairs import Return
 from allsource.cli.drill.rounds import Repair, Round
-from allsource.cli.numbers import percentile, show_ms
+from allsource.cli.numbers import percentile, show_ms, size
 from allsource.storage.model.printable import pluralize
 
 INTERRUPTED = "interrupted"
@@ -44,6 +45,8 @@ class Report:
     stopped: str = ""
     """Why the drill was aborted, if it was."""
     returned: Return | None = None
+    filling: Filling | None = None
+    """Of `fill-disks`, which has no rounds."""
 
     def count(self, history: History) -> None:
         """Count the attempts by outcome."""
@@ -108,13 +111,28 @@ def repair_lines(report: Report) -> list[str]:
     return lines
 
 
-def verdict_lines(report: Report) -> list[str]:
-    """The report as text."""
+def _filling_lines(filling: Filling) -> list[str]:
+    lowest = ", ".join(f"{node} {size(free)}" for node, free in filling.lowest_free_bytes.items())
+    lines = [f"without a command: {filling.used:.1%} of the space used, {pluralize(filling.moves, 'move')}"]
+    if filling.relieved_s is not None:
+        lines.append(
+            f"with one more node: {', '.join(filling.tight)} relieved in {filling.relieved_s:.1f} s,"
+            f" {pluralize(filling.moves_after_join, 'move')}"
+        )
+    return [*lines, f"lowest free space: {lowest or 'nothing measured'}"]
+
+
+def _failover_lines(report: Report) -> list[str]:
     lines = [_outage_line("time without writes, leader failed", report.takeovers())]
     if not (repairs := repair_lines(report)):
         lines.append(_outage_line("time without writes, leader returned", report.returns()))
     lines.append(_outage_line("time without writes, other partitions", report.other_outages()))
-    lines += repairs
+    return lines + repairs
+
+
+def verdict_lines(report: Report) -> list[str]:
+    """The report as text."""
+    lines = _filling_lines(report.filling) if report.filling else _failover_lines(report)
     outcomes = ", ".join(f"{number:,} {name}" for name, number in report.attempts.items())
     lines.append(f"writes: {outcomes}")
     copies = pluralize(report.replicas, "copy", "copies")
@@ -133,9 +151,9 @@ def verdict_lines(report: Report) -> list[str]:
         lines.append(f"NOTE: {report.remark}")
     if report.stopped:
         lines.append(f"STOPPED: {report.stopped}")
-    rounds = pluralize(len(report.rounds), "round")
+    rounds = "" if report.filling else f"{pluralize(len(report.rounds), 'round')} of "
     nodes = pluralize(report.nodes, "node")
-    done = f"{rounds} of {report.name} on {nodes} with {report.storage}, seed {report.seed}"
+    done = f"{rounds}{report.name} on {nodes} with {report.storage}, seed {report.seed}"
     lines.append(f"{'PASSED' if report.ok else 'FAILED'}: {done}")
     return lines
 
@@ -158,6 +176,7 @@ def report_json(report: Report) -> dict[str, Any]:
         "seed": report.seed,
         "rounds": [_round_json(round_) for round_ in report.rounds],
         **({"return": _return_json(report.returned)} if report.returned else {}),
+        **({"filling": asdict(report.filling)} if report.filling else {}),
         "without_writes_ms": {
             "owner_hurt": _summary(report.takeovers()),
             "given_back": _summary(report.returns()),

@@ -14,6 +14,7 @@ import asyncio
 import json
 import time
 from abc import ABC, abstractmethod
+from base64 import b64encode
 from collections.abc import Iterator, Sequence
 from itertools import count
 from random import Random
@@ -34,6 +35,7 @@ from allsource.storage.model.errors import AllsourceError, Rejected, WrongExpect
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.partition import partition_of
 
+WRITERS_PER_PARTITION = 4
 _POLL_S = 0.005
 _BATCH = 3
 _PADDING = "." * 120
@@ -77,6 +79,7 @@ class Writers:
         self.history = History()
         self._clock = clock
         self._pause_s = pause_s
+        self._large_share, self._large_bytes = 0.0, 0
         self._random = Random(seed)
         self._stopping = False
         self._tasks: list[asyncio.Task[None]] = []
@@ -95,6 +98,16 @@ class Writers:
         """Stop writing, and wait for the appends in flight."""
         self._stopping = True
         await asyncio.gather(*self._tasks)
+
+    def enlarge(self, share: float, event_bytes: int) -> None:
+        """From now on, fill this share of the events with so many random bytes."""
+        self._large_share, self._large_bytes = share, event_bytes
+
+    def padding(self) -> str:
+        """The filler of the next event."""
+        if not self._large_share or self._random.random() >= self._large_share:
+            return _PADDING
+        return b64encode(self._random.randbytes(self._large_bytes * 3 // 4)).decode()
 
     def now(self) -> float:
         """The drill's time."""
@@ -182,7 +195,7 @@ class _DrillWriter(ABC):
 
     def _event(self) -> NewEvent:
         self._sequence += 1
-        data = {"writer": self._name, "sequence": self._sequence, "padding": _PADDING}
+        data = {"writer": self._name, "sequence": self._sequence, "padding": self._writers.padding()}
         return NewEvent("drill.Written", json.dumps(data).encode())
 
 

@@ -26,6 +26,7 @@ WITHOUT_A_CLUSTER = {
     "config alerts",
     "config dashboard",
     "config secret",
+    "drill fill-disks",
     "backup list",
     "backup verify",
     "backup prune",
