@@ -56,9 +56,11 @@ class Space(NamedTuple):
 
     @classmethod
     def of(cls, disks: Collection[DiskReport], stored: int) -> Space:
-        """From the reports of the machine's processes."""
+        """From the reports of the machine's processes. They measure at different times, so space that one
+        has just freed may be in no other's report."""
         free, total, reserve, reclaimable, growth = zip(*disks, strict=True)
-        return cls(min(free), max(reserve), stored, sum(reclaimable), max(total), sum(growth))
+        freed = max(disk.free_bytes + disk.reclaimable_bytes for disk in disks) - sum(reclaimable)
+        return cls(max(min(free), freed), max(reserve), stored, sum(reclaimable), max(total), sum(growth))
 
     @property
     def spare(self) -> int:

@@ -13,7 +13,7 @@ from allsource.cluster.membership.inventory import HeldReplica
 from allsource.cluster.membership.plan import difference, space_changes
 from allsource.cluster.membership.relief import BackOff, Relief, reliefs
 from allsource.cluster.membership.repair import outlooks, with_overdue
-from allsource.cluster.membership.space import SMALL_BYTES, Shortage, Space
+from allsource.cluster.membership.space import SMALL_BYTES, DiskReport, Shortage, Space
 from tests.cluster.membership.layouts import (
     AFTER,
     RESERVE,
@@ -178,6 +178,16 @@ def test_5_it_counts_the_space_that_it_is_about_to_free():
     after = reliefs(now, seen)["n1"].decision(now)
     undropped = replace(seen.inventory, voters=inventory(after).voters)
     assert reliefs(after, replace(seen, inventory=undropped)) == {}
+
+
+@pytest.mark.parametrize("owner_has_seen_it", [False, True])
+@pytest.mark.parametrize("other_has_seen_it", [False, True])
+def test_5_space_that_one_process_frees_counts_once_whenever_the_others_measure(
+    owner_has_seen_it, other_has_seen_it
+):
+    before, after = DiskReport(RESERVE, PLENTY, RESERVE), DiskReport(RESERVE + SIZE, PLENTY, RESERVE)
+    owner = after if owner_has_seen_it else before._replace(reclaimable_bytes=SIZE)
+    assert Space.of([owner, after if other_has_seen_it else before], SIZE).spare == SIZE - RESERVE
 
 
 @pytest.mark.parametrize(
