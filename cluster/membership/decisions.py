@@ -63,6 +63,8 @@ class Observations:
     inventory: Inventory = NOTHING_KNOWN
     backing_off: Collection[str] = ()
     """The machines that have recently given up copies (`relief.BackOff`)."""
+    given_up: Collection[tuple[str, int]] = ()
+    """Each machine and partition whose copy has ever been given up by a decision of this node."""
 
     @property
     def reassign_after_us(self) -> int:

@@ -167,11 +167,23 @@ class _Machine:
         if not any(exchanges.spreading(*replica, others) for replica in own):
             return Relief(obstacle=Obstacle.NO_RECEIVER)
         movable = [replica for replica in own if self._may_move(*replica)]
-        for partition, node in sorted(movable, key=lambda replica: -inventory.bytes_at(*replica)):
-            if uses := self._uses_with(partition, node):
-                exchanges.exchange(partition, node, min(uses, key=uses.__getitem__))
-                return Relief(Decision(Action.RELIEVE, self._machine, exchanges.changed))
-        return Relief(obstacle=Obstacle.NO_SPACE if movable else Obstacle.INCOMPLETE)
+        if (move := self._best_move(movable)) is None:
+            return Relief(obstacle=Obstacle.NO_SPACE if movable else Obstacle.INCOMPLETE)
+        exchanges.exchange(*move)
+        return Relief(Decision(Action.RELIEVE, self._machine, exchanges.changed))
+
+    def _best_move(self, movable: list[tuple[int, str]]) -> tuple[int, str, str] | None:
+        """The largest replica that fits elsewhere, and its receiver. A copy that was given up comes last:
+        it may be larger than reported, and would then fail again in place of one that fits."""
+        machines, given_up = self._map.machines(), self._seen.given_up
+        retry = None
+        for partition, node in sorted(movable, key=lambda replica: -self._inventory.bytes_at(*replica)):
+            uses = self._uses_with(partition, node)
+            for receiver in sorted(uses, key=uses.__getitem__):
+                if (machines[receiver], partition) not in given_up:
+                    return partition, node, receiver
+                retry = retry or (partition, node, receiver)
+        return retry
 
     def _is_blocked(self, partition: int, node: str) -> bool:
         """Whether the move of a replica away from the node cannot finish now."""

@@ -94,6 +94,7 @@ class LostNodes:
         self._up_us: dict[str, int] = {}
         self._report = RepairReport(reassign_after_us)
         self._back_off = BackOff()
+        self._given_up: set[tuple[str, int]] = set()
         self._verdicts: _Verdicts | None = None
         """Each poll discards them."""
         self.decisions: Counter[Action] = Counter()
@@ -151,6 +152,7 @@ class LostNodes:
             up_us=self._up_us,
             inventory=self._inventory(),
             backing_off=self._back_off.machines(now),
+            given_up=self._given_up,
         )
 
     def _led(self) -> tuple[LedPartition, ...]:
@@ -194,6 +196,7 @@ class LostNodes:
         self.decisions[action] += 1
         if action is Action.GIVE_UP:
             self._back_off.begin(node, self._report.reassign_after_us, self._steady_us())
+            self._given_up.update((node, partition) for partition in rows)
         write = self._log.warning if action in (Action.REASSIGN, Action.GIVE_UP) else self._log.info
         write(_LOGGED[action], member=node, version=version, **{"partitions": sorted(rows)} if rows else {})
         self._audit.acted(AUDITED_AS, "", f"{action} {node}", "done", map_version=version)

@@ -264,6 +264,20 @@ def test_5_a_machine_that_gives_up_again_waits_twice_as_long():
         assert (back_off.machines(now_us - 1), back_off.machines(now_us)) == (["n1"], [])
 
 
+def test_8_a_copy_that_was_given_up_is_repeated_only_if_no_other_replica_fits():
+    now = founded(4)
+    *others, largest = [p for p, row in enumerate(rows(now)) if "n1" in row]
+    sizes = [2 * SIZE if partition == largest else SIZE for partition in range(32)]
+
+    def moved(*given_up):
+        copies = [(node, partition) for node in hosted(now) for partition in given_up]
+        return list(
+            relief_of(now, "n1", free=spaces(now, n1=0), sizes=sizes, given_up=copies).decision.rows
+        )
+
+    assert (moved(), moved(largest), moved(largest, *others)) == ([largest], others[:1], [largest])
+
+
 def test_8_a_store_grows_until_no_machine_has_room_and_no_replica_returns():
     random = Random(draw_seed())
     for _ in range(10):
