@@ -7,7 +7,7 @@ come first.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from allsource.cluster.membership.cluster_map import ClusterMap
@@ -20,6 +20,7 @@ from tests.simulation.disk import Replica
 
 if TYPE_CHECKING:
     from tests.simulation.node import SimNode
+    from tests.simulation.volumes import Tables
 
 
 class Hosting:
@@ -30,7 +31,11 @@ class Hosting:
         self.copies: dict[int, int] = {}
         """By partition, which replica is on the disk."""
         self.damaged: set[int] = set()
-        self._arriving: dict[int, Copy] = {}
+        self.arriving: dict[int, Copy | Tables] = {}
+        self.copier: Callable[[int, int], Copy | Tables] | None = None
+        """Begins the copy of a partition, for the replica with this number. If None, Raft fills it."""
+        if node.plan.copies_logs:
+            self.copier = lambda partition, number: Copy(node, partition, number, self.begin_copies)
         self._node = node
 
     def found(self, first: ClusterMap) -> None:
@@ -92,11 +97,11 @@ class Hosting:
         corrupt replica that is no longer assigned."""
         if self.map is None:
             return
-        for partition, arriving in list(self._arriving.items()):
+        for partition, arriving in list(self.arriving.items()):
             if arriving.result is not None:
-                del self._arriving[partition]
+                del self.arriving[partition]
                 self._host(partition, arriving.number, arriving.result)
-        wanted = {p: number for p, number in self._wanted(self.map).items() if p not in self._arriving}
+        wanted = {p: number for p, number in self._wanted(self.map).items() if p not in self.arriving}
         for partition in self.damaged.difference(wanted):
             self._node.service.hosts_no_more(partition)
             self._drop(partition)
@@ -108,10 +113,14 @@ class Hosting:
                 self._node.service.hosts_no_more(partition)
                 self._drop(partition)
             copy = self.map.generation_to_begin(named, known)
-            if self._node.plan.copies_logs and copy and partition != self.map.control:
-                self._arriving[partition] = Copy(self._node, partition, copy, self.begin_copies)
+            if self.copier is not None and copy and partition != self.map.control:
+                self.arriving[partition] = self.copier(partition, copy)
             else:
                 self._host(partition, copy, Replica())
+
+    def abandon(self, partition: int) -> None:
+        """End a copy that the map no longer wants."""
+        del self.arriving[partition]
 
     def _host(self, partition: int, copy: int, content: Replica) -> None:
         self._begin(partition, copy)
@@ -164,7 +173,7 @@ class Hosting:
         """Destroy the disk and kill the process."""
         self._node.crash()
         self.map = None
-        self._arriving.clear()
+        self.arriving.clear()
         for partition in list(self.copies):
             self._drop(partition)
 

@@ -14,15 +14,13 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 from unittest import mock
 
-import structlog
-
 from allsource.cluster.membership import absence, changes, repair
 from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
 from allsource.cluster.membership.decisions import Action, Decision
 from allsource.cluster.membership.exchanges import Exchanges
 from allsource.cluster.membership.projection import Fit, Projection
 from allsource.cluster.membership.space import CopySpace, DiskReport, DiskSpace, SpaceReport
-from allsource.node.observe.audit import default_audit
+from allsource.node.observe.audit import Audit
 from allsource.node.reconcile.inventory_watch import InventoryWatch
 from allsource.node.reconcile.lost_nodes import LostNodes
 from tests.simulation.history import OK
@@ -41,6 +39,8 @@ REPLICA_BYTES = 100 << 20
 class Losses:
     """Runs the repairs of a simulation, and its episodes."""
 
+    _reserve = 0
+
     def __init__(self, simulation: Simulation) -> None:
         assert simulation.operator is not None
         self._simulation, self._operator = simulation, simulation.operator
@@ -53,7 +53,11 @@ class Losses:
         self._disk: DiskSpace | None = None
         self._outdated = ""
         """The node that behaves like release 0.10."""
+        self._settings_us: dict[str, int] = {}
+        """The `reassign_after` of the nodes that differ from the plan."""
         self._decisions: list[Decision] = []
+        self.is_automatic = True
+        """Whether the decisions are applied."""
 
     def start(self) -> None:
         """Poll every process once per heartbeat interval."""
@@ -65,40 +69,47 @@ class Losses:
     def _poll(self, node: SimNode) -> None:
         key, present = (node.name, node.incarnation), self._operator.map
         if key not in self._watches:
-            node.core.limit_copies(CopySpace(0, lambda: self._disk))
+            node.core.limit_copies(CopySpace(self._reserve, lambda: self._measure(node)))
             self._inventories[key] = InventoryWatch(
                 node.core, lambda: node.hosting.map, lambda: self._space_of(node), node.clock
             )
             self._watches[key] = LostNodes(
                 node.core,
                 lambda: node.hosting.map,
-                self._after_us,
+                self._settings_us.get(node.name, self._after_us),
                 waiting_peers=(),
                 inventory=self._inventories[key].inventory,
                 steady_us=node.clock,
-                audit=default_audit(),
-                log=structlog.get_logger(),
+                audit=mock.Mock(spec=Audit),
+                log=mock.Mock(),
             )
         self._inventories[key].poll()
         self._watches[key].poll()
-        may_append = node.core.is_leader(present.control) and node.hosting.map is present
+        may_append = (
+            node.core.is_leader(present.control) and node.hosting.map is present and not node.no_room
+        )
         if node.name == self._outdated:
             node.core.repair_report = None
-        elif may_append and (decision := self._watches[key].due()) is not None:
+        elif may_append and self.is_automatic and (decision := self._watches[key].due()) is not None:
             self._world.tell(f"-- {node.name} decides {decision}")
             self._simulation.invariants.counts[f"decisions to {decision.action} a node"] += 1
             self._decisions.append(decision)
             self._operator.change(decision(present))
-            if decision.action is not Action.READMIT:
-                self._check(decision, present, self._operator.map)
+            self._watches[key].record(decision, self._operator.map.version)
+            self._check(node, decision, present)
+
+    def _measure(self, node: SimNode) -> DiskSpace | None:
+        return self._disk
 
     def _space_of(self, node: SimNode) -> SpaceReport:
         sizes = tuple((partition, REPLICA_BYTES) for partition in node.hosting.copies)
         return SpaceReport(sizes, self._disk and DiskReport(self._disk.free, 0, 0))
 
-    def _check(self, decision: Decision, before: ClusterMap, after: ClusterMap) -> None:
+    def _check(self, by: SimNode, decision: Decision, before: ClusterMap) -> None:
+        if decision.action is Action.READMIT:
+            return
         for partition in range(before.partitions):
-            old, new = before.nodes_of(partition), after.nodes_of(partition)
+            old, new = before.nodes_of(partition), self._operator.map.nodes_of(partition)
             exchanged = {*old} ^ {*new}
             if exchanged and (len(exchanged) != 2 or decision.node not in exchanged):
                 raise Violation("rule 52, only the lost node's replicas move", f"{old} to {new}")

@@ -48,6 +48,7 @@ from tests.simulation.node import NodeComponents
 from tests.simulation.node_mutants import NODE_MUTANTS, NODE_THEMES
 from tests.simulation.order_mutants import ORDER_MUTANTS
 from tests.simulation.service_mutants import SERVICE_MUTANTS
+from tests.simulation.space_mutants import SPACE_MUTANTS
 from tests.simulation.timers import TIMER_MUTANTS
 
 
@@ -473,6 +474,9 @@ MUTANTS: dict[str, Mutant] = {
         for name, (what, broken) in CONDITION_MUTANTS.items()
     },
     **{name: Mutant(what, broken=broken, theme="losses") for name, (what, broken) in LOSS_MUTANTS.items()},
+    **{
+        name: Mutant(what, broken=broken, theme="filling") for name, (what, broken) in SPACE_MUTANTS.items()
+    },
     **{name: Mutant(what, broken=broken, theme="timers") for name, (what, broken) in TIMER_MUTANTS.items()},
     **{
         name: Mutant(what, broken=broken, theme="disasters")

@@ -57,6 +57,7 @@ class SimNode:
         self.number = number
         self.name = members[number]
         self.disk = SimDisk(hosted)
+        self.plan = plan
         self.hosting = Hosting(self) if plan.founders else None
         """The replicas that it hosts, if membership can change."""
         self.network: Network
@@ -87,7 +88,6 @@ class SimNode:
         self.has_committed: Callable[[SimNode, int], None] = lambda _node, _partition: None
         """Called when a commit index advances on this node."""
         self.world = world
-        self.plan = plan
         self._members = members
         self._tools = tools
         self.invariants = invariants

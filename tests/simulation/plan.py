@@ -196,6 +196,8 @@ class Plan:
     """After this much silence, a node's replicas move (`losses`). 0: the nodes do not watch for that."""
     episodes: tuple[str, ...] = ()
     """The manners in which nodes are lost after phase one (`losses`)."""
+    fills_disks: bool = False
+    """Whether replicas take space on disks of limited size. The episodes are then those of `filling`."""
     copies_logs: bool = False
     """Whether new replicas begin with a copy of a peer's log (`copies`)."""
 

@@ -10,7 +10,9 @@ from collections.abc import Callable
 from dataclasses import replace
 from random import Random
 
+from allsource.cluster.consensus.multiraft import ConsensusConfig
 from allsource.config.schema import NODES_MAX, Limits
+from tests.simulation import filling
 from tests.simulation.disasters import DISASTERS
 from tests.simulation.losses import EPISODES, EPISODES_IN_A_RUN
 from tests.simulation.mixture import KINDS, draw_faults, draw_targets
@@ -510,6 +512,32 @@ def _losses(plan: Plan, random: Random) -> Plan:
     )
 
 
+def _filling(plan: Plan, random: Random) -> Plan:
+    """Disks of different sizes fill up, while nodes fail and members change (rule 55). Only the true space
+    makes a disk full. The heartbeats are slow, so that a measurement is a few of them old."""
+    nodes, machines, zones = random.choice(((5, 0, 0), (6, 0, 0), (6, 0, 0), (7, 7, 3), (7, 5, 0)))
+    consensus = ConsensusConfig(heartbeat_us=250 * MILLISECOND, suspicion_us=750 * MILLISECOND)
+    plan = _losses(replace(plan, consensus=consensus), random)
+    kinds = [kind for kind in KINDS if not kind.startswith(("full_disk", "stuck_disk"))]
+    taste = dict.fromkeys(random.sample(kinds, 4), 1.0) | {"renew": 0.5}
+    faults = draw_faults(random, taste, nodes, consensus, plan.duration_us)[:8]
+    away = Fault("crash", random.randrange(plan.duration_us // 2), 8 * SECOND, (random.randrange(nodes),))
+    return replace(
+        plan,
+        nodes=nodes,
+        founders=nodes - 1,
+        machines=machines,
+        zones=zones,
+        partitions=random.choice((4, 6, 8)),
+        skew=(1.0,) * nodes,
+        real_node=True,
+        load=replace(plan.load, operations=20, think_us=4 * consensus.suspicion_us),
+        faults=tuple(sorted((*faults, away), key=lambda fault: fault.at_us)),
+        fills_disks=True,
+        episodes=tuple(random.sample(list(filling.EPISODES), filling.EPISODES_IN_A_RUN)),
+    )
+
+
 def _copies(plan: Plan, random: Random) -> Plan:
     """New replicas begin with a copy of a peer's log, which scavenging may have rewritten (rule 53)."""
     plan = replace(random.choice((_members, _exchanges))(plan, random), copies_logs=True)
@@ -738,5 +766,6 @@ THEMES: dict[str, tuple[float, Callable[[Plan, Random], Plan]]] = {
     "copies": (0, _copies),
     "losses": (0, _losses),
     "full_members": (0, _full_members),
+    "filling": (0, _filling),
 }
 """By name: how often a seed draws it, and how it shapes the mixed plan."""
