@@ -38,6 +38,8 @@ RETRY_S = 10.0
 _FIRST_RETRY_S = 0.25
 _GARBAGE_MIN = 1 / 100
 """A smaller share of garbage is not worth copying the rest."""
+_MARGIN = 1.1
+"""The node keeps writing while an operator frees the space that it has asked for."""
 _LEVEL_MIB = re.compile(r"^ +\d+ +\d+ +(\d+)", re.MULTILINE)
 _NOT_COLLECTING = {"enable_blob_garbage_collection": "false", "blob_file_size": str(BLOB_FILE_BYTES)}
 
@@ -58,6 +60,10 @@ def worth_collecting(files: Sequence[BlobFile], tables: int) -> Sequence[BlobFil
 
 def _gain(file: BlobFile) -> float:
     return file.garbage - _GARBAGE_MIN * file.size
+
+
+def _live(files: Sequence[BlobFile]) -> int:
+    return sum(file.size - file.garbage for file in files)
 
 
 def property_of(family: Rdict, name: str) -> int:
@@ -187,7 +193,7 @@ class Reclaimer:
                 self._collect_blobs()
             except _Waits as waits:
                 self._retry_later()
-                awaited = waits.needed and max(waits.needed, self._largest_step())
+                awaited = waits.needed and int(_MARGIN * max(waits.needed, self._largest_step()))
         self.awaited_bytes = awaited
 
     def _compact_dropped(self) -> None:
@@ -211,12 +217,18 @@ class Reclaimer:
         while not self._is_closing and (files := self._worth_collecting(stored := database.blob_files())):
             tables = self._compaction_bytes(keys.EVENTS)
             spare = self._pressure.spare_bytes(free_bytes(database.path)) - tables
-            count = unshared(files[: files_to_collect(files, spare) or 1])  # one file may use the reserve
+            if spare < _live(files[:1]) and sum(file.garbage for file in files) < tables:
+                return  # too little to use the reserve for; the next drop considers it again
+            # A part is given as a share of all files, and so grows with the new ones. That leaves garbage
+            # in further files, for another round. So all files are collected if that costs little more.
+            if _live(stored) <= min(spare // 2, 2 * _live(files)):
+                files, count = stored, unshared(stored)
+            else:
+                count = unshared(files[: files_to_collect(files, spare) or 1])  # one may use the reserve
             if not count or files[0].path == oldest or keys.EVENTS in self._damage.families:
                 raise _Waits
             oldest = files[0].path
-            copied = sum(file.size - file.garbage for file in files[:count])
-            with self._claiming(tables + copied), collecting(database, count, len(stored)):
+            with self._claiming(tables + _live(files[:count])), collecting(database, count, len(stored)):
                 self._compact(keys.EVENTS, None, None)
 
     def _worth_collecting(self, files: Sequence[BlobFile]) -> Sequence[BlobFile]:

@@ -175,6 +175,39 @@ def test_a_round_leaves_the_reserve_free(tmp_path, monkeypatch) -> None:
         assert min(rounds) > reserve
 
 
+def rounds_of_collection(monkeypatch) -> list[tuple[int, int]]:
+    rounds, collecting = [], tidying.collecting
+    monkeypatch.setattr(
+        tidying, "collecting", lambda db, *files: rounds.append(files) or collecting(db, *files)
+    )
+    return rounds
+
+
+def test_with_enough_space_one_round_takes_all_files(tmp_path, monkeypatch) -> None:
+    with closing(open_rocks(tmp_path)) as storage:
+        log = filled(storage, LARGE_EVENT)[1]
+        storage.write([log.write(log.events(("newest", 1), data=Random(1).randbytes(LARGE_EVENT)))])
+        storage.database.events.flush(wait=True)  # a file that will have no garbage
+        before, rounds = used(tmp_path), rounds_of_collection(monkeypatch)
+        storage.drop(0, 2)
+        wait_until_halved(storage, before)
+        assert rounds == [(4, 4)]
+
+
+def test_a_few_large_events_are_not_worth_the_reserve(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(Pressure, "spare_bytes", lambda *_: 0)
+    with closing(open_rocks(tmp_path)) as storage:
+        log = filled(storage, 3000)[0]
+        for other in (log, LogModel(4)):
+            storage.write([other.write(other.events(("large", 1), data=Random(1).randbytes(50_000)))])
+        storage.database.events.flush(wait=True)
+        before, rounds = used(tmp_path), rounds_of_collection(monkeypatch)
+        storage.drop(0)
+        wait_until_idle(storage)
+        assert used(tmp_path) < 0.9 * before
+        assert (rounds, storage.reclaimable_bytes()) == ([], 0)
+
+
 def test_entries_leave_the_space_that_the_work_needs(tmp_path) -> None:
     with closing(open_rocks(tmp_path)) as storage:
         pressure = Pressure(
