@@ -265,7 +265,7 @@ class NodeStatus:
             yield from member.monitors.activity.stalls.warnings()
             yield from member.monitors.activity.slowness.warnings()
             yield from pause_warnings(member.core)
-            yield from member.placement.controller.lost_nodes.warnings()
+            yield from member.placement.controller.watch.warnings()
             yield from member.monitors.moves.warnings()
             yield from member.placement.damage.corruptions.warnings(self._node_id)
             yield from member.tasks.scrub.warnings(self._node_id)
@@ -299,9 +299,7 @@ class NodeStatus:
             pausing=self._readiness(node_id) is Readiness.PAUSES,
             cordoned=node_id in self._map().cordoned,
             lost=node_id in self._map().lost,
-            reassign_in_s=member.placement.controller.lost_nodes.wait_s(node_id)
-            if member is not None
-            else None,
+            reassign_in_s=member.placement.controller.watch.wait_s(node_id) if member is not None else None,
             damaged=tuple(member.core.damaged.get(node_id, ())) if member is not None else (),
             incarnation=self._incarnations.get(node_id, 0),
             compiled=self._compiled.get(node_id),
@@ -545,10 +543,10 @@ class NodeStatus:
         for state in MemberState:
             yield "members", sum(node.state is state for node in newest.members), state.value
         yield "members_lost", len(newest.lost)
-        lost_nodes = member.placement.controller.lost_nodes if member is not None else None
+        watch = member.placement.controller.watch if member is not None else None
         for action in Action:
-            yield "repair_decisions", lost_nodes.decisions[action] if lost_nodes else 0, action.value
-        yield "disk_unrelieved", lost_nodes is not None and lost_nodes.is_unrelieved(self._node_id)
+            yield "repair_decisions", watch.decisions[action] if watch else 0, action.value
+        yield "disk_unrelieved", watch is not None and watch.is_unrelieved(self._node_id)
         yield from move_samples(member.monitors.moves.progress() if member is not None else Rebalance())
         yield "moves", len(moves)
         yield (

@@ -3,7 +3,8 @@
     reconciler       applies each new version of the map: peers, and replicas to create or drop
     controller       changes the map, and erases corrupt and released replicas once an intact one exists
     inventory_watch  builds the inventory of the cluster's replicas and disks from the heartbeats
-    lost_nodes       watches for members that stay silent, and reports what happens to their replicas
+    placement_watch  watches for silent members and tight machines, and finds the decision that is due
+    placement_warnings  says why their replicas stay
     local_replicas   the durable record of which replicas this node holds, and which are corrupt
     joining          requests membership for a node that is not in the map
 

@@ -45,7 +45,7 @@ from allsource.cluster.protocol.requests import (
     StreamPage,
     read_from,
 )
-from allsource.node.reconcile.lost_nodes import LostNodes
+from allsource.node.reconcile.placement_watch import PlacementWatch
 from allsource.node.reconcile.reconciler import NEWEST, Reconciler, map_in
 from allsource.node.requests.internal import SubmitSystem, call
 from allsource.node.requests.upgrade_gate import UpgradeGate
@@ -103,13 +103,13 @@ class Controller:
         *,
         read_bytes_per_s: int,
         upgrades: UpgradeGate,
-        lost_nodes: LostNodes,
+        watch: PlacementWatch,
         locate: Callable[[Member], Endpoint] = Endpoint.of,
     ) -> None:
         """`living` returns the members that are up. `highest_generation` is the highest replica number in
         this node's data partitions at startup. `read_bytes_per_s` limits the reads of the `Eraser`.
         `locate` returns where a member listens."""
-        self.lost_nodes = lost_nodes
+        self.watch = watch
         self._locate = locate
         self._upgrades = upgrades
         self._highest_generation = highest_generation
@@ -135,7 +135,7 @@ class Controller:
 
     def inventory(self) -> Inventory:
         """What a change of the members should consider."""
-        return self.lost_nodes.inventory().for_plans()
+        return self.watch.inventory().for_plans()
 
     # -- changes
 
@@ -210,8 +210,11 @@ class Controller:
 
     def _check_pause(self, before: ClusterMap, after: ClusterMap) -> None:
         """An earlier release ignores a pause, and drops it when it changes the map."""
-        outdated = sorted(peer for peer, beat in self._groups.newest_beats.items() if beat.space is None)
-        if outdated and after.paused and not before.paused:
+        if before.paused or not after.paused:
+            return
+        if outdated := sorted(
+            peer for peer, beat in self._groups.newest_beats.items() if beat.space is None
+        ):
             raise _needs_release("a pause", "0.12", outdated)
 
     async def before_change(self) -> ClusterMap:
@@ -263,7 +266,7 @@ class Controller:
 
     def poll(self) -> None:
         """Start the next automatic step, if one is due. Call this once per heartbeat interval."""
-        self.lost_nodes.poll()
+        self.watch.poll()
         now = self._loop.time()
         if now - self._polled_at < STEP_EVERY_S or (self._step is not None and not self._step.done()):
             return
@@ -287,7 +290,7 @@ class Controller:
             return _first if all(member.replica_id for member in founders) else None
         if changes.spread_control(present) is not present:
             return changes.spread_control
-        if (decision := self.lost_nodes.due()) is not None:
+        if (decision := self.watch.due()) is not None:
             return decision
         has_transitions = any(member.state is not MemberState.MEMBER for member in present.members)
         return self._settle if has_transitions and groups.is_settled() else None
@@ -308,7 +311,7 @@ class Controller:
             if changed.version > expected:
                 self._log.info("changed the cluster map", version=changed.version)
                 if isinstance(due, Decision):
-                    self.lost_nodes.record(due, changed.version)
+                    self.watch.record(due, changed.version)
                 self._polled_at = 0.0  # the next step may already be due
 
     def stop(self) -> None:

@@ -35,7 +35,7 @@ from allsource.node.observe.pause_watch import PauseWatch
 from allsource.node.reconcile.controller import Controller
 from allsource.node.reconcile.inventory_watch import InventoryWatch
 from allsource.node.reconcile.local_replicas import DamagedPartitions, LocalReplicas
-from allsource.node.reconcile.lost_nodes import LostNodes
+from allsource.node.reconcile.placement_watch import PlacementWatch
 from allsource.node.reconcile.reconciler import MapPeers, Reconciler
 from allsource.node.replica.clock_marks import ClockMarks
 from allsource.node.replica.components import (
@@ -234,7 +234,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
     disk = DiskWatch(storage, core, driver.yield_leadership, context.clocks.steady, log)
     hung_disks = HungDisks(driver.replica, context.network.send_beat, driver.resign, log)
     clock = _build_clock_watch(base)
-    controller = _build_controller(base, states, _build_lost_nodes(base, hung_disks, inventory_watch))
+    controller = _build_controller(base, states, _build_placement_watch(base, hung_disks, inventory_watch))
     retention, timers, activity = _build_retention(base), _build_timers(base), _build_activity(base)
     moves = MoveWatch(driver.replica, lambda: reconciler.map, inventory_watch.inventory, activity, log)
     stored_errors = _build_stored_errors(base)
@@ -281,7 +281,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
     return ServingNode(
         driver,
         requests,
-        Placement(reconciler, controller, damage, controller.lost_nodes.inventory),
+        Placement(reconciler, controller, damage, controller.watch.inventory),
         tasks,
         Monitors(peers, disk, hung_disks, activity, moves, clock, cluster_clock, clocks.steady),
         Durability(log_ends_of(states), survives_power_cut=settings.durability == "fsync"),
@@ -398,9 +398,9 @@ def _build_clock_watch(base: _Base) -> ClockWatch:
     )
 
 
-def _build_lost_nodes(base: _Base, hung_disks: HungDisks, watch: InventoryWatch) -> LostNodes:
+def _build_placement_watch(base: _Base, hung_disks: HungDisks, watch: InventoryWatch) -> PlacementWatch:
     context = base.context
-    return LostNodes(
+    return PlacementWatch(
         base.driver.replica.core,
         lambda: base.reconciler.map,
         context.settings.reassign_after_ms * 1000,
@@ -413,7 +413,7 @@ def _build_lost_nodes(base: _Base, hung_disks: HungDisks, watch: InventoryWatch)
 
 
 def _build_controller(
-    base: _Base, states: Mapping[int, PartitionState], lost_nodes: LostNodes
+    base: _Base, states: Mapping[int, PartitionState], watch: PlacementWatch
 ) -> Controller:
     context, core, control = base.context, base.driver.replica.core, base.reconciler.map.control
     return Controller(
@@ -427,7 +427,7 @@ def _build_controller(
         highest_generation(state for partition, state in states.items() if partition != control),
         read_bytes_per_s=context.settings.storage.catch_up_bytes_per_s,
         locate=context.map_store.locate,
-        lost_nodes=lost_nodes,
+        watch=watch,
         upgrades=context.upgrades,
     )
 

@@ -1,6 +1,6 @@
 """Nodes that are lost for good, and return at any step of their repair (rule 52).
 
-Each process runs the real `LostNodes`, and the `Operator` publishes the decisions of the map's leader.
+Each process runs the real `PlacementWatch`, and the `Operator` publishes the decisions of the map's leader.
 Every decision is checked, also those that the faults of phase one cause. After that phase, a few *episodes*
 each take nodes away in one manner. They bound the time of the repair, and that of the return.
 """
@@ -22,7 +22,7 @@ from allsource.cluster.membership.projection import Fit, Projection
 from allsource.cluster.membership.space import CopySpace, DiskReport, DiskSpace, SpaceReport
 from allsource.node.observe.audit import Audit
 from allsource.node.reconcile.inventory_watch import InventoryWatch
-from allsource.node.reconcile.lost_nodes import LostNodes
+from allsource.node.reconcile.placement_watch import PlacementWatch
 from tests.simulation.history import OK
 from tests.simulation.invariants import Violation
 from tests.simulation.node import SimNode
@@ -47,7 +47,7 @@ class Losses:
         self._world, self._plan = simulation.world, simulation.plan
         self._after_us = self._plan.reassign_after_us
         self._suspicion_us = self._plan.consensus.suspicion_us
-        self._watches: dict[tuple[str, int], LostNodes] = {}
+        self._watches: dict[tuple[str, int], PlacementWatch] = {}
         """By node and incarnation."""
         self._inventories: dict[tuple[str, int], InventoryWatch] = {}
         self._disk: DiskSpace | None = None
@@ -73,7 +73,7 @@ class Losses:
             self._inventories[key] = InventoryWatch(
                 node.core, lambda: node.hosting.map, lambda: self._space_of(node), node.clock
             )
-            self._watches[key] = LostNodes(
+            self._watches[key] = PlacementWatch(
                 node.core,
                 lambda: node.hosting.map,
                 self._settings_us.get(node.name, self._after_us),
@@ -370,7 +370,7 @@ LOSS_MUTANTS: dict[str, tuple[str, _Broken]] = {
     "rule-52-shortest-count": ("Any restart begins the time again", _patched(absence, "median_low", min)),
     "rule-52-counts-when-cut-off": (
         "A node that reaches nobody counts the others' silence",
-        _patched(LostNodes, "_is_in_touch", lambda self: True),
+        _patched(PlacementWatch, "_is_in_touch", lambda self: True),
     ),
     "rule-52-ignores-cordons": (
         "A cordoned node loses its replicas",

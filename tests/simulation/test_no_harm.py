@@ -15,7 +15,7 @@ import pytest
 
 from allsource.cluster.membership.projection import Fit, Projection
 from allsource.cluster.membership.space import CopySpace
-from allsource.node.reconcile import lost_nodes
+from allsource.node.reconcile import placement_watch
 from tests.seeds import draw_seed
 from tests.simulation.draw import draw_plan
 from tests.simulation.history import OK
@@ -114,7 +114,7 @@ def test_a_repair_that_ignores_space_stops_partitions() -> None:
     with (
         mock.patch.object(Projection, "fit", return_value=Fit.WELL),
         mock.patch.object(CopySpace, "has_room", return_value=True),
-        mock.patch.object(lost_nodes, "reliefs", return_value={}),
+        mock.patch.object(placement_watch, "reliefs", return_value={}),
         mock.patch.object(SpaceRules, "check_decision"),
     ):
         assert any(compare(seed).stopped for seed in range(30))

@@ -71,7 +71,7 @@ class Case:
             highest_generation,
             read_bytes_per_s=1 << 30,
             upgrades=self,
-            lost_nodes=Mock(due=lambda: None),
+            watch=Mock(due=lambda: None),
         )
 
     def resize_refusal(self, members: Any) -> UpgradeRequired | None:

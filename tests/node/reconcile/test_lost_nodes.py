@@ -49,7 +49,7 @@ async def test_the_replicas_of_a_node_that_hears_nobody_count_as_missing():
     async with Cluster(3) as cluster:
         moves = cluster.members["n1"].monitors.moves
         await until(lambda: not moves.progress().under_replicated)
-        cluster.members["n3"].placement.controller.lost_nodes._hears = lambda node, _: node == "n3"
+        cluster.members["n3"].placement.controller.watch._hears = lambda node, _: node == "n3"
         await until(lambda: moves.progress().under_replicated)
 
 
@@ -57,7 +57,7 @@ async def test_the_replicas_of_a_node_that_hears_nobody_count_as_missing():
 async def test_a_node_that_reports_a_full_or_hung_disk_is_heard(reason):
     async with Cluster(4) as cluster:
         cluster.kill("n4")
-        watch = cluster.members["n1"].placement.controller.lost_nodes
+        watch = cluster.members["n1"].placement.controller.watch
         await until(watch.outlooks)
         cluster.members["n1"].beat("n4", Heartbeat(1 << 40, [], **reason))
         watch.poll()
@@ -67,7 +67,7 @@ async def test_a_node_that_reports_a_full_or_hung_disk_is_heard(reason):
 async def test_a_removed_node_that_hears_no_member_predicts_nothing():
     async with Cluster(3) as cluster:
         member = cluster.members["n3"]
-        watch, reconciler = member.placement.controller.lost_nodes, member.placement.reconciler
+        watch, reconciler = member.placement.controller.watch, member.placement.reconciler
         without = changes.take_out(reconciler.map, "n3", living=["n1", "n2"])
         watch._map, watch._hears, watch._peer_reports = lambda: without, lambda *_: False, lambda _: {}
         watch.poll()
@@ -92,7 +92,7 @@ async def test_a_leader_of_0_11_is_offered_only_the_space_above_twice_the_reserv
 
 async def test_no_warning_advises_removing_a_node_that_a_quorum_needs():
     async with Cluster(5, reassign_after_ms=0) as cluster:
-        watch = cluster.members["n1"].placement.controller.lost_nodes
+        watch = cluster.members["n1"].placement.controller.watch
         cluster.kill("n4")
         await until(lambda: any("--dead" in warning.advice for warning in watch.warnings()))
         cluster.kill("n5")

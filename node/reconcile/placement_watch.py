@@ -14,14 +14,14 @@ from structlog.typing import FilteringBoundLogger
 from allsource.cluster.consensus.multiraft import MultiRaft
 from allsource.cluster.membership.absence import Absences, LedPartition, RepairReport, silences
 from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
-from allsource.cluster.membership.decisions import Action, Decision, Observations, Obstacle
+from allsource.cluster.membership.decisions import Action, Decision, Observations
 from allsource.cluster.membership.inventory import Inventory
 from allsource.cluster.membership.registry import Readiness
 from allsource.cluster.membership.relief import BackOff, Relief, reliefs
 from allsource.cluster.membership.repair import Outlook, outlooks, with_overdue
 from allsource.cluster.membership.status import ClusterWarning
 from allsource.node.observe.audit import Audit
-from allsource.storage.model.printable import pluralize
+from allsource.node.reconcile.placement_warnings import lost_node_warnings, tight_machine_warnings
 
 AUDITED_AS = "(cluster)"
 """The actor of a decision in the audit log."""
@@ -33,28 +33,6 @@ _LOGGED = {
     Action.GIVE_UP: "a machine lacks disk space: it gives up unfinished copies",
     Action.RELIEVE: "a machine is short of disk space: moving a replica to another",
 }
-_ADVICE = {
-    Obstacle.DISABLED: "Start it, or run `allsource cluster remove {node} --dead`.",
-    Obstacle.PAUSED: "Run `allsource cluster resume`.",
-    Obstacle.OUTDATED: "Finish the upgrade, and check that all members reach each other.",
-    Obstacle.CORDONED: "Start it, or run `allsource cluster uncordon {node}`.",
-    Obstacle.STILL_CORDONED: "After its maintenance, run `allsource cluster uncordon {node}`.",
-    Obstacle.NO_RECEIVER: "Start it, replace it, or add a machine in its zone.",
-    Obstacle.CORDONED_RECEIVERS: "Start it, or uncordon another member.",
-    Obstacle.NO_LEADER: "Start it, or another node that has these partitions.",
-    Obstacle.NO_SPACE: "Start it, add a node, or free disk space on the other members.",
-    Obstacle.OWN_SPACE: "Free disk space on {node}.",
-    Obstacle.UNREACHABLE: "Check the address of {node}, and the firewall of its port.",
-}
-_NEEDED_ADVICE = "Start it: some partitions have no leader."
-_TIGHT_ADVICE = {
-    Obstacle.DISABLED: "Free space, enlarge its disk, or give `reassign_after` a time.",
-    Obstacle.PAUSED: _ADVICE[Obstacle.PAUSED],
-    Obstacle.UNMEASURED: _ADVICE[Obstacle.OUTDATED],
-    Obstacle.CORDONED: "Free space, enlarge its disk, or run `allsource cluster uncordon`.",
-    Obstacle.INCOMPLETE: "Free space, or start the nodes that are down.",
-}
-_ROOM_ADVICE = "Free space, enlarge its disk, or add a machine."
 
 
 class _Verdicts(NamedTuple):
@@ -66,7 +44,7 @@ class _Verdicts(NamedTuple):
     reliefs: dict[str, Relief]
 
 
-class LostNodes:
+class PlacementWatch:
     """This node's view of the members that are silent or lost, and of the machines that lack space."""
 
     def __init__(
@@ -220,30 +198,9 @@ class LostNodes:
         )
 
     def warnings(self) -> Iterator[ClusterWarning]:
-        """Why replicas stay. All nodes use the same words, so that each warning is shown once."""
-        yield from self._lost_node_warnings()
-        for machine, (_, obstacle) in sorted(self._judged().reliefs.items()):
-            if obstacle is not None:
-                yield ClusterWarning(
-                    kind="disk_space",
-                    message=f"{machine} is short of disk space, and keeps its replicas: {obstacle}",
-                    advice=_TIGHT_ADVICE.get(obstacle, _ROOM_ADVICE),
-                )
-
-    def _lost_node_warnings(self) -> Iterator[ClusterWarning]:
-        control, advice = self._map().control, _ADVICE
+        """Why replicas stay."""
+        control = self._map().control
         leaders = map(self._core.leader_of, range(control))
-        if not all(leader and self._core.registry.is_healthy(leader) for leader in leaders):
-            # A quorum may need the node, so it must not be removed or replaced.
-            advice = advice | dict.fromkeys((Obstacle.DISABLED, Obstacle.NO_RECEIVER), _NEEDED_ADVICE)
-        for node, outlook in self._shown().items():
-            for obstacle, partitions in outlook.stays.items():
-                count = len({*partitions} - {control})
-                held = [pluralize(count, "replica")] if count else []
-                held += ["its vote on the cluster map"] if control in partitions else []
-                state = f"is down and keeps {' and '.join(held)}" if held else "gets no replicas back"
-                yield ClusterWarning(
-                    kind="lost_node",
-                    message=f"{node} {state}: {obstacle}",
-                    advice=advice[obstacle].format(node=node),
-                )
+        are_led = all(leader and self._core.registry.is_healthy(leader) for leader in leaders)
+        yield from lost_node_warnings(self._shown(), control, are_led=are_led)
+        yield from tight_machine_warnings(self._judged().reliefs)
