@@ -145,6 +145,11 @@ class OnLocalDisk(Protocol):
         like `replica_bytes`."""
         ...
 
+    def is_checkpointed(self) -> bool:
+        """Whether an operator's checkpoints keep most of its files, so that a drop frees little. It lags
+        like `replica_bytes`."""
+        ...
+
     def missing_bytes(self) -> int:
         """How much an operator must free before the storage can write its log, or reclaim the space of
         dropped partitions. It is 0 while the storage needs no help."""

@@ -185,7 +185,11 @@ def inventory(statuses: Sequence[ClusterStatus]) -> Inventory:
         voters=voters,
         spaces={
             each.machine: Space(
-                each.free_bytes, each.reserve_bytes, each.stored_bytes, each.reclaimable_bytes
+                each.free_bytes,
+                each.reserve_bytes,
+                each.stored_bytes,
+                each.reclaimable_bytes,
+                is_checkpointed=each.checkpointed,
             )
             for each in space.machines
         },

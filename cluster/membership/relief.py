@@ -94,11 +94,18 @@ class _Machine:
         own = [(p, node) for p, node in named if node in self._inventory.voters.get(p, (node,))]
         if not (self._is_tight and own):
             return Relief()
+        if self._inventory.spaces[self._machine].is_checkpointed:
+            obstacle = obstacle or Obstacle.CHECKPOINTED
         return Relief(obstacle=obstacle) if obstacle else self._give_one(own)
 
     @cached_property
     def _receivers(self) -> list[str]:
         return [node for node in self._seen.receivers(self._map) if node not in self._nodes]
+
+    @cached_property
+    def _roomy_receivers(self) -> list[str]:
+        space_of = self._exchanges.projection.space_of
+        return [node for node in self._receivers if (space := space_of(node)) and space.is_roomy]
 
     def _is_named(self, partition: int, node: str) -> bool:
         return node in self._exchanges.rows[partition]
@@ -207,6 +214,6 @@ class _Machine:
         projection = self._exchanges.projection
         return {
             receiver: _use(space.with_more(projection.final_bytes(partition, receiver)))
-            for receiver in self._exchanges.spreading(partition, node, self._receivers)
+            for receiver in self._exchanges.spreading(partition, node, self._roomy_receivers)
             if (space := projection.space_of(receiver)) and projection.fit(partition, receiver) is Fit.WELL
         }

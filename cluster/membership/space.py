@@ -32,6 +32,8 @@ class DiskReport(NamedTuple):
     reclaimable_bytes: Natural = 0
     """What the store is about to free, such as the files of dropped replicas."""
     growth_bytes_per_s: Natural = 0
+    is_checkpointed: bool = False
+    """An operator's checkpoints keep most of the store's files, so a drop frees little."""
 
 
 class SpaceReport(NamedTuple):
@@ -53,14 +55,23 @@ class Space(NamedTuple):
     total: int = 0
     """The size of the file system; 0 if it is unknown."""
     growth_per_s: int = 0
+    is_checkpointed: bool = False
 
     @classmethod
     def of(cls, disks: Collection[DiskReport], stored: int) -> Space:
         """From the reports of the machine's processes. They measure at different times, so space that one
         has just freed may be in no other's report."""
-        free, total, reserve, reclaimable, growth = zip(*disks, strict=True)
+        free, total, reserve, reclaimable, growth, kept = zip(*disks, strict=True)
         freed = max(disk.free_bytes + disk.reclaimable_bytes for disk in disks) - sum(reclaimable)
-        return cls(max(min(free), freed), max(reserve), stored, sum(reclaimable), max(total), sum(growth))
+        return cls(
+            max(min(free), freed),
+            max(reserve),
+            stored,
+            sum(reclaimable),
+            max(total),
+            sum(growth),
+            any(kept),
+        )
 
     @property
     def spare(self) -> int:

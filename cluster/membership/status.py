@@ -184,6 +184,9 @@ class MachineSpace(Status, frozen=True, kw_only=True):
     reclaimable_bytes: Annotated[_Count, Meta(description="What its stores are about to free.")]
     reserve_bytes: Annotated[_Count, Meta(description="Its `limits.disk_free_bytes_min`.")]
     stored_bytes: Annotated[_Count, Meta(description="What its replicas take.")]
+    checkpointed: Annotated[
+        bool, Meta(description="Checkpoints keep most of its files, so moving a replica away frees little.")
+    ] = False
     seconds_left: Annotated[
         int | None,
         Meta(description="Until only the reserve is free. Null if its replicas have not grown recently."),

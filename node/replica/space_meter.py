@@ -53,6 +53,7 @@ class SpaceMeter:
             self._reserve,
             storage.reclaimable_bytes(),
             self._growth.bytes_per_s,
+            storage.is_checkpointed(),
         )
         return SpaceReport(replica_bytes, disk)
 

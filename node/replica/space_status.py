@@ -62,5 +62,6 @@ def _machine(machine: str, space: Space) -> MachineSpace:
         reclaimable_bytes=space.reclaimable,
         reserve_bytes=space.reserve,
         stored_bytes=space.stored,
+        checkpointed=space.is_checkpointed,
         seconds_left=usable // space.growth_per_s if space.growth_per_s else None,
     )

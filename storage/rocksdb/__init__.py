@@ -22,6 +22,7 @@ Modules
     blobs       finds the live entries of a blob file
     sizes       estimates the bytes of each replica
     file_shares divides a table or a blob file among its partitions
+    tables      lists the table files of a column family
     small_files merges the files that short runs of an embedded store leave
     checkpoint  copies an open database
     adoption    turns a checkpoint into an independent store

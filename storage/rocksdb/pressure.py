@@ -87,11 +87,11 @@ class Pressure:
         self.uncompacted: Collection[str] = ()
         """The families that may not be compacted."""
         self._database = database
-        self._disk_free_bytes_min = disk_free_bytes_min
+        self.disk_free_bytes_min = disk_free_bytes_min
         self._reserve_bytes = min(disk_free_bytes_min // 4, _RESERVE_BYTES_MAX)
         self._last_bytes = min(self._reserve_bytes, LAST_BYTES)
         self._claim = Claim(0, 0)
-        self._written = 0
+        self.written = 0
         """The bytes of all entries that were admitted."""
         self._refused = 0
         """The size of the latest entries if they were refused, or 0."""
@@ -123,7 +123,7 @@ class Pressure:
         if self._inodes < _INODES_RESERVE:
             return f"{self._inodes} inodes are free on the disk of {self._database.path}"
         self._free -= size  # an estimate until the next measurement
-        self._written += size
+        self.written += size
         self._refused = 0
         return None
 
@@ -140,8 +140,8 @@ class Pressure:
         each step of `reclaim` frees, before the next step can use it."""
         kept, claim = self._reserve_bytes, self._claim
         if self._is_reclaiming and self._refused:
-            kept = self._disk_free_bytes_min
-        return max(kept, claim.size) if self._written + size > claim.written_max else kept
+            kept = self.disk_free_bytes_min
+        return max(kept, claim.size) if self.written + size > claim.written_max else kept
 
     def _free_bytes_text(self) -> str:
         return f"{max(self._free, 0)} bytes are free on the disk of {self._database.path}"
@@ -152,13 +152,11 @@ class Pressure:
         needed = max(awaited, self._reserve_bytes + self._refused)
         if self._free >= needed or (self._is_reclaiming and not awaited):
             return 0
-        return max(needed, self._disk_free_bytes_min) - self._free
+        return max(needed, self.disk_free_bytes_min) - self._free
 
     def spare_bytes(self, free: int) -> int:
         """How much of `free` can be used without rejecting a kind of write that is accepted now."""
-        return free - (
-            self._disk_free_bytes_min if free > self._disk_free_bytes_min else self._reserve_bytes
-        )
+        return free - (self.disk_free_bytes_min if free > self.disk_free_bytes_min else self._reserve_bytes)
 
     @contextmanager
     def reclaiming(self) -> Iterator[None]:
@@ -173,7 +171,7 @@ class Pressure:
     def claiming(self, size: int, free: int) -> Iterator[None]:
         """Keep `size` of the `free` bytes for the block. An entry is in the write-ahead log and in a table
         at the same time, so entries get half of the rest."""
-        self._claim = Claim(size, self._written + (free - size) // 2)
+        self._claim = Claim(size, self.written + (free - size) // 2)
         try:
             yield
         finally:
@@ -192,9 +190,9 @@ class Pressure:
     def _low_space(self) -> Refusal | None:
         if self._inodes < _INODES_MIN:
             left = f"{self._inodes} inodes free (files it can hold)"
-        elif self._free < self._disk_free_bytes_min:
+        elif self._free < self.disk_free_bytes_min:
             left = (
-                f"{max(self._free, 0) >> 20} MiB free, {self._disk_free_bytes_min >> 20} MiB must stay free"
+                f"{max(self._free, 0) >> 20} MiB free, {self.disk_free_bytes_min >> 20} MiB must stay free"
             )
         else:
             return None

@@ -10,7 +10,8 @@ partitions are often moved because a disk is full. So the space is reclaimed at 
    space before it frees any, so each round takes only as many of the oldest files as fit.
 
 RocksDB fails if the disk fills up. So each flush and compaction waits until the most that it may write is
-free, and claims that space from `pressure`.
+free, and claims that space from `pressure`. A compaction frees no file that a checkpoint links to, so it
+then waits unless the reserve stays free beside all its output.
 
 Tombstones and the garbage counts are stored in the database, so the work resumes after a restart.
 """
@@ -22,6 +23,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, suppress
 from itertools import accumulate
+from math import inf
+from pathlib import Path
 from threading import Timer
 
 from rocksdict import BottommostLevelCompaction, CompactOptions, Rdict
@@ -32,12 +35,15 @@ from allsource.storage.rocksdb.database import BlobFile, Database
 from allsource.storage.rocksdb.options import BLOB_FILE_BYTES, TABLES_PER_JOB, table_bytes
 from allsource.storage.rocksdb.pressure import LAST_BYTES, Pressure, free_bytes
 from allsource.storage.rocksdb.repair import Damage
+from allsource.storage.rocksdb.tables import tables_by_name
 
 RETRY_S = 10.0
 """The longest pause while the work waits for free space, or for a checkpoint to be removed."""
 _FIRST_RETRY_S = 0.25
 _GARBAGE_MIN = 1 / 100
 """A smaller share of garbage is not worth copying the rest."""
+_LEVELS = 4
+"""The compaction of one partition rewrites its neighbours' data in about so many levels."""
 _MARGIN = 1.1
 """The node keeps writing while an operator frees the space that it has asked for."""
 _LEVEL_MIB = re.compile(r"^ +\d+ +\d+ +(\d+)", re.MULTILINE)
@@ -49,6 +55,10 @@ class _Waits(Exception):
 
     def __init__(self, needed: int = 0) -> None:
         self.needed = needed
+
+
+class _WaitsForCheckpoint(_Waits):
+    """The next step would copy files that a checkpoint keeps."""
 
 
 def worth_collecting(files: Sequence[BlobFile], tables: int) -> Sequence[BlobFile]:
@@ -92,11 +102,20 @@ def files_to_collect(files: Sequence[BlobFile], free: int) -> int:
 
 def unshared(files: Sequence[BlobFile]) -> int:
     """How many of the oldest files no checkpoint links to. Copying others would use space, not free it."""
-    for at, file in enumerate(files):
-        with suppress(FileNotFoundError):  # a compaction has just removed it
-            if file.path.stat().st_nlink > 1:
-                return at
-    return len(files)
+    return next((at for at, file in enumerate(files) if is_linked(file.path)), len(files))
+
+
+def linked_bytes(database: Database, family: Rdict) -> int:
+    """The size of the family's tables that a checkpoint links to."""
+    tables = tables_by_name(family)
+    return sum(table.size for name, table in tables.items() if is_linked(database.path / name))
+
+
+def is_linked(path: Path) -> bool:
+    """Whether a checkpoint has a link to the file."""
+    with suppress(FileNotFoundError):  # a compaction has just removed it
+        return path.stat().st_nlink > 1
+    return False
 
 
 @contextmanager
@@ -124,6 +143,10 @@ class Reclaimer:
     def __init__(self, database: Database, damage: Damage, pressure: Pressure) -> None:
         self.awaited_bytes = 0
         """The free space for which the work waits, or 0."""
+        self.awaits_checkpoint = False
+        """Whether the work waits until a checkpoint is removed."""
+        self.claimed_bytes = 0
+        """The most that a step of the running work may have written, and not yet freed."""
         self._database = database
         self._damage = damage
         self._pressure = pressure
@@ -185,7 +208,7 @@ class Reclaimer:
             self._unflushed, self._retry_s = list(keys.COLUMN_FAMILIES), _FIRST_RETRY_S
             for left in self._uncompacted.values():
                 left.update(partitions)
-        awaited = 0
+        awaited, awaits_checkpoint = 0, False
         with suppress(Exception), self._pressure.reclaiming():  # the next write reports what matters
             try:
                 self._compact_dropped()
@@ -194,14 +217,17 @@ class Reclaimer:
             except _Waits as waits:
                 self._retry_later()
                 awaited = waits.needed and int(_MARGIN * max(waits.needed, self._largest_step()))
-        self.awaited_bytes = awaited
+                awaits_checkpoint = isinstance(waits, _WaitsForCheckpoint)
+        self.awaited_bytes, self.awaits_checkpoint, self.claimed_bytes = awaited, awaits_checkpoint, 0
 
     def _compact_dropped(self) -> None:
         """A small family frees space for a larger one. `events` comes last in any case: its tombstones tell
         the next start that work is left."""
         for name in (*sorted(keys.INDEXES, key=self._compaction_bytes), keys.EVENTS):
             for partition in sorted(self._uncompacted[name]):
-                with self._claiming(self._compaction_bytes(name)):
+                size = self._compaction_bytes(name)
+                self._check_links(name, size, rewritten_max=_LEVELS * size)
+                with self._claiming(size):
                     self._compact(name, *map(keys.partition_prefix, (partition, partition + 1)))
                 self._uncompacted[name].remove(partition)
 
@@ -225,11 +251,20 @@ class Reclaimer:
                 files, count = stored, unshared(stored)
             else:
                 count = unshared(files[: files_to_collect(files, spare) or 1])  # one may use the reserve
-            if not count or files[0].path == oldest or keys.EVENTS in self._damage.families:
+            if not count:
+                raise _WaitsForCheckpoint
+            if files[0].path == oldest or keys.EVENTS in self._damage.families:
                 raise _Waits
+            self._check_links(keys.EVENTS, tables + _live(files[:count]))
             oldest = files[0].path
             with self._claiming(tables + _live(files[:count])), collecting(database, count, len(stored)):
                 self._compact(keys.EVENTS, None, None)
+
+    def _check_links(self, name: str, size: int, rewritten_max: float = inf) -> None:
+        """Wait if a step that needs `size` bytes could leave copies of linked tables in the reserve."""
+        kept = min(linked_bytes(self._database, self._database.families[name]), rewritten_max)
+        if kept and free_bytes(self._database.path) - size - kept < self._pressure.disk_free_bytes_min:
+            raise _WaitsForCheckpoint
 
     def _worth_collecting(self, files: Sequence[BlobFile]) -> Sequence[BlobFile]:
         return worth_collecting(files, property_of(self._database.events, "live-sst-files-size"))
@@ -246,7 +281,8 @@ class Reclaimer:
         needed, free = size + LAST_BYTES, free_bytes(self._database.path)
         if needed > free:
             raise _Waits(needed)
-        self.awaited_bytes = 0
+        self.awaited_bytes, self.awaits_checkpoint = 0, False
+        self.claimed_bytes = max(self.claimed_bytes, needed)
         return self._pressure.claiming(needed, free)
 
     def _compact(self, family: str, begin: bytes | None, end: bytes | None) -> None:

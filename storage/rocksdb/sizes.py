@@ -10,6 +10,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
+from pathlib import Path
 from time import monotonic, thread_time
 from typing import NamedTuple
 
@@ -17,7 +18,8 @@ from allsource.storage.model.entry import Entry
 from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.database import BlobFile, Database
 from allsource.storage.rocksdb.file_shares import blob_shares, table_shares
-from allsource.storage.rocksdb.small_files import Table, tables_by_name
+from allsource.storage.rocksdb.reclaim import is_linked, unshared
+from allsource.storage.rocksdb.tables import Table, tables_by_name
 
 ROUND_S = 0.5
 """A round reads files for so long, and extrapolates to the others."""
@@ -82,6 +84,7 @@ class _Measured(NamedTuple):
     """These two say how much of each `_Written.total` those files hold."""
     is_complete: bool = False
     rests_until: float = 0.0
+    is_checkpointed: bool = False
 
 
 class _Files:
@@ -153,15 +156,17 @@ class _Files:
 class ReplicaSizes:
     """The sizes of one store. Call it from the writing thread. No method raises an error."""
 
-    def __init__(self, database: Database, partitions: int) -> None:
+    def __init__(self, database: Database, partitions: int, checkpoints: Path) -> None:
+        """`checkpoints` is the folder of the operator's checkpoints."""
         self._database = database
+        self._checkpoints = checkpoints
         self._files = _Files(database, partitions)
         self._entries, self._rows = _Written(), _Written()
         self._thread = ThreadPoolExecutor(1, "allsource-sizes")  # starts with the first round
         self._round: Future[_Measured | None] | None = None
         self._measured: _Measured | None = None
         self._versions: list[int] = []
-        """Of the column families, when the last round began."""
+        """Of the column families and the checkpoints, when the last round began."""
         self._dropped: set[int] = set()
         """Since then."""
 
@@ -198,6 +203,17 @@ class ReplicaSizes:
             entries, rows = self._buffered()
             return max(0, files + entries + int(_STORED_ROW_SHARE * rows) - sum(self.of(held).values()))
         return 0
+
+    @property
+    def is_checkpointed(self) -> bool:
+        """See `OnLocalDisk`."""
+        return self._measured is not None and self._measured.is_checkpointed
+
+    def has_checkpoints(self) -> bool:
+        """Whether an operator's checkpoint exists."""
+        with suppress(OSError):
+            return any(self._checkpoints.iterdir())
+        return False
 
     def close(self) -> None:
         """Wait for the thread, which uses the database."""
@@ -243,8 +259,16 @@ class ReplicaSizes:
             is_complete = files.measure(tables, blobs)
             sizes = files.total({name: table.size for name, table in tables.items()}, held)
             sizes += files.total({name: file.size - file.garbage for name, file in blobs.items()}, held)
-            return _Measured(sizes, *flushed, is_complete, monotonic() + REST * (thread_time() - began_s))
+            is_checkpointed = self.has_checkpoints() and 2 * self._kept_bytes(tables, blobs) > sizes.total()
+            rests_until = monotonic() + REST * (thread_time() - began_s)
+            return _Measured(sizes, *flushed, is_complete, rests_until, is_checkpointed)
         return None
+
+    def _kept_bytes(self, tables: Mapping[str, Table], blobs: Mapping[str, BlobFile]) -> int:
+        """What no drop can free while the checkpoints exist. Blob files are collected oldest first."""
+        files = list(blobs.values())
+        kept = sum(table.size for name, table in tables.items() if is_linked(self._database.path / name))
+        return kept + sum(file.size for file in files[unshared(files) :])
 
     def _buffered(self) -> tuple[int, int]:
         """The entries and the index rows in the write buffers, in the bytes that `wrote` counts."""
@@ -253,7 +277,8 @@ class ReplicaSizes:
         return self._sum([keys.EVENTS], "cur-size-all-mem-tables"), rows * _ROW_BYTES
 
     def _current_versions(self) -> list[int]:
-        return [self._sum([role], "current-super-version-number") for role in keys.BY_PARTITION]
+        versions = [self._sum([role], "current-super-version-number") for role in keys.BY_PARTITION]
+        return [*versions, self._checkpoints.stat().st_mtime_ns if self._checkpoints.exists() else 0]
 
     def _sum(self, roles: Iterable[str], *names: str) -> int:
         families = [self._database.families[role] for role in roles]

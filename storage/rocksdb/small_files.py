@@ -10,15 +10,14 @@ cost for each run does not depend on the size of the store.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple
 
 from rocksdict import BottommostLevelCompaction, CompactOptions, Rdict
 
 from allsource.storage.rocksdb.database import Database
 from allsource.storage.rocksdb.pressure import free_bytes
 from allsource.storage.rocksdb.reclaim import collecting
+from allsource.storage.rocksdb.tables import Table, tables_of
 
 SMALL_BYTES = 256 << 10
 FILES_MIN = 16
@@ -27,16 +26,6 @@ BYTES_PER_FILE = 1 << 20
 """How much a merge may rewrite for each small file."""
 BYTES_MAX = 256 << 20
 """How much one merge may rewrite. The program waits for it."""
-_TABLE = re.compile(r"^ (\d+):(\d+)\[[^]]*]\['(\w*)'[^']*'(\w*)'", re.MULTILINE)
-"""A table's number, size, first key and last key in RocksDB's listing."""
-
-
-class Table(NamedTuple):
-    """A table file, with its first and last key."""
-
-    first: bytes
-    last: bytes
-    size: int
 
 
 def is_worthwhile(small_files: int, rewritten_bytes: int) -> bool:
@@ -78,29 +67,6 @@ def merge_small_files(database: Database) -> None:
 def _stored_bytes(database: Database) -> int:
     tables = sum(int(file["size"]) for file in database.db.live_files())
     return tables + sum(file.size for file in database.blob_files())
-
-
-def tables_of(family: Rdict) -> list[Table]:
-    """The live tables of a family."""
-    return list(tables_by_name(family).values())
-
-
-def tables_by_name(family: Rdict) -> dict[str, Table]:
-    """The same, by the names of their files."""
-    return {
-        f"{row[1]:0>6}.sst": Table(bytes.fromhex(row[3]), bytes.fromhex(row[4]), int(row[2]))
-        for row in _listing(family)
-    }
-
-
-def table_names(family: Rdict) -> set[str]:
-    """The file names of those tables."""
-    return {f"{row[1]:0>6}.sst" for row in _listing(family)}
-
-
-def _listing(family: Rdict) -> Iterator[re.Match[str]]:
-    """rocksdict's `live_files` lists all families together, and holds the GIL meanwhile."""
-    return _TABLE.finditer(family.property_value("rocksdb.sstables") or "")
 
 
 def _compact(family: Rdict, first: bytes | None, last: bytes | None) -> None:

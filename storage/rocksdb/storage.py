@@ -19,7 +19,7 @@ from itertools import starmap
 from pathlib import Path
 from threading import Lock
 
-from allsource.storage.files.directory import DataDirectory, claim_directory
+from allsource.storage.files.directory import CHECKPOINTS, DataDirectory, claim_directory
 from allsource.storage.files.disk_full import disk_ran_full, means_full
 from allsource.storage.files.format import STANDALONE
 from allsource.storage.interface import Refusal
@@ -119,7 +119,9 @@ class RocksStorage(RocksReader):
             self._directory.release()
             raise
         self._padding = Padding(self._database.path)
-        self._sizes = ReplicaSizes(self._database, self.partition_count + 1)
+        self._sizes = ReplicaSizes(self._database, self.partition_count + 1, self.path / CHECKPOINTS)
+        self._space_after_drops = 0
+        """The free space that the latest drop will lead to, plus `Pressure.written` at that time."""
         self._pressure = Pressure(self._database, disk_free_bytes_min)
         if not read_only:
             self._superseded = Superseded(self._database, self._commit, self.sync)
@@ -412,6 +414,7 @@ class RocksStorage(RocksReader):
         self.pause_gate.run_deferred()  # a drop causes compactions, which must not read a corrupt block
         batch = NotingBatch(self._database, dropping(self._database, partitions, meta or {}))
         self._admit(self._pressure.refuses_essential(batch.size_in_bytes()))
+        self._expect_space_of(partitions)
         batch.note_dropped(partitions)
         self._superseded.commit(batch)
         self._backlog.forget(partitions)
@@ -592,8 +595,24 @@ class RocksStorage(RocksReader):
 
     def reclaimable_bytes(self) -> int:
         """See `OnLocalDisk`."""
-        has_work = self._reclaimer is not None and self._reclaimer.has_work
-        return self._sizes.unowned(self._held()) if has_work else 0
+        work = self._reclaimer
+        if work is None or not work.has_work or (work.awaits_checkpoint and self._sizes.has_checkpoints()):
+            return 0
+        unowned = self._sizes.unowned(self._held())
+        with suppress(OSError):  # a running compaction has written files that RocksDB does not list yet
+            awaited = self._space_after_drops - self._pressure.written - free_bytes(self.path)
+            return max(unowned, min(awaited, unowned + work.claimed_bytes))
+        return unowned
+
+    def _expect_space_of(self, dropped: Sequence[int]) -> None:
+        with suppress(OSError):
+            freed = sum(size for partition, size in self.replica_bytes().items() if partition in dropped)
+            freed += self.reclaimable_bytes()
+            self._space_after_drops = free_bytes(self.path) + freed + self._pressure.written
+
+    def is_checkpointed(self) -> bool:
+        """See `OnLocalDisk`."""
+        return self._sizes.is_checkpointed
 
     def _held(self) -> list[int]:
         """The partitions with data. An empty log has had its tail since the start, or since its drop."""

@@ -29,7 +29,7 @@ from allsource.storage.model.events import BINARY, NewEvent
 from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.options import BLOB_BYTES_MIN
 from allsource.storage.rocksdb.purge import TABLES_BETWEEN_MIN
-from allsource.storage.rocksdb.small_files import table_names
+from allsource.storage.rocksdb.tables import table_names
 from tests import waiting
 from tests.node.members import streams_in
 from tests.support.checkout import ROOT

@@ -31,8 +31,8 @@ from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.log import PartitionWrite
 from allsource.storage.rocksdb import keys
-from allsource.storage.rocksdb.small_files import table_names
 from allsource.storage.rocksdb.storage import RocksStorage
+from allsource.storage.rocksdb.tables import table_names
 from tests.node.appends import append, events
 from tests.node.members import Cluster, ServingNode, streams_in, until
 from tests.support.nodes import Nodes, settings_in

@@ -7,10 +7,12 @@ import shutil
 from contextlib import closing, suppress
 from pathlib import Path
 from random import Random
+from threading import Event
 from time import monotonic, sleep
 
 import pytest
 
+from allsource.storage.files.directory import CHECKPOINTS
 from allsource.storage.model.errors import DiskFull
 from allsource.storage.rocksdb import reclaim as tidying
 from allsource.storage.rocksdb.pressure import FreeSpace, Pressure
@@ -206,6 +208,60 @@ def test_a_few_large_events_are_not_worth_the_reserve(tmp_path, monkeypatch) -> 
         wait_until_idle(storage)
         assert used(tmp_path) < 0.9 * before
         assert (rounds, storage.reclaimable_bytes()) == ([], 0)
+
+
+@pytest.mark.parametrize("size", [3000, LARGE_EVENT])
+def test_a_checkpoints_files_are_neither_copied_into_the_reserve_nor_reclaimable(
+    tmp_path, monkeypatch, size
+) -> None:
+    def until(condition) -> None:
+        deadline = monotonic() + 60
+        while storage.replica_bytes() and not condition():
+            assert monotonic() < deadline
+            sleep(0.01)
+
+    monkeypatch.setattr(tidying, "RETRY_S", 0.01)
+    disks, reserve = SmallDisks(monkeypatch), 8 * MIB
+    with closing(open_rocks(tmp_path, disk_free_bytes_min=reserve)) as storage:
+        logs, checkpoint = filled(storage, size), tmp_path / CHECKPOINTS / "monday"
+        checkpoint.parent.mkdir(exist_ok=True)
+        storage.checkpoint(checkpoint)
+        until(storage.is_checkpointed)
+        before = used(tmp_path)
+        disks.leave(tmp_path, reserve + MIB // 2)
+        storage.drop(0, 2)
+        wait_until_idle(storage)
+        assert disks.free(tmp_path) >= reserve
+        assert storage.reclaimable_bytes() == 0
+        shutil.rmtree(checkpoint)
+        wait_until_halved(storage, before)
+        until(lambda: not storage.is_checkpointed())
+        check_equal(storage, logs[1::2])
+
+
+def test_the_output_of_a_running_step_does_not_lower_the_space_that_a_drop_leads_to(
+    tmp_path, monkeypatch
+) -> None:
+    disks, collecting = SmallDisks(monkeypatch), tidying.collecting
+    with closing(open_rocks(tmp_path, disk_free_bytes_min=MIB)) as storage:
+        filled(storage, LARGE_EVENT)
+        while sum(storage.replica_bytes().values()) < 0.8 * used(tmp_path):  # until the files are measured
+            sleep(0.01)
+        disks.leave(tmp_path, 64 * MIB)
+        expected, has_begun, may_end = 64 * MIB + 2 * storage.replica_bytes()[0], Event(), Event()
+
+        def held(*arguments):
+            has_begun.set()
+            may_end.wait(60)
+            return collecting(*arguments)
+
+        monkeypatch.setattr(tidying, "collecting", held)
+        storage.drop(0, 2)
+        assert has_begun.wait(60)
+        disks.enlarge(tmp_path, -2 * MIB)  # the step's output
+        seen = disks.free(tmp_path) + storage.reclaimable_bytes()
+        may_end.set()
+        assert seen > expected - MIB // 4
 
 
 def test_entries_leave_the_space_that_the_work_needs(tmp_path) -> None:

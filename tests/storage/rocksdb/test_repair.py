@@ -18,8 +18,8 @@ from allsource.storage.files.directory import claim_existing
 from allsource.storage.model.errors import Corrupt, DiskFull
 from allsource.storage.rocksdb import keys, purge
 from allsource.storage.rocksdb.pressure import FreeSpace, Pressure
-from allsource.storage.rocksdb.small_files import table_names
 from allsource.storage.rocksdb.storage import RocksStorage
+from allsource.storage.rocksdb.tables import table_names
 from tests.storage.contract import LABELS, check_equal
 from tests.storage.logs import LogModel
 from tests.support.rocksdb import (

@@ -20,8 +20,8 @@ from allsource.storage.rocksdb import reclaim, sizes
 from allsource.storage.rocksdb.copying.sending import Source
 from allsource.storage.rocksdb.file_shares import table_shares
 from allsource.storage.rocksdb.options import RocksOptions
-from allsource.storage.rocksdb.small_files import tables_by_name
 from allsource.storage.rocksdb.storage import RocksStorage
+from allsource.storage.rocksdb.tables import tables_by_name
 from tests.releases.builds import RELEASES
 from tests.releases.stores import unpack
 from tests.storage.logs import labelled, part
