@@ -570,7 +570,12 @@ async def _wait(change: _Change, version: int) -> None:
 
     async with ClusterApi(change.settings, change.founding_id) as api:
         await api.map()
-        await watch(api, version, until_done=True, check=check, expected=joining)
+        done = await watch(api, version, until_done=True, check=check, expected=joining)
+    if count := change.plan.planned.deviations(done.newest):
+        note(
+            f"note: the cluster has since placed {pluralize(count, 'replica')} of this plan elsewhere, for"
+            " example for lack of disk space"
+        )
     if leaving:
         note(f"the data directories of removed nodes may still hold events: {', '.join(sorted(leaving))}")
 

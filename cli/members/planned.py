@@ -110,13 +110,16 @@ class Planned(NamedTuple):
             ]
             if old and new
             else [machine, f"-> {size(stored)}", "unknown"]
-            for machine, old, new, stored, _ in self.spaces
+            for machine, old, new, stored, *_ in self.spaces
         ]
 
     def shortfalls(self) -> dict[str, int]:
         """By machine at which new copies would stop, the bytes that it lacks."""
-        gaining = [(each.machine, each.after) for each in self.spaces if each.gains]
-        return {machine: -space.spare for machine, space in gaining if space and space.spare < 0}
+        return {each.machine: each.lacks for each in self.spaces if each.lacks}
+
+    def deviations(self, status: ClusterStatus) -> int:
+        """How many of the planned replicas the cluster no longer wants where the plan put them."""
+        return sum(move.to not in status.partitions[move.partition].wanted for move in self.plan.moves)
 
     def summary(self) -> str:
         """Describe how much is copied and how long it will take."""
@@ -179,13 +182,12 @@ class Planned(NamedTuple):
         ]
 
     def _space_warnings(self) -> list[str]:
-        lacking = self.shortfalls()
         return [
-            f"the copies to {machine} do not fit: it lacks {size(lacking[machine])} of disk space"
-            if machine in lacking
+            f"the copies to {machine} do not fit: it lacks {size(lacks)} of disk space"
+            if lacks
             else f"{machine} will be tight, with {size(_free(after))} of free disk space"
-            for machine, _, after, _, gains in self.spaces
-            if gains and after and after.is_tight
+            for machine, _, after, _, gains, lacks in self.spaces
+            if after and (lacks or (gains and after.is_tight))
         ]
 
     def as_json(self) -> dict[str, Any]:
@@ -211,7 +213,7 @@ class Planned(NamedTuple):
                     "free_bytes_after": after and _free(after),
                     "tight": after and after.is_tight,
                 }
-                for machine, before, after, stored, _ in self.spaces
+                for machine, before, after, stored, *_ in self.spaces
             ],
             "lacking_bytes": self.shortfalls(),
         }

@@ -222,7 +222,7 @@ class _Assignment:
     def _is_crowded(self, row: Sequence[str]) -> bool:
         """Whether a replica could go to a zone that has at least two fewer of this row."""
         zones = self._zones(row)
-        free = [zones[self._zone[node]] for node in self._free(row) if node not in self._closed]
+        free = [zones[self._zone[node]] for node in self._free(row) if node not in self._lost]
         return bool(free) and max(zones.values(), default=0) > min(free) + 1
 
     def _surplus(self, row: Sequence[str]) -> str:

@@ -86,7 +86,7 @@ def apply(
     now: ClusterMap, wanted: Sequence[Member], replication_factor: int, inventory: Inventory = NOTHING_KNOWN
 ) -> ClusterMap:
     """Make `wanted` the members: others leave, new ones are awaited, and addresses and zones are
-    updated. If they are the members already, shares that full disks have made uneven are evened out."""
+    updated. If they are the members already, uneven shares are evened out."""
     if not wanted:
         raise InvalidRequest("a cluster needs at least one member; to shut it down, stop its nodes")
     names = {member.id for member in wanted}
@@ -372,10 +372,10 @@ def _without_overdue(
 
 
 def _evened(now: ClusterMap, inventory: Inventory) -> ClusterMap:
-    """Only in a cluster that measures its disks, and in which nothing is missing or moving."""
+    """Only if the inventory shows that nothing is missing or moving."""
     rows = [{*now.nodes_of(partition)} for partition in range(now.partitions)]
     is_settled = all({*inventory.voters.get(p, ())} == row for p, row in enumerate(rows))
-    if now.lost or inventory.down or not (is_settled and inventory.spaces):
+    if now.lost or inventory.down or not is_settled:
         return now
     following = reassign(now, inventory)
     return now if all({*following.nodes_of(p)} == row for p, row in enumerate(rows)) else following

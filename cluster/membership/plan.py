@@ -13,7 +13,7 @@ from allsource.cluster.membership.changes import is_awaited
 from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
 from allsource.cluster.membership.inventory import Inventory
 from allsource.cluster.membership.projection import Projection
-from allsource.cluster.membership.space import Space
+from allsource.cluster.membership.space import SMALL_BYTES, Space
 
 
 class Move(NamedTuple):
@@ -49,6 +49,8 @@ class SpaceChange(NamedTuple):
     """The bytes of its replicas afterwards."""
     gains: bool
     """Whether the change gives it a partition for which space matters."""
+    lacks: int
+    """How much more free space it needs, or rule 54 stops those copies."""
 
 
 Holders = Mapping[int, Sequence[str]]
@@ -102,22 +104,30 @@ def space_changes(before: ClusterMap, after: ClusterMap, inventory: Inventory) -
     """For each machine that stays and is not down, its space once every move has finished."""
     rows = [after.nodes_of(partition) for partition in range(after.partitions)]
     projection, machines = Projection(inventory, after.machines(), rows), after.machines()
-    stored, gaining = Counter[str](), set()
+    stored, largest = Counter[str](), Counter[str]()
     for partition, row in enumerate(rows):
         for node in row:
             stored[machines[node]] += projection.final_bytes(partition, node)
             holds = {*before.nodes_of(partition), *inventory.voters.get(partition, ())}
             if partition in inventory.large and node not in holds:
-                gaining.add(machines[node])
+                largest[machines[node]] = max(largest[machines[node]], inventory.sizes[partition])
     running = _staying(after).difference(inventory.down)
     nodes = {machine: node for node, machine in machines.items() if node in running}
+
+    def lacks(machine: str) -> int:
+        if not largest[machine] or (space := projection.space_of(nodes[machine])) is None:
+            return 0
+        usable = space.spare + (space.reserve if largest[machine] <= SMALL_BYTES else 0)
+        return max(0, projection.doubled_bytes(nodes[machine]) - usable)
+
     return [
         SpaceChange(
             machine,
             inventory.spaces.get(machine),
             projection.space_of(node),
             stored[machine],
-            machine in gaining,
+            machine in largest,
+            lacks(machine),
         )
         for machine, node in nodes.items()
     ]

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from enum import IntEnum
+from heapq import nlargest
 
+from allsource.cluster.membership.copy_plan import WORKERS_MAX
 from allsource.cluster.membership.inventory import Inventory
 from allsource.cluster.membership.space import Space
 
@@ -32,6 +34,8 @@ class Projection:
         # A process that is down neither receives nor drops anything.
         self._machines = {node: of for node, of in machines.items() if node not in inventory.down}
         self._added = dict.fromkeys(inventory.spaces, 0)
+        self._doubled: dict[str, dict[int, int]] = {machine: {} for machine in inventory.spaces}
+        """By machine and partition, the copies from one of its processes to another."""
         for partition, row in enumerate(rows):
             for node, held in inventory.replicas.get(partition, {}).items():
                 self._count(node, -held.bytes)
@@ -40,11 +44,22 @@ class Projection:
 
     def add(self, partition: int, node: str) -> None:
         """The node joins the partition's row."""
-        self._count(node, self.final_bytes(partition, node))
+        self._count(node, size := self.final_bytes(partition, node))
+        if self._stays_on_machine(partition, node):
+            self._doubled[self._machines[node]][partition] = size
 
     def remove(self, partition: int, node: str) -> None:
         """The node leaves the partition's row."""
         self._count(node, -self.final_bytes(partition, node))
+        if self._stays_on_machine(partition, node):
+            self._doubled[self._machines[node]].pop(partition, None)
+
+    def _stays_on_machine(self, partition: int, node: str) -> bool:
+        """Whether the node would copy a replica that another process of its machine holds."""
+        machine, voters = self._machines.get(node), self.inventory.voters.get(partition, ())
+        return (
+            machine in self._doubled and node not in voters and machine in map(self._machines.get, voters)
+        )
 
     def final_bytes(self, partition: int, node: str) -> int:
         """What the partition takes on the node when its replica is complete."""
@@ -56,8 +71,16 @@ class Projection:
     def space_of(self, node: str) -> Space | None:
         """The final space of the node's machine; None if it is unknown."""
         machine = self._machines.get(node, "")
-        space = self.inventory.spaces.get(machine)
-        return space and space.with_more(self._added[machine])
+        if (space := self.inventory.spaces.get(machine)) is None:
+            return None
+        added = self._added[machine]
+        return space.with_more(max(0, added) if space.is_checkpointed else added)
+
+    def doubled_bytes(self, node: str, *more: int) -> int:
+        """What the node's machine needs for a while beyond its final space: a replica that moves between
+        its processes is there twice. `more` are the sizes of further such copies."""
+        doubled = self._doubled.get(self._machines.get(node, ""), {})
+        return sum(nlargest(WORKERS_MAX, [*doubled.values(), *more]))
 
     def fit(self, partition: int, node: str, instead_of: str = "") -> Fit:
         """How well the partition fits on a node that is not in its row. A disk of unknown size is assumed
@@ -66,10 +89,11 @@ class Projection:
         if space is None or partition not in inventory.large:
             return Fit.WELL
         machine, size = self._machines[node], self.final_bytes(partition, node)
+        doubled = self.doubled_bytes(node, size if self._stays_on_machine(partition, node) else 0)
         if self._machines.get(instead_of) == machine:
             size -= self.final_bytes(partition, instead_of)
         space = space.with_more(size)
-        if space.is_tight or inventory.spaces[machine].is_tight:
+        if space.with_more(doubled).is_tight or inventory.spaces[machine].is_tight:
             return Fit.NONE
         return Fit.WELL if space.is_roomy or node in inventory.voters.get(partition, ()) else Fit.IF_NEEDED
 

@@ -121,6 +121,51 @@ def test_4_a_plan_gives_nothing_to_a_node_that_is_down_unless_no_other_can_take_
     assert hosted(changes.leave(four, "n1", inventory(four, "n4")))["n4"] == 32
 
 
+def test_4_zones_are_spread_also_to_a_node_that_is_down():
+    now = founded(4)
+    zoned = [replace(each, zone=zone) for each, zone in zip(now.members, "aabc", strict=True)]
+    assert all(row >= {"n3", "n4"} for row in rows(changes.apply(now, zoned, 3, inventory(now, "n4"))))
+
+
+def test_4_the_shares_of_a_node_that_was_down_are_evened_out_without_disks():
+    now = founded(7)
+    left = changes.settle(changes.leave(now, "n1", inventory(now, "n7")))
+    assert hosted(left)["n7"] < 16
+    assert set(hosted(changes.apply(left, left.members, 3, inventory(left))).values()) == {16}
+
+
+@pytest.mark.parametrize(("size", "is_refused"), [(SMALL_BYTES, False), (SMALL_BYTES + 1, True)])
+def test_4_small_copies_only_need_one_reserve(size, is_refused):
+    now = founded(4)
+    known = inventory(now, free=dict.fromkeys(hosted(now), RESERVE + 8 * size), sizes=[size] * 32)
+    assert (
+        any(each.lacks for each in space_changes(now, changes.leave(now, "n4", known), known)) == is_refused
+    )
+
+
+def test_4_a_replica_that_moves_within_a_machine_needs_its_space_twice():
+    two = founded(6, machines=["", "n1", "", "n3", "", "n5"])
+    known = inventory(two, free={"n1": 2 * RESERVE + 5 * SIZE})
+    one = changes.leave(two, "n2", known)
+    (first, *_) = space_changes(two, one, known)
+    assert (first.after.free, first.lacks) == (first.before.free, 3 * SIZE)
+
+    one, sizes = changes.settle(one), [SIZE // 100] * 30 + [SIZE] * 2
+    known = inventory(one, free={"n1": 2 * RESERVE + SIZE}, sizes=sizes)
+    second = changes.join(one, replace(member(7), machine="n1"), inventory=known)
+    assert hosted(second)["n7"] > 0
+    assert not any("n7" in row for row in rows(second)[30:])
+
+
+def test_5_a_machine_whose_checkpoints_keep_its_files_gives_nothing_and_is_promised_nothing():
+    now = founded(5)
+    seen = observed(now, free=spaces(now, n1=0))
+    seen.inventory.spaces["n1"] = seen.inventory.spaces["n1"]._replace(is_checkpointed=True)
+    assert reliefs(now, seen) == {"n1": Relief(obstacle=Obstacle.CHECKPOINTED)}
+    first, second, *_ = space_changes(now, changes.join(now, member(6)), seen.inventory)
+    assert (first.after.free, second.after.free > second.before.free) == (0, True)
+
+
 def test_4_a_plan_fills_missing_replicas_before_it_evens_out():
     now = founded(3)
     after = changes.join(now, member(4), inventory=with_overdue(now, observed(now, "n3")))
