@@ -146,8 +146,7 @@ class OnLocalDisk(Protocol):
         ...
 
     def is_checkpointed(self) -> bool:
-        """Whether an operator's checkpoints keep most of its files, so that a drop frees little. It lags
-        like `replica_bytes`."""
+        """Whether an operator's checkpoints keep a drop from freeing most of its space."""
         ...
 
     def missing_bytes(self) -> int:

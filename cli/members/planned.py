@@ -58,6 +58,8 @@ class Planned(NamedTuple):
     """Empty unless the nodes measure their disks."""
     newly_lost: Sequence[str] = ()
     """The silent members whose replicas the change replaces."""
+    largest: int = 0
+    """The bytes of the largest partition."""
 
     @classmethod
     def of(
@@ -74,7 +76,10 @@ class Planned(NamedTuple):
         down = _down_receivers(before, after, statuses)
         spaces = space_changes(before, after, known) if known.for_plans().spaces else ()
         lost = [node for node in after.lost if node not in before.lost]
-        return cls(plan, after, sent.total(), seconds, used, file_rate, without_zone, down, spaces, lost)
+        largest = max(known.sizes.values(), default=0)
+        return cls(
+            plan, after, sent.total(), seconds, used, file_rate, without_zone, down, spaces, lost, largest
+        )
 
     def rows(self) -> list[list[str]]:
         """A row for each node, before and after."""
@@ -169,6 +174,11 @@ class Planned(NamedTuple):
             for node in self.down_receivers
         ]
         warnings += self._space_warnings()
+        warnings += [
+            f"{node} gets no replica, because its machine lacks the disk space for a copy"
+            for node in self.plan.joins
+            if not self.plan.keeps[node][1] and self._is_short(node)
+        ]
         if self.failures_survived:
             return warnings
         cause = (
@@ -180,6 +190,12 @@ class Planned(NamedTuple):
             *warnings,
             f"the resulting cluster survives no failure: {cause}. Surviving one takes 3 replicas",
         ]
+
+    def _is_short(self, node: str) -> bool:
+        """Whether a copy of the largest replica would make the node's machine tight."""
+        machine = self.after.machines()[node]
+        space = next((each.after for each in self.spaces if each.machine == machine), None)
+        return space is not None and space.with_more(self.largest).is_tight
 
     def _space_warnings(self) -> list[str]:
         return [

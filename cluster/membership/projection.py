@@ -89,13 +89,15 @@ class Projection:
         if space is None or partition not in inventory.large:
             return Fit.WELL
         machine, size = self._machines[node], self.final_bytes(partition, node)
-        doubled = self.doubled_bytes(node, size if self._stays_on_machine(partition, node) else 0)
+        stays = self._stays_on_machine(partition, node)
+        doubled = self.doubled_bytes(node, size if stays else 0)
         if self._machines.get(instead_of) == machine:
             size -= self.final_bytes(partition, instead_of)
         space = space.with_more(size)
         if space.with_more(doubled).is_tight or inventory.spaces[machine].is_tight:
             return Fit.NONE
-        return Fit.WELL if space.is_roomy or node in inventory.voters.get(partition, ()) else Fit.IF_NEEDED
+        is_there = stays or node in inventory.voters.get(partition, ())
+        return Fit.WELL if space.is_roomy or is_there else Fit.IF_NEEDED
 
     def _count(self, node: str, size: int) -> None:
         if (machine := self._machines.get(node)) in self._added:

@@ -132,7 +132,8 @@ class _Machine:
         ]
         copies.sort(key=lambda copy: inventory.bytes_at(*copy))
         for partition, node in copies:
-            if (self._is_tight or not self._final().is_roomy) and (old := self._holder(partition, node)):
+            old = self._holder(partition, node)
+            if old and (self._is_tight or not (self._final().is_roomy or old in self._nodes)):
                 exchanges.exchange(partition, node, old)
         for partition, node in copies:
             if self._is_named(partition, node) and (self._is_tight or self._final().is_tight):

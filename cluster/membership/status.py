@@ -185,7 +185,7 @@ class MachineSpace(Status, frozen=True, kw_only=True):
     reserve_bytes: Annotated[_Count, Meta(description="Its `limits.disk_free_bytes_min`.")]
     stored_bytes: Annotated[_Count, Meta(description="What its replicas take.")]
     checkpointed: Annotated[
-        bool, Meta(description="Checkpoints keep most of its files, so moving a replica away frees little.")
+        bool, Meta(description="Checkpoints keep a move from freeing most of the replica's space.")
     ] = False
     seconds_left: Annotated[
         int | None,

@@ -32,7 +32,7 @@ _TIGHT_ADVICE = {
     Obstacle.PAUSED: _ADVICE[Obstacle.PAUSED],
     Obstacle.UNMEASURED: _ADVICE[Obstacle.OUTDATED],
     Obstacle.CORDONED: "Free space, enlarge its disk, or run `allsource cluster uncordon`.",
-    Obstacle.CHECKPOINTED: "List them with `allsource checkpoint`, and remove them.",
+    Obstacle.CHECKPOINTED: "List them with `allsource checkpoint`, and remove all of them.",
     Obstacle.INCOMPLETE: "Free space, or start the nodes that are down.",
 }
 _ROOM_ADVICE = "Free space, enlarge its disk, or add a machine."

@@ -261,10 +261,16 @@ class Reclaimer:
                 self._compact(keys.EVENTS, None, None)
 
     def _check_links(self, name: str, size: int, rewritten_max: float = inf) -> None:
-        """Wait if a step that needs `size` bytes could leave copies of linked tables in the reserve."""
-        kept = min(linked_bytes(self._database, self._database.families[name]), rewritten_max)
-        if kept and free_bytes(self._database.path) - size - kept < self._pressure.disk_free_bytes_min:
-            raise _WaitsForCheckpoint
+        """Wait if a step that needs `size` bytes could leave copies of linked tables in the reserve.
+        An old checkpoint may link to so little that this does not matter."""
+        database = self._database
+        kept = min(linked_bytes(database, database.families[name]), rewritten_max)
+        if kept and free_bytes(database.path) - size - kept < self._pressure.disk_free_bytes_min:
+            families = [database.families[role] for role in keys.BY_PARTITION]
+            stored = sum(property_of(family, "live-sst-files-size") for family in families)
+            stored += _live(database.blob_files())
+            if sum(linked_bytes(database, family) for family in families) > _GARBAGE_MIN * stored:
+                raise _WaitsForCheckpoint
 
     def _worth_collecting(self, files: Sequence[BlobFile]) -> Sequence[BlobFile]:
         return worth_collecting(files, property_of(self._database.events, "live-sst-files-size"))

@@ -84,7 +84,8 @@ class _Measured(NamedTuple):
     """These two say how much of each `_Written.total` those files hold."""
     is_complete: bool = False
     rests_until: float = 0.0
-    is_checkpointed: bool = False
+    harmless_checkpoints: int | None = None
+    """The version of the checkpoints, if they keep at most half of the files."""
 
 
 class _Files:
@@ -206,8 +207,9 @@ class ReplicaSizes:
 
     @property
     def is_checkpointed(self) -> bool:
-        """See `OnLocalDisk`."""
-        return self._measured is not None and self._measured.is_checkpointed
+        """Whether checkpoints keep most of the files. New ones are assumed to, until they are measured."""
+        measured = self._measured or _Measured(Counter())
+        return self.has_checkpoints() and measured.harmless_checkpoints != self._checkpoints_version()
 
     def has_checkpoints(self) -> bool:
         """Whether an operator's checkpoint exists."""
@@ -250,6 +252,7 @@ class ReplicaSizes:
         began_s, database, files = thread_time(), self._database, self._files
         files.forget(dropped)
         with suppress(Exception):  # a repair has replaced a family; the next round finds the new one
+            checkpoints = self._checkpoints_version()
             entries, rows = self._buffered()
             flushed = self._entries.total - entries, self._rows.total - rows
             blobs = {file.path.name: file for file in database.blob_files()}
@@ -261,7 +264,9 @@ class ReplicaSizes:
             sizes += files.total({name: file.size - file.garbage for name, file in blobs.items()}, held)
             is_checkpointed = self.has_checkpoints() and 2 * self._kept_bytes(tables, blobs) > sizes.total()
             rests_until = monotonic() + REST * (thread_time() - began_s)
-            return _Measured(sizes, *flushed, is_complete, rests_until, is_checkpointed)
+            return _Measured(
+                sizes, *flushed, is_complete, rests_until, None if is_checkpointed else checkpoints
+            )
         return None
 
     def _kept_bytes(self, tables: Mapping[str, Table], blobs: Mapping[str, BlobFile]) -> int:
@@ -278,7 +283,12 @@ class ReplicaSizes:
 
     def _current_versions(self) -> list[int]:
         versions = [self._sum([role], "current-super-version-number") for role in keys.BY_PARTITION]
-        return [*versions, self._checkpoints.stat().st_mtime_ns if self._checkpoints.exists() else 0]
+        return [*versions, self._checkpoints_version()]
+
+    def _checkpoints_version(self) -> int:
+        with suppress(OSError):
+            return self._checkpoints.stat().st_mtime_ns
+        return 0
 
     def _sum(self, roles: Iterable[str], *names: str) -> int:
         families = [self._database.families[role] for role in roles]

@@ -12,6 +12,7 @@ through markers in `meta`, and holes by counting keys (`contiguity`).
 from __future__ import annotations
 
 import shutil
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
@@ -120,8 +121,9 @@ class RocksStorage(RocksReader):
             raise
         self._padding = Padding(self._database.path)
         self._sizes = ReplicaSizes(self._database, self.partition_count + 1, self.path / CHECKPOINTS)
-        self._space_after_drops = 0
-        """The free space that the latest drop will lead to, plus `Pressure.written` at that time."""
+        self._space_after_drops = sys.maxsize
+        """The free space that the drops will lead to, plus `Pressure.written` at the time of that estimate.
+        It is unknown for work that a start resumes."""
         self._pressure = Pressure(self._database, disk_free_bytes_min)
         if not read_only:
             self._superseded = Superseded(self._database, self._commit, self.sync)
@@ -595,24 +597,37 @@ class RocksStorage(RocksReader):
 
     def reclaimable_bytes(self) -> int:
         """See `OnLocalDisk`."""
+        pending = self._pending_bytes()
+        return 0 if self._awaits_checkpoint() else pending
+
+    def _pending_bytes(self) -> int:
+        """What the reclaimer will free. That includes the output of a running compaction, which RocksDB
+        does not list yet, and which only the fall of the free space shows."""
         work = self._reclaimer
-        if work is None or not work.has_work or (work.awaits_checkpoint and self._sizes.has_checkpoints()):
+        if work is None or not work.has_work:
             return 0
         unowned = self._sizes.unowned(self._held())
-        with suppress(OSError):  # a running compaction has written files that RocksDB does not list yet
-            awaited = self._space_after_drops - self._pressure.written - free_bytes(self.path)
-            return max(unowned, min(awaited, unowned + work.claimed_bytes))
+        with suppress(OSError):
+            free = free_bytes(self.path) + self._pressure.written
+            if not work.claimed_bytes:
+                self._space_after_drops = free + unowned
+            return max(unowned, min(self._space_after_drops - free, unowned + work.claimed_bytes))
         return unowned
 
     def _expect_space_of(self, dropped: Sequence[int]) -> None:
         with suppress(OSError):
             freed = sum(size for partition, size in self.replica_bytes().items() if partition in dropped)
-            freed += self.reclaimable_bytes()
+            freed += self._pending_bytes()
             self._space_after_drops = free_bytes(self.path) + freed + self._pressure.written
+
+    def _awaits_checkpoint(self) -> bool:
+        """The checkpoint of a copy does not count, because it is removed by itself."""
+        work = self._reclaimer
+        return work is not None and work.awaits_checkpoint and self._sizes.has_checkpoints()
 
     def is_checkpointed(self) -> bool:
         """See `OnLocalDisk`."""
-        return self._sizes.is_checkpointed
+        return self._awaits_checkpoint() or self._sizes.is_checkpointed
 
     def _held(self) -> list[int]:
         """The partitions with data. An empty log has had its tail since the start, or since its drop."""

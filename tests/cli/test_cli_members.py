@@ -23,6 +23,7 @@ from allsource.cli.app import run
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.members import command as members_command
 from allsource.cli.members.api import ClusterApi
+from allsource.cli.members.planned import Planned
 from allsource.cli.members.progress import inventory, is_empty, living, progress
 from allsource.cli.members.report import (
     head,
@@ -799,6 +800,16 @@ def test_a_plan_warns_of_a_machine_that_it_leaves_tight(
     assert run(["cluster", "remove", "n4", "--config", str(file), "--no-wait", "--yes"]) == 0
     shown = capsys.readouterr().out
     assert (shown.count("warning:"), shown.count("2.3G -> 3.1G")) == (warnings, 3)
+
+
+@pytest.mark.parametrize(("room", "warnings"), [(3, 1), (30, 0)])
+def test_a_plan_warns_of_a_new_process_that_gets_nothing(
+    toy: ToyCluster, file: Path, room: int, warnings: int
+) -> None:
+    toy.free, toy.looks = {"n1": 2 * layouts.RESERVE + room * layouts.SIZE}, 3
+    process = Member("n4", "127.0.0.1", 104, 204, machine="n1")
+    after = changes.apply(toy.map, [*toy.map.members, process], 3, toy.inventory())
+    assert len(Planned.of(toy.map, after, [ClusterStatus.read(toy.look())], 1).warnings()) == warnings
 
 
 def test_the_plan_that_the_cluster_has_committed_is_the_one_that_is_printed(

@@ -157,6 +157,13 @@ def test_4_a_replica_that_moves_within_a_machine_needs_its_space_twice():
     assert not any("n7" in row for row in rows(second)[30:])
 
 
+def test_4_a_filling_machine_gives_its_new_process_what_fits_twice_and_does_not_give_it_up():
+    now, free = founded(3), {"n1": 2 * RESERVE + 6 * SIZE}
+    after = changes.join(now, replace(member(4), machine="n1"), inventory=inventory(now, free=free))
+    assert hosted(after)["n4"] == 2
+    assert reliefs(after, observed(after, voting=now, free=free)) == {}
+
+
 def test_5_a_machine_whose_checkpoints_keep_its_files_gives_nothing_and_is_promised_nothing():
     now = founded(5)
     seen = observed(now, free=spaces(now, n1=0))

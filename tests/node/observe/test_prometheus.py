@@ -192,7 +192,12 @@ async def test_a_node_samples_every_gauge_with_the_labels_of_the_table(has_joine
         assert not isinstance(metric, Latency)
         assert len(labels) == len(metric.labels), name
     gauges = {name for name, metric in METRICS.items() if isinstance(metric, Gauge) and not metric.labels}
-    assert gauges - {name for name, *_ in samples} == {"uptime_seconds"}
+    of_a_disk = {
+        "disk_total_bytes",
+        "disk_stored_bytes",
+        "disk_time_left_seconds",
+    }  # this store is in memory
+    assert gauges - {name for name, *_ in samples} == {"uptime_seconds", *of_a_disk}
 
 
 async def test_a_node_reports_its_queue_and_its_corrupt_replicas() -> None:

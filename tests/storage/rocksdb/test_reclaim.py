@@ -226,7 +226,7 @@ def test_a_checkpoints_files_are_neither_copied_into_the_reserve_nor_reclaimable
         logs, checkpoint = filled(storage, size), tmp_path / CHECKPOINTS / "monday"
         checkpoint.parent.mkdir(exist_ok=True)
         storage.checkpoint(checkpoint)
-        until(storage.is_checkpointed)
+        assert storage.is_checkpointed()
         before = used(tmp_path)
         disks.leave(tmp_path, reserve + MIB // 2)
         storage.drop(0, 2)
@@ -237,6 +237,23 @@ def test_a_checkpoints_files_are_neither_copied_into_the_reserve_nor_reclaimable
         wait_until_halved(storage, before)
         until(lambda: not storage.is_checkpointed())
         check_equal(storage, logs[1::2])
+
+
+def test_a_checkpoint_of_almost_nothing_does_not_hold_up_a_full_store(tmp_path, monkeypatch) -> None:
+    disks, reserve = SmallDisks(monkeypatch), 16 * MIB
+    with closing(open_rocks(tmp_path, disk_free_bytes_min=reserve)) as storage:
+        other = LogModel(7)
+        storage.write([other.write(other.events(("first", 1)))])
+        for family in storage.database.families.values():
+            family.flush(wait=True)
+            family.set_options({"disable_auto_compactions": "true"})
+        (tmp_path / CHECKPOINTS).mkdir(exist_ok=True)
+        storage.checkpoint(tmp_path / CHECKPOINTS / "forgotten")
+        filled(storage, 3000)
+        before = used(tmp_path)
+        disks.leave(tmp_path, reserve // 2)
+        storage.drop(0, 2)
+        wait_until_halved(storage, before)
 
 
 def test_the_output_of_a_running_step_does_not_lower_the_space_that_a_drop_leads_to(
