@@ -26,6 +26,7 @@ from allsource import Client, NewEvent, RetentionPolicy, open_repository
 from allsource.cli.app import run
 from allsource.client.client import without_maintenance
 from allsource.database.store import Store
+from allsource.node.replica.timers import Timers
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.appends.append import AppendPart, AppendRequest
 from allsource.storage.model.chunks import pack_events
@@ -421,6 +422,7 @@ def test_a_larger_node(tmp_path, wait, monkeypatch):
     """A node plans retention and finds timers with the code of an embedded store."""
     with_cache = RecentEntries.__init__  # a small store would fit into it
     monkeypatch.setattr(RecentEntries, "__init__", lambda self, log, *_: with_cache(self, log, 0))
+    monkeypatch.setattr(Timers, "poll", lambda _: None)  # its counts would add rows with the elapsed time
     check(*(work_on_a_node(wait, size, tmp_path / "secret") for size in (SMALL, LARGE)))
 
 
