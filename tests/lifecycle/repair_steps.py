@@ -57,7 +57,7 @@ async def lose_node(world: World, which: int) -> None:
 async def relieve_machine(world: World) -> None:
     """One of four machines is tight until it has given a replica away. Meanwhile every stream gets events,
     and one of each partition is erased. The run stores too little to fill a disk, so the node is told a
-    false free space, and the smallest partitions count too."""
+    false free space, which ignores checkpoints, and the smallest partitions count too."""
     needs_nodes(world)
     cluster = world.cluster
     only_if(isinstance(world.machines, InProcess) and not cluster.postgres)
@@ -85,6 +85,7 @@ async def relieve_machine(world: World) -> None:
 
     with (
         patch.object(RocksStorage, "disk_space", disk_space),
+        patch.object(RocksStorage, "is_checkpointed", return_value=False),
         patch("allsource.cluster.membership.inventory.SMALL_BYTES", 0),
     ):
         await _erase_in_each_partition(world)

@@ -196,7 +196,7 @@ async def test_a_node_samples_every_gauge_with_the_labels_of_the_table(has_joine
         "disk_total_bytes",
         "disk_stored_bytes",
         "disk_time_left_seconds",
-    }  # this store is in memory
+    }  # none in memory
     assert gauges - {name for name, *_ in samples} == {"uptime_seconds", *of_a_disk}
 
 
