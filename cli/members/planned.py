@@ -253,7 +253,7 @@ def _bytes_by_sender(moves: Sequence[Move], known: Inventory) -> Counter[str]:
 
 
 def _free(space: Space) -> int:
-    return max(0, space.free + space.reclaimable)
+    return max(0, space.available)
 
 
 def _step(values: tuple[object, object]) -> str:

@@ -23,7 +23,7 @@ class HeldReplica(NamedTuple):
     is_estimate: bool = False
     """The node does not measure its replicas: see `estimated_bytes`."""
     is_hosted: bool = False
-    """It takes part in consensus. Otherwise it is arriving as tables, is corrupt, has been released, or is
+    """It has a Raft group. Otherwise it is arriving as tables, is corrupt, has been released, or is
     on a node that cannot write, and the next fields are 0."""
     leads: bool = False
     term: int = 0
@@ -86,8 +86,12 @@ class Inventory:
         held = self.replicas.get(partition, {}).get(node)
         return 0 if held is None else held.bytes
 
+    def may_vote(self, partition: int, node: str) -> bool:
+        """Whether the node votes, or the partition's voters are unknown."""
+        return node in self.voters.get(partition, (node,))
+
     def serves(self, partition: int, node: str) -> bool:
-        """Whether the node is running, and takes part in the partition's consensus."""
+        """Whether the node is running, and hosts the partition."""
         return node not in self.down and self.replicas.get(partition, {}).get(node, HeldReplica()).is_hosted
 
     def is_led(self, partition: int) -> bool:

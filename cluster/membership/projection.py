@@ -65,7 +65,7 @@ class Projection:
         """What the partition takes on the node when its replica is complete."""
         inventory = self.inventory
         held = inventory.bytes_at(partition, node)
-        is_complete = held and node in inventory.voters.get(partition, (node,))
+        is_complete = held and inventory.may_vote(partition, node)
         return held if is_complete else max(held, inventory.sizes.get(partition, 0))
 
     def space_of(self, node: str) -> Space | None:

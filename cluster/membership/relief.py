@@ -91,7 +91,7 @@ class _Machine:
         if obstacle is None and (rows := self._without_copies()):
             return Relief(Decision(Action.GIVE_UP, self._machine, rows))
         named = [(p, node) for p in self._partitions for node in self._running if self._is_named(p, node)]
-        own = [(p, node) for p, node in named if node in self._inventory.voters.get(p, (node,))]
+        own = [(p, node) for p, node in named if self._inventory.may_vote(p, node)]
         if not (self._is_tight and own):
             return Relief()
         if self._inventory.spaces[self._machine].is_checkpointed:
@@ -128,7 +128,7 @@ class _Machine:
             (partition, node)
             for partition in self._partitions
             for node in self._running
-            if self._is_named(partition, node) and node not in inventory.voters.get(partition, (node,))
+            if self._is_named(partition, node) and not inventory.may_vote(partition, node)
         ]
         copies.sort(key=lambda copy: inventory.bytes_at(*copy))
         for partition, node in copies:
@@ -165,9 +165,9 @@ class _Machine:
             for node in self._running
             if not self._is_named(partition, node)
             and inventory.bytes_at(partition, node)
-            and node in inventory.voters.get(partition, (node,))
+            and inventory.may_vote(partition, node)
         ]
-        if not all(self._is_blocked(*replica) for replica in leaving):
+        if not all(self._is_blocked(partition) for partition, _ in leaving):
             return Relief()
         if not self._final().with_more(sum(inventory.bytes_at(*each) for each in leaving)).is_tight:
             return Relief()
@@ -193,8 +193,8 @@ class _Machine:
                 retry = retry or (partition, node, receiver)
         return retry
 
-    def _is_blocked(self, partition: int, node: str) -> bool:
-        """Whether the move of a replica away from the node cannot finish now."""
+    def _is_blocked(self, partition: int) -> bool:
+        """Whether the partition's move cannot finish now."""
         inventory, row = self._inventory, self._exchanges.rows[partition]
         waiting = [
             each for each, shortage in inventory.shortages.items() if partition in shortage.partitions

@@ -74,9 +74,14 @@ class Space(NamedTuple):
         )
 
     @property
+    def available(self) -> int:
+        """The free space once the stores have freed what they can."""
+        return self.free + self.reclaimable
+
+    @property
     def spare(self) -> int:
-        """What copies may use, once the store has freed what it can. Negative where rule 54 stops them."""
-        return self.free + self.reclaimable - RESERVES_KEPT * self.reserve
+        """How much of that copies may use. Negative where rule 54 stops them."""
+        return self.available - RESERVES_KEPT * self.reserve
 
     @property
     def is_tight(self) -> bool:

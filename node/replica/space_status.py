@@ -53,7 +53,7 @@ def space_samples(inventory: Inventory, partitions: int, node: str, machine: str
 
 def _machine(machine: str, space: Space) -> MachineSpace:
     is_full = space.free < space.reserve
-    usable = max(0, space.free + space.reclaimable - space.reserve)
+    usable = max(0, space.available - space.reserve)
     return MachineSpace(
         machine=machine,
         level=FULL if is_full else TIGHT if space.is_tight else ROOMY if space.is_roomy else FILLING,

@@ -18,7 +18,7 @@ from allsource.storage.model.entry import Entry
 from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.database import BlobFile, Database
 from allsource.storage.rocksdb.file_shares import blob_shares, table_shares
-from allsource.storage.rocksdb.reclaim import is_linked, unshared
+from allsource.storage.rocksdb.reclaim import is_linked, property_of, unshared
 from allsource.storage.rocksdb.tables import Table, tables_by_name
 
 ROUND_S = 0.5
@@ -292,7 +292,7 @@ class ReplicaSizes:
 
     def _sum(self, roles: Iterable[str], *names: str) -> int:
         families = [self._database.families[role] for role in roles]
-        return sum(each.property_int_value(f"rocksdb.{name}") or 0 for each in families for name in names)
+        return sum(property_of(each, name) for each in families for name in names)
 
 
 def _divided(size: int, weights: Counter[int]) -> Counter[int]:

@@ -53,11 +53,11 @@ SPACE_MUTANTS: dict[str, tuple[str, _Broken]] = {
     ),
     "rule-55-many-at-once": (
         "A machine gives away the next replica before the last one has moved",
-        _patched(_Machine, "_is_blocked", lambda self, partition, node: True),
+        _patched(_Machine, "_is_blocked", lambda self, partition: True),
     ),
     "rule-55-waits-for-ever": (
         "A move that cannot finish holds up the relief",
-        _patched(_Machine, "_is_blocked", lambda self, partition, node: False),
+        _patched(_Machine, "_is_blocked", lambda self, partition: False),
     ),
     "rule-55-ignores-reclaimable": (
         "The space of dropped replicas counts only when it is free",
