@@ -98,8 +98,9 @@ async def test_a_blocking_call_that_waits_for_its_table_does_not_start(store, cl
     submitted, started, outcomes, may_end = [], [], [], threading.Event()
 
     def handle(event, context):
-        started.append(event.stream)
-        assert may_end.wait(DEADLINE_S)
+        if event.version > 1:
+            started.append(event.stream)
+            assert may_end.wait(DEADLINE_S)
 
     def noting(self, call):
         submitted.append(call)
@@ -112,7 +113,12 @@ async def test_a_blocking_call_that_waits_for_its_table_does_not_start(store, cl
         consumer.time_calls(member._consumer, lambda _, has_returned: outcomes.append(has_returned))
         run = asyncio.create_task(asyncio.to_thread(member.run))
         try:
+            for stream in STREAMS:  # a claim needs the table too, so both must be complete
+                await fill(client, stream, 1)
+            await until(lambda: len(outcomes) == 2)
             await caught_up(client)
+            submitted.clear()
+            outcomes.clear()
             for stream in STREAMS:
                 await fill(client, stream, 1)
             await until(lambda: len(submitted) == 2 and len(started) == 1)
