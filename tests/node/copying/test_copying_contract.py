@@ -329,6 +329,12 @@ async def test_a_copy_waits_for_disk_space_and_the_status_says_so(tmp_path, monk
     def blocked(view):
         return {move["blocked_by"] for move in view["rebalance"]["moves"] if move["state"] == "blocked"}
 
+    def only_the_copies_lag():
+        """The measurements below all see the same heartbeats, in which the map must not lag."""
+        core, lines = nodes.member("n1").core, recorder._lag.newest().values()
+        map_commits = {line.commit for own in lines for line in own if line.partition == PARTITIONS}
+        return len(map_commits) == 1 and all(core.copy_waits("n2", p) for p in range(PARTITIONS))
+
     async with Growing(tmp_path, copy_bytes_min=0 if as_tables else 1 << 30) as nodes:
         free = 2 * nodes.settings.limits.disk_free_bytes_min
         for module in (space.__name__, f"{COPYING}.arrivals"):
@@ -352,7 +358,7 @@ async def test_a_copy_waits_for_disk_space_and_the_status_says_so(tmp_path, monk
         if not as_tables:
             recorder = nodes.member("n1").monitors.activity
             await until(lambda: len(nodes.member("n2").core.copy_space.shortage().partitions) == PARTITIONS)
-            await until(lambda: all(nodes.member("n1").core.copy_waits("n2", p) for p in range(PARTITIONS)))
+            await until(only_the_copies_lag)
             for _ in range(2 + stalls.INTERVALS_MIN):
                 recorder._measure_backlogs(0)
             assert recorder.stalls.warnings() == []
