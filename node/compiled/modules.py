@@ -44,7 +44,7 @@ _BY_FOLDER = {
     "storage.model": "chunks entry expected log packing partition recent",
     "storage.model.appends": "append append_results decision",
     "storage.reading": "committed entries filters log_view reader runs",
-    "storage.rocksdb": "batch keys pressure",
+    "storage.rocksdb": "batch keys pressure written",
 }
 MODULES = frozenset(
     f"allsource.{folder}.{name}" for folder, names in _BY_FOLDER.items() for name in names.split()

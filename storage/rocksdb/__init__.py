@@ -21,6 +21,7 @@ Modules
     superseded  records the keys that a purge must compact
     blobs       finds the live entries of a blob file
     sizes       estimates the bytes of each replica
+    written     counts the bytes that each partition writes
     file_shares divides a table or a blob file among its partitions
     tables      lists the table files of a column family
     small_files merges the files that short runs of an embedded store leave

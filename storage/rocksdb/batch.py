@@ -13,6 +13,7 @@ from typing import Any, TypeAlias
 from allsource.storage.model.entry import (
     CONFIG,
     GAP,
+    NOOP,
     Entry,
     LabelledPart,
     decode_entry,
@@ -232,6 +233,16 @@ class BatchBuilder(RowBuilder):
             self.appended.append((write, self.size() - before))
         self.tails[partition] = tail
         return truncates
+
+    def is_essential(self, control: int) -> bool:
+        """Whether the batch has only what elections, moves and the cluster map need (rule 24). `control` is
+        the map's partition."""
+        for write, _ in self.appended:
+            if write.partition != control:
+                for entry in write.entries:
+                    if entry.kind not in (NOOP, CONFIG):
+                        return False
+        return True
 
     def size(self) -> int:
         """Bytes that the batch adds."""

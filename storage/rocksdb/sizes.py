@@ -6,20 +6,20 @@ changed. Nothing is stored, so the result does not depend on which release wrote
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict, deque
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from pathlib import Path
 from time import monotonic, thread_time
 from typing import NamedTuple
 
-from allsource.storage.model.entry import Entry
 from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.database import BlobFile, Database
 from allsource.storage.rocksdb.file_shares import blob_shares, table_shares
 from allsource.storage.rocksdb.reclaim import is_linked, property_of, unshared
 from allsource.storage.rocksdb.tables import Table, tables_by_name
+from allsource.storage.rocksdb.written import Written
 
 ROUND_S = 0.5
 """A round reads files for so long, and extrapolates to the others."""
@@ -28,50 +28,10 @@ REST = 30
 _FIRST_WAIT_S = 0.05
 _BYTES_MIN = 1 << 10
 """For a replica that fills no block of a table."""
-_SLICE_BYTES, _SLICES_MAX = 1 << 20, 1024
-_ENTRY_BYTES = 40
-"""What a write buffer adds to a record."""
 _ROW_BYTES, _STORED_ROW_SHARE = 50, 0.6
 """A typical index row in a batch, and how much of that a table needs."""
 _UNEXPLAINED_MAX = 1.05
 """A blob file is measured again if its shares exceed its live bytes by this factor."""
-
-
-class _Written:
-    """Which partitions the newest bytes of some write buffers belong to, in slices of their history."""
-
-    def __init__(self) -> None:
-        self.total = 0
-        self._slices: deque[tuple[int, defaultdict[int, int]]] = deque(maxlen=_SLICES_MAX)
-        """Newest first: the `total` at which a slice begins, and its bytes by partition."""
-        self.begin_slice()
-
-    def begin_slice(self) -> None:
-        """Keep the next bytes apart from the earlier ones."""
-        self._newest: defaultdict[int, int] = defaultdict(int)
-        self._full_at = self.total + _SLICE_BYTES
-        self._slices.appendleft((self.total, self._newest))
-
-    def add(self, partition: int, size: int) -> None:
-        self._newest[partition] += size
-        self.total += size
-        if self.total >= self._full_at:
-            self.begin_slice()
-
-    def forget(self, partition: int) -> None:
-        for _, sizes in self._slices:
-            sizes.pop(partition, None)
-
-    def since(self, total: int) -> Counter[int]:
-        found: Counter[int] = Counter()
-        end = self.total
-        for start, sizes in self._slices:
-            if end <= total:
-                break
-            for partition, size in sizes.items():
-                found[partition] += size * (end - max(start, total)) // max(1, end - start)
-            end = start
-        return found
 
 
 class _Measured(NamedTuple):
@@ -81,7 +41,7 @@ class _Measured(NamedTuple):
     """By partition."""
     flushed_entries: int = 0
     flushed_rows: int = 0
-    """These two say how much of each `_Written.total` those files hold."""
+    """These two say how much of each `WrittenBytes.total` those files hold."""
     is_complete: bool = False
     rests_until: float = 0.0
     harmless_checkpoints: int | None = None
@@ -162,7 +122,9 @@ class ReplicaSizes:
         self._database = database
         self._checkpoints = checkpoints
         self._files = _Files(database, partitions)
-        self._entries, self._rows = _Written(), _Written()
+        self.written = Written()
+        """The store counts its writes here."""
+        self._entries, self._rows = self.written.entries, self.written.rows
         self._thread = ThreadPoolExecutor(1, "allsource-sizes")  # starts with the first round
         self._round: Future[_Measured | None] | None = None
         self._measured: _Measured | None = None
@@ -170,15 +132,6 @@ class ReplicaSizes:
         """Of the column families and the checkpoints, when the last round began."""
         self._dropped: set[int] = set()
         """Since then."""
-
-    def wrote(self, partition: int, entries: Sequence[Entry], batch_bytes: int = 0) -> None:
-        """Count entries that went to the write buffers. `batch_bytes` includes their index rows."""
-        size = 0
-        for entry in entries:
-            size += len(entry.record)
-        self._entries.add(partition, size + _ENTRY_BYTES * len(entries))
-        if batch_bytes:
-            self._rows.add(partition, batch_bytes - size)
 
     def dropped(self, partition: int) -> None:
         """Stop counting what the partition has stored so far."""
@@ -276,7 +229,7 @@ class ReplicaSizes:
         return kept + sum(file.size for file in files[unshared(files) :])
 
     def _buffered(self) -> tuple[int, int]:
-        """The entries and the index rows in the write buffers, in the bytes that `wrote` counts."""
+        """The entries and the index rows in the write buffers, in the bytes that `written` counts."""
         rows = self._sum(keys.INDEXES, "num-entries-active-mem-table", "num-entries-imm-mem-tables")
         rows -= self._sum(keys.INDEXES, "num-deletes-active-mem-table", "num-deletes-imm-mem-tables")
         return self._sum([keys.EVENTS], "cur-size-all-mem-tables"), rows * _ROW_BYTES

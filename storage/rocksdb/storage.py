@@ -25,9 +25,7 @@ from allsource.storage.files.disk_full import disk_ran_full, means_full
 from allsource.storage.files.format import STANDALONE
 from allsource.storage.interface import Refusal
 from allsource.storage.model.entry import (
-    CONFIG,
     FORMAT_WITH_ARCHIVES,
-    NOOP,
     Configuration,
     Entry,
 )
@@ -247,8 +245,10 @@ class RocksStorage(RocksReader):
         if self._defers_indexing and self._backlog.labels <= LABELS_MAX:
             builder.labels_left = LABELS_AT_ONCE
         truncated = builder.add_all(combined(writes))
-        refuses = self._pressure.refuses_essential if self._is_essential(writes) else self._pressure.refuses
-        self._admit(refuses(builder.size()))
+        if builder.is_essential(self.partition_count):
+            self._admit(self._pressure.refuses_essential(builder.size()))
+        else:
+            self._admit(self._pressure.refuses(builder.size()))
         self._raise_format(builder)
         if builder.unindexed:
             self._directory.note_backlog(has_backlog=True)
@@ -257,23 +257,13 @@ class RocksStorage(RocksReader):
         else:
             self._superseded.commit(noting)
         self._tails.update(builder.tails)
-        for write, size in builder.appended:
-            self._sizes.wrote(write.partition, write.entries, size)
+        self._sizes.written.add_appended(builder.appended)
         if truncated:
             self._forget_truncated(writes)
         self._heads.update(builder.heads)  # None invalidates a head after a truncation
         self._heads.age()
         if builder.unindexed:
             self._backlog.add(builder.unindexed)
-
-    def _is_essential(self, writes: Sequence[PartitionWrite]) -> bool:
-        """Whether these are only what elections, moves and the cluster map need (rule 24)."""
-        for write in writes:
-            if write.partition != self.partition_count:
-                for entry in write.entries:
-                    if entry.kind not in (NOOP, CONFIG):
-                        return False
-        return True
 
     def _admit(self, refusal: str | None) -> None:
         if refusal is not None:
@@ -364,7 +354,7 @@ class RocksStorage(RocksReader):
         if entries:
             self._allow_deletions()
         self._superseded.commit(batch)
-        self._sizes.wrote(partition, entries)
+        self._sizes.written.add_entries(partition, entries)
         self._heads.drop(builder.heads)
         if entries:
             self._forget_entries(
