@@ -43,6 +43,7 @@ from allsource.node.admission.pipeline import Admission
 from allsource.node.admission.users import User
 from allsource.node.audit.trail import AuditTrail
 from allsource.node.backups import Backups
+from allsource.node.bootstrap.empty_disks import EmptyDisks
 from allsource.node.bootstrap.incarnations import IncarnationCheck
 from allsource.node.bootstrap.join_state import Bootstrap, JoinState, founding_map_for
 from allsource.node.bootstrap.member_formats import MemberFormats
@@ -154,6 +155,7 @@ class Parts:
             is_serving=lambda: self._member() is not None,
             removed=left,
         )
+        self._empty_disks = EmptyDisks(storage, settings.limits.disk_free_bytes_min, clock_us)
         self._origins = Origins(
             bootstrap,
             storage.identity,
@@ -163,6 +165,7 @@ class Parts:
             disconnect=self._disconnect,
             is_connected=lambda peer: self.links.reached_at(peer) is not None,
             has_no_events=self._has_no_events,
+            describe_empty=self._empty_disks.own,
         )
 
         self.trail = AuditTrail(
@@ -194,6 +197,7 @@ class Parts:
             partial(self._build_member, Clocks(clock_us, self._wall_us)),
             log,
             asks_to_join=self.joining.ask,
+            dialled=self._empty_disks.dialled,
             stop=stop,
         )
 
@@ -301,6 +305,7 @@ class Parts:
                 tag_bytes_of=lambda user: self._accounts.limits_of(user).tag_bytes,
                 upgrades=self._formats,
                 audit=self._audit,
+                empty_disks=self._empty_disks.of_peers,
             )
         )
 

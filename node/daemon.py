@@ -147,7 +147,8 @@ async def _run(
     if why_left:
         return _refuse(
             node_id,
-            f"{why_left}. This node has stopped permanently; remove it from the config file too",
+            f"{why_left}. This node has stopped permanently; unless it was replaced, remove it from the"
+            " config file too",
             EXIT_LEFT,
         )
     return EXIT_OK

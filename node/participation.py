@@ -47,11 +47,12 @@ class Participation:
         log: FilteringBoundLogger,
         *,
         asks_to_join: Callable[[], None],
+        dialled: Callable[[str, Exception | None], None] = lambda peer, error: None,
         stop: Callable[[str], None] = lambda reason: None,
     ) -> None:
         """`make_member` is called once, when this node starts serving. `asks_to_join` is called, possibly
-        many times, when the peers belong to a cluster that does not include this node yet. `stop` stops the
-        node, with a reason."""
+        many times, when the peers belong to a cluster that does not include this node yet. `dialled` gets
+        the outcome of each attempt to connect to a peer. `stop` stops the node, with a reason."""
         self.view = view
         self.member: ServingNode | None = None
         """None until the node has joined."""
@@ -62,6 +63,7 @@ class Participation:
         self._make_member = make_member
         self._log = log
         self._asks_to_join = asks_to_join
+        self._dialled = dialled
         self._stop = stop
         self._incarnations: dict[str, int] = {}
         """The incarnations of the peers that are connected now."""
@@ -183,6 +185,7 @@ class Participation:
         assert welcome.start is not None, "a peer's welcome names its start"
         incarnation = self._incarnations[peer] = welcome.start.incarnation
         self.peer_errors.pop(peer, None)
+        self._dialled(peer, None)
         self.view.record_handshake(peer, incarnation, welcome.compiled)
         self.view.profiles[peer] = profile_in(welcome)
         if self._founds_otherwise(peer, welcome):
@@ -223,6 +226,7 @@ class Participation:
 
     def refused(self, peer: str, error: Exception) -> None:
         """A peer is unreachable, or has rejected this node."""
+        self._dialled(peer, error)
         if isinstance(error, ProtocolError) and error.by_peer:
             self._incarnation_check.refused_by(peer, error)
         if self.member is not None:

@@ -285,6 +285,7 @@ class NodeStatus:
     def _node(self, node: MapMember) -> NodeView:
         node_id, member, at = node.id, self._member(), self._locate(node)
         is_stuck, outage = self._is_stuck(node_id), self._has_outage(node_id)
+        watch = member.placement.controller.watch if member is not None else None
         return NodeView(
             id=node_id,
             state=self._state(node_id),
@@ -299,7 +300,9 @@ class NodeStatus:
             pausing=self._readiness(node_id) is Readiness.PAUSES,
             cordoned=node_id in self._map().cordoned,
             lost=node_id in self._map().lost,
-            reassign_in_s=member.placement.controller.watch.wait_s(node_id) if member is not None else None,
+            reassign_in_s=watch.wait_s(node_id) if watch else None,
+            empty_disk=watch is not None and node_id in watch.replacements(),
+            replace_in_s=watch.replacement_wait_s(node_id) if watch else None,
             damaged=tuple(member.core.damaged.get(node_id, ())) if member is not None else (),
             incarnation=self._incarnations.get(node_id, 0),
             compiled=self._compiled.get(node_id),

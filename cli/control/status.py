@@ -119,7 +119,7 @@ def stop_lines(status: ClusterStatus) -> list[str]:
 
 def lost_lines(status: ClusterStatus, node: NodeView) -> list[str]:
     """What to do about a node, if it is lost and down."""
-    if not node.lost or node.state != DOWN:
+    if not node.lost or node.state != DOWN or node.empty_disk:
         return []
     if status.ownerless():
         return [
@@ -178,7 +178,7 @@ def why_it_yields(node: NodeView) -> str:
 
 
 def _state(node: NodeView) -> str:
-    words = [node.state]
+    words = [EMPTY_DISK if node.empty_disk else node.state]
     if node.membership != "member":
         words.append(node.membership)
     if node.yields:
@@ -191,14 +191,21 @@ def _state(node: NodeView) -> str:
         words.append("cordoned")
     if node.lost:
         words.append("lost")
-    if (wait_s := node.reassign_in_s) is not None:
-        when = f"{wait_s} s" if wait_s < 120 else f"{round(wait_s / 60)} min"
-        words.append(f"replicas {'return' if node.lost and node.state == 'up' else 'move'} in {when}")
+    if node.reassign_in_s is not None:
+        verb = "return" if node.lost and node.state == "up" else "move"
+        words.append(f"replicas {verb} in {_time(node.reassign_in_s)}")
+    if node.replace_in_s is not None:
+        words.append(f"replaced in {_time(node.replace_in_s)}")
     if node.damaged:
         words.append(f"damaged: {ranges(node.damaged)}")
     return ", ".join(words)
 
 
+def _time(seconds: int) -> str:
+    return f"{seconds} s" if seconds < 120 else f"{round(seconds / 60)} min"
+
+
+EMPTY_DISK = "empty disk"
 NODE_COLUMNS = ("node", "state", "address", "http", "code", "incarnation", "owns", "partitions")
 _CODE = {True: "compiled", False: "python", None: "unknown"}
 

@@ -8,7 +8,7 @@ from typing import Any
 import click
 from msgspec import to_builtins
 
-from allsource.cli.control.status import ClusterStatus, lost_lines
+from allsource.cli.control.status import EMPTY_DISK, ClusterStatus, lost_lines
 from allsource.cli.members.progress import ChangeProgress, listening, rates
 from allsource.cli.members.space_report import bar
 from allsource.cli.numbers import describe_partitions, duration, size
@@ -16,7 +16,7 @@ from allsource.cli.output import to_type
 from allsource.cluster.membership.addresses import Endpoint
 from allsource.cluster.membership.cluster_map import ClusterMap
 from allsource.cluster.membership.liveness import DOWN
-from allsource.cluster.membership.status import BLOCKED, MoveProgress, MoveView, Rebalance
+from allsource.cluster.membership.status import BLOCKED, MoveProgress, MoveView, NodeView, Rebalance
 from allsource.config.values import written_address
 from allsource.storage.model.printable import pluralize
 
@@ -55,10 +55,14 @@ def head(now: ChangeProgress) -> str:
 def problems(now: ChangeProgress) -> list[str]:
     """The problems that need attention, worst first."""
     nodes = now.newest.nodes
-    down = [node.id for node in nodes if node.state == DOWN and not node.disk_hangs]  # that has a warning
+    down = [node for node in nodes if node.state == DOWN and not node.disk_hangs]  # that has a warning
     return [
         *_outages(now),
-        *(f"{node} is down" for node in down if node not in now.awaited),
+        *(
+            f"{node.id} has an empty disk" if node.empty_disk else f"{node.id} is down"
+            for node in down
+            if node.id not in now.awaited
+        ),
         *(f"{node.id} is damaged: {describe_partitions(node.damaged)}" for node in nodes if node.damaged),
         *(
             f"{node.id} has a database outage"
@@ -102,7 +106,7 @@ def member_rows(now: ChangeProgress) -> list[list[str]]:
         [
             node.id,
             node.membership,
-            "not there yet" if node.id in now.awaited else node.state,
+            "not there yet" if node.id in now.awaited else EMPTY_DISK if node.empty_disk else node.state,
             node.zone or "-",
             node.address,
             node.http_address,
@@ -185,11 +189,14 @@ def missing_replicas(now: ChangeProgress) -> list[str]:
         missed = [part.partition for part in now.newest.partitions if node.id in part.replicas]
         if node.state == DOWN and missed:
             since = f"{node.id} has been down for {duration(node.silent_s)}"
+            since = f"{node.id} has an empty disk" if node.empty_disk else since
             lines.append(f"{since}: a replica is missing for {describe_partitions(missed)}")
         lines += lost_lines(now.newest, node)
         if node.reassign_in_s is not None:
             verb = "return to" if node.lost and node.state != DOWN else "move away from"
             lines.append(f"replicas {verb} {node.id} in {duration(node.reassign_in_s)}")
+        if node.replace_in_s is not None:
+            lines.append(f"{node.id} is replaced in {duration(node.replace_in_s)}")
         awaiting = [move.partition for move in now.newest.moves if node.id in move.missing_entries]
         if node.state == DOWN and awaiting and node.id not in now.awaited:
             advice = (
@@ -269,8 +276,7 @@ def status_json(now: ChangeProgress) -> dict[str, Any]:
         "warnings": to_builtins(newest.warnings),
         "stop_waits_for": {node.id: node.stop_waits_for for node in newest.nodes},
         "members": [
-            _member_json(row, node.machine)
-            for row, node in zip(member_rows(now), newest.nodes, strict=True)
+            _member_json(row, node) for row, node in zip(member_rows(now), newest.nodes, strict=True)
         ],
         "rebalance": to_builtins(newest.rebalance),
         "space": to_builtins(newest.space),
@@ -287,8 +293,10 @@ def status_json(now: ChangeProgress) -> dict[str, Any]:
     }
 
 
-def _member_json(row: Sequence[str], machine: str) -> Mapping[str, Any]:
+def _member_json(row: Sequence[str], node: NodeView) -> Mapping[str, Any]:
     fields: dict[str, Any] = dict(zip(MEMBER_COLUMNS, row, strict=True))
-    if machine:
-        fields["machine"] = machine
+    if node.machine:
+        fields["machine"] = node.machine
+    if node.empty_disk:  # scripts compare the state
+        fields |= {"state": node.state, "empty_disk": True, "replace_in_s": node.replace_in_s}
     return {**fields, "copies": int(fields["copies"]), "leads": int(fields["leads"])}

@@ -18,9 +18,10 @@ liveness       the failure detector
 absence        for how long no member has heard from a node
 projection     what fits: each machine's space once the replicas match the map
 exchanges      exchanges single replicas, and keeps their spread
-decisions      what the repair and the relief observe, and what they decide
+decisions      what the automatic changes observe, and what they decide
 relief         moves replicas away from machines whose disks fill up
 repair         moves the replicas of a lost node, and gives them back
+replacement    replaces a member that runs on an empty data directory
 pauses         counts a node's own pauses, and decides when it stops leading
 registry       `NodeRegistry`: one process's view of the cluster, and the leaders that peers report
 router         `RequestRouter`: where a request goes

@@ -332,6 +332,19 @@ def is_awaited(member: Member) -> bool:
     return member.state is MemberState.JOINING and not member.replica_id
 
 
+def why_removed(now: ClusterMap, node: str, version: int) -> str:
+    """The message for a data directory that this version of the map has removed."""
+    if now.member(node) is None:
+        return (
+            f"version {version} of the cluster map has removed node {node} and this data directory. To "
+            "join again, start the node with an empty data directory"
+        )
+    return (
+        f"version {version} of the cluster map has removed this data directory, and another one replaces it"
+        f" as node {node}. Start the node with the directory that replaced it, or else with an empty one"
+    )
+
+
 # -- helpers
 
 

@@ -1,7 +1,7 @@
-"""What the automatic decisions of `repair` and `relief` start from, and what they result in.
+"""What the automatic decisions of `repair`, `replacement` and `relief` start from and result in.
 
-A decision is one version of the map, and only names target replicas. The groups reach them as after any
-other change, so a wrong decision costs copies and never an event. It depends on the map and the heartbeats:
+A decision is one version of the map, and names target replicas. The groups reach them as after any other
+change, so a wrong decision costs copies and never an event. It depends on the map and on what peers report:
 every node can predict it for its status, and a new leader of the map continues where the last one stopped.
 """
 
@@ -11,11 +11,13 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
+from typing import NamedTuple
 
 from allsource.cluster.membership import changes
 from allsource.cluster.membership.absence import RepairReport, unreachable
 from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
 from allsource.cluster.membership.inventory import NOTHING_KNOWN, Inventory
+from allsource.cluster.membership.space import Space
 
 
 class Action(StrEnum):
@@ -24,12 +26,13 @@ class Action(StrEnum):
     REASSIGN = "reassign"
     KEEP = "keep"
     READMIT = "readmit"
+    REPLACE = "replace"
     GIVE_UP = "give_up"
     RELIEVE = "relieve"
 
 
 class Obstacle(StrEnum):
-    """Why a replica stays where it is."""
+    """Why a replica stays where it is, or an empty disk gets none."""
 
     DISABLED = "a running member has `reassign_after: never`"
     PAUSED = "the cluster is paused"
@@ -45,6 +48,18 @@ class Obstacle(StrEnum):
     NO_SPACE = "no member that could take them has enough disk space"
     OWN_SPACE = "its disk has too little free space"
     UNREACHABLE = "most members cannot reach it"
+    NEEDED = "not every partition has a quorum without it"
+    LEAVING = "it is leaving the cluster"
+    ANOTHER_REPLACEMENT = "the replacement of another node is unfinished"
+
+
+class EmptyDisk(NamedTuple):
+    """A node that runs on an empty data directory at a member's address."""
+
+    replica_id: str
+    running_us: int
+    """For how long, by its own clock."""
+    space: Space | None = None
 
 
 @dataclass(frozen=True)
@@ -66,6 +81,8 @@ class Observations:
     """The machines that have recently given up copies (`relief.BackOff`)."""
     given_up: Collection[tuple[str, int]] = ()
     """Each machine and partition whose copy has ever been given up by a decision of this node."""
+    empty_disks: Mapping[str, EmptyDisk] = field(default_factory=dict)
+    """By node, from this member's own handshakes."""
 
     @property
     def reassign_after_us(self) -> int:
@@ -114,11 +131,13 @@ class Decision:
     rows: Mapping[int, tuple[str, ...]]
     """The new nodes of the partitions that change."""
     inventory: Inventory = field(default=NOTHING_KNOWN, repr=False, compare=False)
-    """A readmission computes its rows from this."""
+    """A readmission computes its rows from this, and so does the replacement of a lost node."""
 
     def __call__(self, now: ClusterMap) -> ClusterMap:
         if self.action is Action.READMIT:
             return changes.readmit(now, self.node, self.inventory)
+        if self.action is Action.REPLACE:  # the decision has checked the node and the quorums
+            return changes.replace(now, self.node, living=(), voters={}, inventory=self.inventory)
         if self.action in (Action.GIVE_UP, Action.RELIEVE):
             return changes.move(now, self.rows)
         return changes.mark_lost(now, self.node, self.rows)

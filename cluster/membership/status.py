@@ -70,6 +70,13 @@ class NodeView(Status, frozen=True, kw_only=True):
             " share back. Null if neither is expected."
         ),
     ] = None
+    empty_disk: Annotated[
+        bool, Meta(description="The member runs on an empty data directory, so it is down for its peers.")
+    ] = False
+    replace_in_s: Annotated[
+        int | None,
+        Meta(description="Seconds until a member with an empty disk is replaced. Null if it is not."),
+    ] = None
     damaged: Annotated[
         tuple[int, ...], Meta(description="The partitions whose replica on the member is corrupt.")
     ]

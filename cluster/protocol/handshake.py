@@ -60,6 +60,7 @@ from allsource.cluster.protocol.handshake_frames import (
     read_welcome,
 )
 from allsource.cluster.protocol.incarnations import (
+    IDENTITY_CHANGED,
     PEER_ONLY_CODES,
     Memory,
     NoMemory,
@@ -71,7 +72,7 @@ from allsource.cluster.protocol.incarnations import (
 )
 from allsource.cluster.protocol.kinds import CLIENT, DATA, PEER, Channel, Kind, Role
 from allsource.cluster.protocol.log_formats import FormatCheck, NoFormatCheck
-from allsource.cluster.protocol.origin import NoOriginCheck, Origin, OriginCheck
+from allsource.cluster.protocol.origin import EmptyPeer, NoOriginCheck, Origin, OriginCheck
 from allsource.cluster.protocol.payload import malformed, unpack
 from allsource.cluster.protocol.user_proof import (
     AccessToken,
@@ -237,7 +238,13 @@ class DiallerHandshake:
 
     def receive(self, payload: bytes | memoryview) -> DiallerStep:
         """Handle the next payload. A `Welcome` in the result means that the handshake is complete."""
-        _check_refusal(payload, is_proved=self._met is not None)
+        try:
+            _check_refusal(payload, is_proved=self._met is not None)
+        except ProtocolError as error:
+            peer = self._met.peer if self._met and error.code == IDENTITY_CHANGED else None
+            if peer and peer.origin and peer.origin.empty:
+                raise EmptyPeer(error, peer.start.replica_id, peer.origin.empty) from None
+            raise
         if self._challenge is None:
             return DiallerStep(self._prove(payload), None)
         if self._met is None:

@@ -20,7 +20,7 @@ from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.incarnations import START_NONCE_BYTES, LogEnd, Start
 from allsource.cluster.protocol.kinds import BEAT, CLIENT, DATA, PEER, STORED_BYTES_MAX, Channel, Kind, Role
 from allsource.cluster.protocol.log_formats import Reports, read_reports
-from allsource.cluster.protocol.origin import Origin
+from allsource.cluster.protocol.origin import EmptyDirectory, Origin
 from allsource.cluster.protocol.payload import check_uints, malformed, pack, unpack
 from allsource.storage.model.entry import FORMAT
 from allsource.storage.model.printable import printable
@@ -409,14 +409,23 @@ def _read_peer(listed: list[Any]) -> PeerPart:
 
 def _read_origin(more: list[Any]) -> Origin | None:
     match more:
-        case [[str(founding_id), dict(terms), str(expects), list(members), int(quorum), *_], *_]:
+        case [[str(founding_id), dict(terms), str(expects), list(members), int(quorum), *rest], *_]:
             return Origin(
                 _name(founding_id),
                 {_name(name): _text(value) for name, value in terms.items()},
                 _name(expects),
                 tuple(map(_text, members)),
                 quorum,
+                _read_empty(rest),
             )
+    return None
+
+
+def _read_empty(more: list[Any]) -> EmptyDirectory | None:
+    match more:
+        case [[int(running_us), int() | None as free_bytes, int(reserve_bytes), *_], *_]:
+            check_uints((running_us, free_bytes or 0, reserve_bytes))
+            return EmptyDirectory(running_us, free_bytes, reserve_bytes)
     return None
 
 

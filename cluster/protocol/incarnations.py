@@ -33,6 +33,8 @@ START_NONCE_BYTES = 16
 REGRESSED = "regressed"
 """The error code for an outdated data directory. It takes effect only from an authenticated peer."""
 
+IDENTITY_CHANGED = "identity_changed"
+"""The error code for a known node with another data directory."""
 REMOVED = "removed"
 """The error code for a data directory that the cluster map has removed."""
 NOT_A_MEMBER = "unknown_node"
@@ -131,7 +133,7 @@ def check_other(me: Identity, node_id: str, replica_id: str) -> None:
         )
     if node_id == me.node_id:
         raise ProtocolError(
-            "identity_changed",
+            IDENTITY_CHANGED,
             f"two processes run as node {node_id}, with different data directories; stop one",
         )
 
@@ -150,7 +152,7 @@ def check_replica(node_id: str, replica_id: str, remembered: Start | None) -> No
     """Reject a known node id with a different data directory."""
     if remembered is not None and remembered.replica_id != replica_id:
         raise ProtocolError(
-            "identity_changed",
+            IDENTITY_CHANGED,
             f"node {node_id} was replica {remembered.replica_id} and now says it is {replica_id}: its "
             "data directory was wiped or swapped, or it was restarted with its storage in memory. A "
             f"node that has lost its Raft votes and log must not vote: {what_works(node_id)}",

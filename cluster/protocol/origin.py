@@ -10,10 +10,31 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple, Protocol
 
+from allsource.cluster.protocol.frames import ProtocolError
+
 WRONG_CLUSTER = "wrong_cluster"
 """The error code for a node or client of another cluster."""
 FOUNDING_HEADER = "X-Allsource-Founding-Id"
 """The request header in which an HTTP caller names the cluster that it means."""
+
+
+class EmptyDirectory(NamedTuple):
+    """What a node reports while it has no data and could join a cluster (rule 58)."""
+
+    running_us: int
+    """The time since it started."""
+    free_bytes: int | None
+    """None if its backend has no local disk."""
+    reserve_bytes: int
+
+
+class EmptyPeer(ProtocolError):
+    """The refusal by a dialled node that runs on an empty directory, instead of the expected one."""
+
+    def __init__(self, refusal: ProtocolError, replica_id: str, directory: EmptyDirectory) -> None:
+        super().__init__(refusal.code, refusal.message, by_peer=True)
+        self.replica_id = replica_id
+        self.directory = directory
 
 
 class Origin(NamedTuple):
@@ -30,10 +51,13 @@ class Origin(NamedTuple):
     quorum: int = 0
     """Of a dialler that is a member: how many members it is connected to, itself included, if they are a
     majority of its cluster. Otherwise 0."""
+    empty: EmptyDirectory | None = None
+    """From an acceptor with an empty data directory."""
 
     def listed(self) -> list[Any]:
         """The origin as WELCOME and IDENTITY carry it."""
-        return [self.founding_id, dict(self.terms), self.expects, list(self.members), self.quorum]
+        empty = [] if self.empty is None else [list(self.empty)]
+        return [self.founding_id, dict(self.terms), self.expects, list(self.members), self.quorum, *empty]
 
 
 class OriginCheck(Protocol):

@@ -28,8 +28,8 @@ one member remembers, and rejects the wiped nodes, so they never form. If every 
 members remember (`origins`).
 
 The cost is that all founders must be up at the cluster's first start, unless an operator declares that the
-missing ones have never been members (`partial_founding`). A wiped node returns after `allsource cluster
-replace` declares its old directory lost. Its replicas then have new names that no quorum has counted.
+missing ones have never been members (`partial_founding`). A wiped node returns when the cluster map
+declares its old directory lost (rule 58). Its replicas then have new names that no quorum has counted.
 
 An older copy goes undetected in two cases:
 
@@ -51,7 +51,7 @@ from contextlib import suppress
 from dataclasses import replace
 from enum import Enum
 
-from allsource.cluster.membership.changes import founding_map, is_awaited, with_replica_ids
+from allsource.cluster.membership.changes import founding_map, is_awaited, why_removed, with_replica_ids
 from allsource.cluster.membership.cluster_map import ClusterMap, Member
 from allsource.cluster.membership.founding import awaited_in, founding_id, founding_terms
 from allsource.cluster.membership.placement import replica_sets
@@ -297,11 +297,7 @@ class Bootstrap:
         """The error with which the map rejects a peer with this data directory, or None for a member."""
         version = self.map.removed.get(replica_id)
         if version is not None:
-            return ProtocolError(
-                REMOVED,
-                f"version {version} of the cluster map has removed node {peer} and this data directory. "
-                "To join again, start the node with an empty data directory",
-            )
+            return ProtocolError(REMOVED, why_removed(self.map, peer, version))
         member = self.map.member(peer)
         if member is None or is_awaited(member):
             return ProtocolError(NOT_A_MEMBER, f"node {peer} has to join the cluster first")

@@ -7,7 +7,7 @@ says which replica id it expects and whether it is a member, and a node that hea
 directory has been wiped (rule 10).
 
 * A node that has not founded a cluster records that, and never founds one. It keeps running, and joins when
-  `allsource cluster replace` has been run.
+  the cluster has replaced its old directory, by itself (`empty_disks`) or on `allsource cluster replace`.
 * A node that has already founded a second cluster records that, and stops. Its directory may hold
   acknowledged events, so an operator decides which cluster counts.
 
@@ -39,12 +39,13 @@ from allsource.cluster.membership.founding import (
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.incarnations import (
     FOUNDERS_DIFFER,
+    IDENTITY_CHANGED,
     NOT_A_MEMBER,
     NOT_AGREED,
     Start,
     check_replica,
 )
-from allsource.cluster.protocol.origin import WRONG_CLUSTER, Origin
+from allsource.cluster.protocol.origin import WRONG_CLUSTER, EmptyDirectory, Origin
 from allsource.cluster.protocol.requests import ReadStream
 from allsource.config.values import written_address
 from allsource.node.bootstrap.join_state import Bootstrap, JoinState
@@ -58,7 +59,6 @@ LISTEN_FIRST_S = 0.8
 """How long a founder listens at its first start before it founds. Members dial a missing peer at
 least every `redial.LONGEST_S`; the rest is for their handshake."""
 
-_WIPED = "identity_changed"
 _UNKNOWN = "unknown"
 """Stands for the founding id of a peer that sends none."""
 _FIRST_MAP = ReadStream(CONTROL_STREAM, from_version=1, limit=1)
@@ -78,10 +78,12 @@ class Origins:
         disconnect: Callable[[bool], None],
         is_connected: Callable[[str], bool],
         has_no_events: Callable[[], bool],
+        describe_empty: Callable[[], EmptyDirectory],
     ) -> None:
         """`join` asks to join the cluster, at these HTTP addresses too. `stop` stops the node, with a
         reason. `disconnect` makes clients repeat their handshake, and peers too if its argument is true.
-        `is_connected`: to a peer. `has_no_events`: whether this node keeps all partitions, each empty."""
+        `is_connected`: to a peer. `has_no_events`: whether this node keeps all partitions, each empty.
+        `describe_empty` returns the report of a node that has no data."""
         self._bootstrap = bootstrap
         self._me = identity
         self._log = log
@@ -90,6 +92,7 @@ class Origins:
         self._disconnect = disconnect
         self._is_connected = is_connected
         self._has_no_events = has_no_events
+        self._describe_empty = describe_empty
         self._has_uninformed_clients = False
         """Whether a client connected before the founding id was known, and must repeat its handshake."""
         self._reported: set[str] = set()
@@ -103,7 +106,8 @@ class Origins:
         origin = Origin(bootstrap.founding_id, bootstrap.terms)
         member = bootstrap.map.member(dialled)
         if member is None:
-            return origin
+            is_empty = bootstrap.join_state is JoinState.FORMING and not bootstrap.is_restored
+            return origin._replace(empty=self._describe_empty()) if is_empty else origin
         last_start = bootstrap.remembered().get(dialled)
         origin = origin._replace(
             expects=last_start.replica_id if last_start is not None else member.replica_id
@@ -124,7 +128,7 @@ class Origins:
     def welcome_client(self) -> str:
         """See `OriginCheck.welcome_client`. A wiped node would show a client a cluster of its own."""
         if self._bootstrap.conflict:
-            raise ProtocolError(_WIPED, self._bootstrap.conflict)
+            raise ProtocolError(IDENTITY_CHANGED, self._bootstrap.conflict)
         self._has_uninformed_clients |= not self._bootstrap.founding_id
         return self._bootstrap.founding_id
 
@@ -203,7 +207,7 @@ class Origins:
         only against a node that could found a cluster, or has founded one and is its only member.
         """
         bootstrap = self._bootstrap
-        if code == _WIPED and message.startswith(f"node {self._me.node_id} was replica "):
+        if code == IDENTITY_CHANGED and message.startswith(f"node {self._me.node_id} was replica "):
             is_alone = bool(bootstrap.terms) and len(bootstrap.map.members) == 1
             if bootstrap.may_found or is_alone:
                 self._conflict("a peer", _UNKNOWN)
@@ -291,8 +295,10 @@ def _advice(node_id: str, who: str, theirs: str, *, has_founded: bool) -> str:
             f"start this node again. If that cluster is obsolete, stop its nodes and start this one with "
             f"`--ignore-cluster {theirs}`"
         )
-    join = " Then start this node with `--join HOST:PORT`." if theirs == _UNKNOWN else ""
+    then = "`allsource status` shows whether and when the cluster replaces it by itself"
+    if theirs == _UNKNOWN:
+        then = "Then start this node with `--join HOST:PORT`"
     return (
-        f"{problem}: this node was wiped. Put its directory back, or run {replace}.{join} To found a new "
+        f"{problem}: this node was wiped. Put its directory back, or run {replace}. {then}. To found a new "
         "cluster instead, stop all nodes of the existing one and empty this directory"
     )

@@ -5,10 +5,10 @@ version and appended with optimistic concurrency, so of two concurrent changes o
 can make a change, because the append is routed to the control partition's leader.
 
 That leader also takes the automatic steps: it stores the first version, spreads its own voters over the
-zones, promotes joining nodes that have caught up, removes nodes that have finished leaving, and moves the
-replicas of lost nodes and full disks. Each step depends only on the map, the Raft groups and the
-heartbeats, so a new leader continues where the last one stopped. A paused map gets no step after its first
-version.
+zones, promotes joining nodes that have caught up, removes nodes that have finished leaving, moves the
+replicas of lost nodes and full disks, and replaces empty disks. Each step depends only on the map, the Raft
+groups and what peers report, so a new leader continues where the last one stopped. A paused map gets no
+step after its first version.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from allsource.cluster.membership.cluster_map import (
     Member,
     MemberState,
 )
-from allsource.cluster.membership.decisions import Decision
+from allsource.cluster.membership.decisions import Action, Decision
 from allsource.cluster.membership.erasure import ErasureStep, Evidence, decide
 from allsource.cluster.membership.inventory import Inventory
 from allsource.cluster.protocol.requests import (
@@ -302,6 +302,10 @@ class Controller:
 
     async def _take(self, due: Change, expected: int) -> None:
         try:
+            if isinstance(due, Decision) and due.action is Action.REPLACE:
+                await self.do_without(due.node)
+                if due.node in self.living() or self.watch.due() != due:
+                    return  # for example, the old directory has returned during the reads
             changed = await self.change(due, expected)
         except InvalidRequest as error:
             self._log.warning("an automatic change of the cluster map was rejected", reason=error.message)

@@ -1,4 +1,4 @@
-"""Tells operators why replicas stay on a lost node or a tight machine, and what to do.
+"""Tells operators what happens to a lost node, an empty disk or a tight machine, and what to do.
 
 All nodes use the same words, so that a command shows each warning once.
 """
@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping
 from allsource.cluster.membership.decisions import Obstacle
 from allsource.cluster.membership.relief import Relief
 from allsource.cluster.membership.repair import Outlook
+from allsource.cluster.membership.replacement import Replacement
 from allsource.cluster.membership.status import ClusterWarning
 from allsource.storage.model.printable import pluralize
 
@@ -36,6 +37,29 @@ _TIGHT_ADVICE = {
     Obstacle.INCOMPLETE: "Free space, or start the nodes that are down.",
 }
 _ROOM_ADVICE = "Free space, enlarge its disk, or add a machine."
+_REPLACE = "`allsource cluster replace {node}`"
+_EMPTY_ADVICE = {
+    None: f"If its old directory exists, put it back before then. To replace it now, run {_REPLACE}.",
+    Obstacle.NEEDED: "Start the nodes that are down, or put its old directory back. If a majority is lost"
+    " for good, see `allsource unsafe-recover`.",
+    Obstacle.LEAVING: "Stop it, or it joins as a new node when it has left.",
+    Obstacle.PAUSED: _ADVICE[Obstacle.PAUSED],
+    Obstacle.CORDONED: "Put its old directory back, or run `allsource cluster uncordon {node}`.",
+    Obstacle.OWN_SPACE: "Check that its volume is mounted, and free space or enlarge the disk.",
+    Obstacle.ANOTHER_REPLACEMENT: "It is next. `allsource cluster status` shows the copies.",
+}
+_BY_HAND_ADVICE = f"Put its old directory back, or run {_REPLACE}."
+
+
+def empty_disk_warnings(replacements: Mapping[str, Replacement]) -> Iterator[ClusterWarning]:
+    """A warning for each member that runs on an empty data directory."""
+    for node, (_, obstacle, _) in replacements.items():
+        fate = "will be replaced automatically" if obstacle is None else f"is not replaced while {obstacle}"
+        yield ClusterWarning(
+            kind="empty_disk",
+            message=f"{node} runs on an empty data directory, and {fate}",
+            advice=_EMPTY_ADVICE.get(obstacle, _BY_HAND_ADVICE).format(node=node),
+        )
 
 
 def lost_node_warnings(

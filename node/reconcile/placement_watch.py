@@ -1,4 +1,4 @@
-"""Gathers the observations for the repair and the relief, and reports their outlooks and decisions.
+"""Gathers the observations for the repair, the replacement and the relief, and reports their decisions.
 
 Every node runs this. Only the `Controller` of the map's leader applies a decision.
 """
@@ -6,7 +6,7 @@ Every node runs this. Only the `Controller` of the map's leader applies a decisi
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import NamedTuple
 
 from structlog.typing import FilteringBoundLogger
@@ -14,14 +14,19 @@ from structlog.typing import FilteringBoundLogger
 from allsource.cluster.consensus.multiraft import MultiRaft
 from allsource.cluster.membership.absence import Absences, LedPartition, RepairReport, silences
 from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
-from allsource.cluster.membership.decisions import Action, Decision, Observations
+from allsource.cluster.membership.decisions import Action, Decision, EmptyDisk, Observations
 from allsource.cluster.membership.inventory import Inventory
 from allsource.cluster.membership.registry import Readiness
 from allsource.cluster.membership.relief import BackOff, Relief, reliefs
 from allsource.cluster.membership.repair import Outlook, outlooks, with_overdue
+from allsource.cluster.membership.replacement import Replacement, replacements
 from allsource.cluster.membership.status import ClusterWarning
 from allsource.node.observe.audit import Audit
-from allsource.node.reconcile.placement_warnings import lost_node_warnings, tight_machine_warnings
+from allsource.node.reconcile.placement_warnings import (
+    empty_disk_warnings,
+    lost_node_warnings,
+    tight_machine_warnings,
+)
 
 AUDITED_AS = "(cluster)"
 """The actor of a decision in the audit log."""
@@ -30,6 +35,7 @@ _LOGGED = {
     Action.REASSIGN: "a node is lost: moving its replicas to other members",
     Action.KEEP: "a lost node has returned: it keeps the replicas that have not moved yet",
     Action.READMIT: "a lost node has stayed up: giving it replicas again",
+    Action.REPLACE: "a node runs on an empty data directory: replacing its old one",
     Action.GIVE_UP: "a machine lacks disk space: it gives up unfinished copies",
     Action.RELIEVE: "a machine is short of disk space: moving a replica to another",
 }
@@ -40,12 +46,13 @@ class _Verdicts(NamedTuple):
 
     map_version: int
     inventory: Inventory
+    replacements: dict[str, Replacement]
     outlooks: dict[str, Outlook]
     reliefs: dict[str, Relief]
 
 
 class PlacementWatch:
-    """This node's view of the members that are silent or lost, and of the machines that lack space."""
+    """This node's view of the members that are silent, lost or empty, and of the tight machines."""
 
     def __init__(
         self,
@@ -54,6 +61,7 @@ class PlacementWatch:
         reassign_after_us: int,
         *,
         waiting_peers: Collection[str],
+        empty_disks: Callable[[], Mapping[str, EmptyDisk]],
         inventory: Callable[[], Inventory],
         steady_us: Callable[[], int],
         audit: Audit,
@@ -63,6 +71,7 @@ class PlacementWatch:
         self._core = core
         self._map = newest_map
         self._waiting_peers = waiting_peers
+        self._empty_disks = empty_disks
         self._inventory = inventory
         self._steady_us = steady_us
         self._audit = audit
@@ -131,6 +140,7 @@ class PlacementWatch:
             inventory=self._inventory(),
             backing_off=self._back_off.machines(now),
             given_up=self._given_up,
+            empty_disks=self._empty_disks(),
         )
 
     def _led(self) -> tuple[LedPartition, ...]:
@@ -150,7 +160,8 @@ class PlacementWatch:
         if self._verdicts is None or self._verdicts.map_version != present.version:
             seen = self._observe(self._steady_us())
             due = (outlooks(present, seen), reliefs(present, seen)) if self._is_in_touch() else ({}, {})
-            self._verdicts = _Verdicts(present.version, with_overdue(present, seen), *due)
+            inventory = with_overdue(present, seen)
+            self._verdicts = _Verdicts(present.version, inventory, replacements(present, seen), *due)
         return self._verdicts
 
     def inventory(self) -> Inventory:
@@ -161,10 +172,15 @@ class PlacementWatch:
         """See `repair.outlooks`."""
         return self._judged().outlooks
 
+    def replacements(self) -> dict[str, Replacement]:
+        """See `replacement.replacements`."""
+        return self._judged().replacements
+
     def due(self) -> Decision | None:
         """The decision to apply to the map in use, if any. Missing replicas get space first."""
-        _, _, of_nodes, of_machines = self._judged()
-        decisions = [each.decision for each in of_nodes.values()]
+        _, _, of_empty_disks, of_nodes, of_machines = self._judged()
+        decisions = [each.decision for each in of_empty_disks.values()]
+        decisions += [each.decision for each in of_nodes.values()]
         decisions += [each.decision for each in of_machines.values()]
         return next(filter(None, decisions), None)
 
@@ -175,7 +191,8 @@ class PlacementWatch:
         if action is Action.GIVE_UP:
             self._back_off.begin(node, self._report.reassign_after_us, self._steady_us())
             self._given_up.update((node, partition) for partition in rows)
-        write = self._log.warning if action in (Action.REASSIGN, Action.GIVE_UP) else self._log.info
+        is_loss = action in (Action.REASSIGN, Action.REPLACE, Action.GIVE_UP)
+        write = self._log.warning if is_loss else self._log.info
         write(_LOGGED[action], member=node, version=version, **{"partitions": sorted(rows)} if rows else {})
         self._audit.acted(AUDITED_AS, "", f"{action} {node}", "done", map_version=version)
 
@@ -188,8 +205,11 @@ class PlacementWatch:
 
     def wait_s(self, node: str) -> int | None:
         """See `NodeView.reassign_in_s`."""
-        wait_us = self._shown().get(node, Outlook()).wait_us
-        return None if wait_us is None else -(-wait_us // 10**6)
+        return _seconds(self._shown().get(node, Outlook()).wait_us)
+
+    def replacement_wait_s(self, node: str) -> int | None:
+        """See `NodeView.replace_in_s`."""
+        return _seconds(self.replacements().get(node, Replacement()).wait_us)
 
     def is_unrelieved(self, node: str) -> bool:
         """Whether the node's machine is tight, and cannot give a replica away."""
@@ -198,9 +218,15 @@ class PlacementWatch:
         )
 
     def warnings(self) -> Iterator[ClusterWarning]:
-        """Why replicas stay."""
+        """Why replicas stay, and what happens to empty disks."""
         control = self._map().control
         leaders = map(self._core.leader_of, range(control))
         are_led = all(leader and self._core.registry.is_healthy(leader) for leader in leaders)
-        yield from lost_node_warnings(self._shown(), control, are_led=are_led)
+        down = {node: each for node, each in self._shown().items() if node not in self.replacements()}
+        yield from empty_disk_warnings(self.replacements())
+        yield from lost_node_warnings(down, control, are_led=are_led)
         yield from tight_machine_warnings(self._judged().reliefs)
+
+
+def _seconds(wait_us: int | None) -> int | None:
+    return None if wait_us is None else -(-wait_us // 10**6)

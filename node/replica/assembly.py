@@ -15,6 +15,7 @@ from allsource.cluster.membership.addresses import Endpoint
 from allsource.cluster.membership.clocks import ClusterClock
 from allsource.cluster.membership.cluster_map import ClusterMap, Member
 from allsource.cluster.membership.copy_plan import capacity_of
+from allsource.cluster.membership.decisions import EmptyDisk
 from allsource.cluster.membership.domains import FailureDomains
 from allsource.cluster.membership.founding import founding_id
 from allsource.cluster.membership.inventory import Inventory
@@ -145,6 +146,8 @@ class ReplicaContext(NamedTuple):
     """The seed for the core's randomized timeouts."""
     upgrades: UpgradeGate
     audit: Audit
+    empty_disks: Callable[[], Mapping[str, EmptyDisk]] = dict
+    """Returns the peers that run on an empty data directory."""
     has_many_users: Callable[[], bool] = lambda: False
     """Whether several users are active."""
     tag_bytes_of: Callable[[str], int | None] = lambda user: None
@@ -405,6 +408,7 @@ def _build_placement_watch(base: _Base, hung_disks: HungDisks, watch: InventoryW
         lambda: base.reconciler.map,
         context.settings.reassign_after_ms * 1000,
         waiting_peers=hung_disks.waiting_peers,
+        empty_disks=context.empty_disks,
         inventory=watch.inventory,
         steady_us=context.clocks.steady,
         audit=context.audit,

@@ -78,6 +78,7 @@ class Losses:
                 lambda: node.hosting.map,
                 self._settings_us.get(node.name, self._after_us),
                 waiting_peers=(),
+                empty_disks=dict,
                 inventory=self._inventories[key].inventory,
                 steady_us=node.clock,
                 audit=mock.Mock(spec=Audit),

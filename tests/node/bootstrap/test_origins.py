@@ -413,7 +413,7 @@ async def test_a_client_that_connects_before_the_founding_still_compares(site):
 @pytest.mark.parametrize(("id_at_handshake", "disconnects"), [("", [False]), ("f1", [])])
 def test_clients_are_disconnected_only_if_one_has_missed_the_founding_id(id_at_handshake, disconnects):
     bootstrap, calls = SimpleNamespace(founding_id="", conflict=""), []
-    unused = dict.fromkeys(("join", "stop", "is_connected", "has_no_events"))
+    unused = dict.fromkeys(("join", "stop", "is_connected", "has_no_events", "describe_empty"))
     origins = Origins(bootstrap, None, None, disconnect=calls.append, **unused)
     bootstrap.founding_id = id_at_handshake
     assert origins.welcome_client() == id_at_handshake

@@ -45,6 +45,7 @@ class Founder:
             disconnect=lambda peers_too: None,
             is_connected=lambda peer: True,
             has_no_events=lambda: True,
+            describe_empty=lambda: None,
         )
 
     def meet(self, peer: str) -> Founder:

@@ -253,8 +253,13 @@ function absentNodes(cluster, partitions) {
       if (!hasFailed(node)) {
         return { level: "info", title: `${node.id} has not joined yet`, steps: [{ text: "Start it:", command: start }] };
       }
+      if (node.empty_disk) {
+        // The nodes' warning says what to do, and what prevents a replacement.
+        const text = node.replace_in_s == null ? "It serves nothing." : `It is replaced ${when(node.replace_in_s)}.`;
+        return { level: "warn", title: `${node.id} has an empty disk`, steps: [{ text }] };
+      }
       const steps = [
-        node.reassign_in_s != null && { text: `Unless it returns, its replicas move to other nodes ${when(node)}.` },
+        node.reassign_in_s != null && { text: `Unless it returns, its replicas move to other nodes ${when(node.reassign_in_s)}.` },
         node.lost && { text: "The cluster has reassigned its replicas, as far as other nodes can take them." },
         { text: "Start it again, and it catches up by itself:", command: start },
         canReplace && { text: "If its disk is lost, let an empty one take its place:", command: `allsource cluster replace ${id}` },
@@ -267,10 +272,10 @@ function absentNodes(cluster, partitions) {
 function returnedNodes({ nodes }) {
   return nodes
     .filter((node) => node.lost && node.state !== "down" && node.reassign_in_s != null)
-    .map((node) => ({ level: "info", title: `${node.id} has returned`, steps: [{ text: `If it stays up, it gets its share again ${when(node)}.` }] }));
+    .map((node) => ({ level: "info", title: `${node.id} has returned`, steps: [{ text: `If it stays up, it gets its share again ${when(node.reassign_in_s)}.` }] }));
 }
 
-function when({ reassign_in_s: seconds }) {
+function when(seconds) {
   return seconds ? `in ${duration(seconds < 60 ? 1000 * seconds : 60_000 * Math.round(seconds / 60))}` : "now";
 }
 

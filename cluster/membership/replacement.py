@@ -1,0 +1,103 @@
+"""Decides when a member that runs on an empty data directory is replaced (rule 58).
+
+The change is that of `allsource cluster replace`. The repair does not wait for it: while the node is silent
+in consensus, spare members may take its replicas, and the replacement then gives it its share back.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import NamedTuple
+
+from allsource.cluster.membership.changes import is_awaited
+from allsource.cluster.membership.cluster_map import ClusterMap, Member, MemberState
+from allsource.cluster.membership.decisions import Action, Decision, EmptyDisk, Observations, Obstacle
+from allsource.cluster.membership.inventory import HeldReplica, Inventory
+from allsource.cluster.membership.projection import Projection
+
+
+class Replacement(NamedTuple):
+    """What will happen to a member with an empty disk. It has either a time or an obstacle."""
+
+    wait_us: int | None = None
+    obstacle: Obstacle | None = None
+    decision: Decision | None = None
+
+
+def replacements(now: ClusterMap, seen: Observations) -> dict[str, Replacement]:
+    """By member that runs on an empty directory instead of its own, what will happen. Only one of the
+    decisions may be applied to this version of the map."""
+    return {
+        member.id: _replacement(now, seen, member, disk)
+        for member in now.members
+        if (disk := seen.empty_disks.get(member.id))
+        and not is_awaited(member)
+        and member.replica_id != disk.replica_id
+    }
+
+
+def _replacement(now: ClusterMap, seen: Observations, member: Member, disk: EmptyDisk) -> Replacement:
+    inventory = _with_empty_disk(now, seen.inventory, member.id, disk)
+    if (obstacle := _obstacle(now, seen, member, inventory)) is not None:
+        return Replacement(obstacle=obstacle)
+    # The node's own time alone would also run while the cluster is down, or hears the old directory.
+    empty_us = min(disk.running_us, seen.silent_us.get(member.id, 0))
+    if wait_us := max(0, seen.reassign_after_us - empty_us):
+        return Replacement(wait_us)
+    return Replacement(0, decision=Decision(Action.REPLACE, member.id, {}, inventory))
+
+
+def _obstacle(now: ClusterMap, seen: Observations, member: Member, inventory: Inventory) -> Obstacle | None:
+    node = member.id
+    if not all(_has_quorum(now, seen, partition, without=node) for partition in range(now.control + 1)):
+        return Obstacle.NEEDED
+    if member.state is MemberState.LEAVING:
+        return Obstacle.LEAVING
+    if (obstacle := seen.obstacle(now, [node])) is not None:
+        return obstacle
+    if inventory.outdated:
+        return Obstacle.UNMEASURED
+    if not _fits(now, inventory, node):
+        return Obstacle.OWN_SPACE
+    if any(_goes_first(now, seen, other.id, node) for other in now.members if other is not member):
+        return Obstacle.ANOTHER_REPLACEMENT
+    return None
+
+
+def _has_quorum(now: ClusterMap, seen: Observations, partition: int, *, without: str) -> bool:
+    voters = seen.inventory.voters.get(partition, now.nodes_of(partition))
+    running = [node for node in voters if node != without and node in seen.reports]
+    return seen.inventory.is_led(partition) and 2 * len(running) > len(voters)
+
+
+def _with_empty_disk(now: ClusterMap, inventory: Inventory, node: str, disk: EmptyDisk) -> Inventory:
+    """The inventory once the node has joined. The machine's running processes know more of its space."""
+    own = {} if disk.space is None else {now.machines()[node]: disk.space}
+    replicas = {
+        partition: {holder: each for holder, each in held.items() if holder != node}
+        for partition, held in inventory.replicas.items()
+    }
+    return replace(inventory.expecting(node), replicas=replicas, spaces={**own, **inventory.spaces})
+
+
+def _fits(now: ClusterMap, inventory: Inventory, node: str) -> bool:
+    """Whether the node's machine can store the node's replicas without becoming tight (rule 55)."""
+    rows = [now.nodes_of(partition) for partition in range(now.partitions)]
+    space = Projection(inventory, now.machines(), rows).space_of(node)
+    return space is None or not space.is_tight or not any(node in now.nodes_of(p) for p in inventory.large)
+
+
+def _goes_first(now: ClusterMap, seen: Observations, other: str, node: str) -> bool:
+    """Whether the replacement of `other` is unfinished, and can finish before that of `node` begins. It
+    cannot if `other` stays away, or in a partition that also waits for a new replica on `node`."""
+    if seen.silent_us.get(other, 0) >= seen.reassign_after_us:
+        return False
+    inventory = seen.inventory
+    for partition in now.replacements_on(other):
+        if node in now.nodes_of(partition) and not inventory.may_vote(partition, node):
+            continue
+        held = inventory.replicas.get(partition, {}).get(other, HeldReplica())
+        is_new = held.generation == now.generation_at(partition, other)
+        if not (is_new and other in inventory.voters.get(partition, ())):
+            return True
+    return False
