@@ -265,11 +265,13 @@ class Bootstrap:
     def adopt(self, newer: ClusterMap) -> None:
         """Store a newer map. Forget the directories that it no longer lists, so that new ones can take
         their node names."""
-        gone = [peer for peer, start in self._known.items() if not _may_be(newer.member(peer), start)]
-        forgotten = {key + peer: b"" for peer in gone for key in (_PEER, _DOUBT)}
-        self._meta.put_meta({MAP_KEY: newer.encode(), **forgotten})
+        self._meta.put_meta(self._records_for(newer))
         self.map = newer
         self._look_up_members()
+
+    def _records_for(self, newer: ClusterMap) -> dict[str, bytes]:
+        gone = [peer for peer, start in self._known.items() if not _may_be(newer.member(peer), start)]
+        return {MAP_KEY: newer.encode(), **{key + peer: b"" for peer in gone for key in (_PEER, _DOUBT)}}
 
     def join(self) -> None:
         """Record that this node will join a cluster and never found one. Call this before asking to
@@ -279,9 +281,10 @@ class Bootstrap:
             self.joins = True
 
     def on_admitted(self, by_map: ClusterMap) -> None:
-        """Record that the cluster has added this node with this map. The node may serve from now on."""
+        """Record that the cluster has added this node with this map. The node may serve from now on. It
+        forgets the other wiped nodes that it has met, or it would reject their old directories."""
         assert not self._is_formed, "a node joins with an empty directory"
-        self._meta.put_meta({_FORMED: b"joined", MAP_KEY: by_map.encode(), _CONFLICT: b""})
+        self._meta.put_meta({_FORMED: b"joined", _CONFLICT: b"", **self._records_for(by_map)})
         self.conflict = ""
         self._is_formed = True
         self.map = by_map

@@ -166,6 +166,17 @@ def test_a_removed_directory_is_rejected_and_another_may_join() -> None:
     assert refused(bootstrap, "n2", "r2c") == "identity_changed"
 
 
+def test_a_node_that_joins_forgets_another_wiped_node_that_it_has_met():
+    storage = MemoryStorage()
+    bootstrap = start(storage)
+    bootstrap.remember("n2", of("wiped"))
+    bootstrap.remember("n3", of("r3"))
+    ids = {"n1": storage.identity.replica_id, "n2": "r2", "n3": "r3"}
+    bootstrap.on_admitted(changes.with_replica_ids(bootstrap.map, ids))
+    storage.crash()
+    assert bootstrap.remembered() == start(storage).remembered() == {"n3": of("r3")}
+
+
 @pytest.mark.parametrize(
     "change",
     [
