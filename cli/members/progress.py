@@ -23,7 +23,7 @@ class ChangeProgress:
     newest: ClusterStatus
     """The merged status of all nodes that responded."""
     late: tuple[str, ...]
-    """Nodes that responded with an older map."""
+    """Nodes that responded with an older map. One with an empty disk gets no map."""
     silent: tuple[str, ...]
     """Members that did not respond."""
     expected: Collection[str] = ()
@@ -107,11 +107,10 @@ def progress(
         return None
     answered = {status.node: status for status in statuses}
     members = [node.id for node in newest.nodes]
+    followers = [node.id for node in newest.nodes if node.id in answered and not node.empty_disk]
     return ChangeProgress(
         newest,
-        tuple(
-            node for node in members if node in answered and answered[node].map_version < newest.map_version
-        ),
+        tuple(node for node in followers if answered[node].map_version < newest.map_version),
         tuple(node for node in members if node not in answered),
         expected,
     )

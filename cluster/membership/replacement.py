@@ -66,7 +66,7 @@ def _obstacle(now: ClusterMap, seen: Observations, member: Member, inventory: In
 
 def _has_quorum(now: ClusterMap, seen: Observations, partition: int, *, without: str) -> bool:
     voters = seen.inventory.voters.get(partition, now.nodes_of(partition))
-    running = [node for node in voters if node != without and node in seen.reports]
+    running = {*voters} - {without, *seen.silent_us, *seen.inventory.down}
     return seen.inventory.is_led(partition) and 2 * len(running) > len(voters)
 
 

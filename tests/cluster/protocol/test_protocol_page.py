@@ -23,7 +23,7 @@ from allsource.cluster.protocol import (
     payload,
     requests,
 )
-from allsource.cluster.protocol.incarnations import PEER_ONLY_CODES
+from allsource.cluster.protocol.incarnations import IDENTITY_CHANGED, PEER_ONLY_CODES
 from allsource.cluster.protocol.layout import Layout
 from allsource.cluster.sockets import connection
 from allsource.cluster.transport import server, server_connection
@@ -155,7 +155,7 @@ def test_rejection_codes() -> None:
     raised = set()
     for path in (*(ROOT / "cluster").rglob("*.py"), *(ROOT / "node").rglob("*.py")):
         raised |= set(re.findall(r'ProtocolError\(\s*"(\w+)"', path.read_text()))
-    assert raised | PEER_ONLY_CODES | {ProtocolViolation("").code} == listed
+    assert raised | PEER_ONLY_CODES | {IDENTITY_CHANGED, ProtocolViolation("").code} == listed
 
 
 def test_error_codes() -> None:

@@ -351,6 +351,13 @@ async def test_a_restored_directory_does_not_join_a_running_cluster(site):
     assert [one.id for one in site.member("n1").placement.controller.map.members] == ["n1"]
 
 
+@pytest.mark.parametrize("meta", [{}, {RESTORED: b"one"}])
+async def test_a_restored_directory_does_not_report_itself_as_empty(site, meta):
+    site.put_meta("n2", meta)
+    await site.boot("n2", site.file("n1", "n2"))
+    assert (site.running["n2"].parts._origins.origin().empty is None) == bool(meta)
+
+
 # -- clients and commands
 
 
