@@ -418,8 +418,9 @@ class Settings:
     pause: a false suspicion interrupts writes briefly but never loses an event."""
 
     reassign_after_ms: Annotated[int, PeriodOrNever(1000, 30 * 86_400_000)] = 30 * 60_000
-    """How long no member may hear from a node before its replicas move to other members. `never` (0) leaves
-    that, and the relief of full disks, to an operator. While nodes disagree, the longest time counts."""
+    """How long no member may hear from a node before its replicas move to other members, and how long a
+    node runs on an empty data directory before it is replaced. `never` (0) leaves both, and the relief of
+    full disks, to an operator. While nodes disagree, the longest time counts."""
 
     durability: Annotated[str, Choice(("fsync", "os"))] = "fsync"
     """When a replica acknowledges an entry. `fsync`: once it is on disk. `os`: once the operating system

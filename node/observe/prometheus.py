@@ -181,7 +181,8 @@ METRICS: Table = {
     "members": Gauge("Members in this node's cluster map, by state.", ("state",)),
     "members_lost": Gauge("Members that were silent for reassign_after, and have not been readmitted."),
     "repair_decisions": Counter(
-        "Decisions about lost nodes and full disks that this node has committed, by action.", ("action",)
+        "Decisions about lost nodes, empty and full disks that this node has committed, by action.",
+        ("action",),
     ),
     "disk_unrelieved": Gauge("1 if this node's machine is tight, and cannot give a replica away."),
     "moves": Gauge("On the leader: partitions whose replicas have not yet moved to their target nodes."),
