@@ -411,6 +411,7 @@ class Parts:
                 batched=self._instruments.http_batched,
                 load=self.load,
                 activity=self._activity,
+                used=self._record_http_use,
             ),
             access=access_of(
                 settings,
@@ -445,6 +446,10 @@ class Parts:
 
     def _member(self) -> ServingNode | None:
         return self.participation.member
+
+    def _record_http_use(self) -> None:
+        if member := self._member():
+            member.replica.serves_http = True
 
     def _activity(self) -> ActivityRecorder | None:
         return member.monitors.activity if (member := self._member()) else None

@@ -81,6 +81,7 @@ STATUS_CACHE_US = 10_000
 
 _NOT_JOINED = "this node has not joined the cluster yet"
 _LEAVING = "this node is shutting down"
+_DRAINED = "this node has given up its replicas, and the cluster is about to remove it"
 _SERVES_NOTHING = "this node knows no leader of any partition, so it serves nothing"
 
 _T = TypeVar("_T")
@@ -431,6 +432,8 @@ class NodeStatus:
         return stop_waits_for(core, lags, member.replica.now())
 
     def _own_faults(self, member: ServingNode) -> list[str]:
+        if self._node_id in member.placement.controller.departure.drained:
+            return [_DRAINED]
         faults = ["the disk is full: the log cannot be written"] if member.replica.stuck is not None else []
         if faults and (missing_mib := member.monitors.disk.missing_mib):
             faults.append(f"free {missing_mib} MiB on its disk, and this node continues by itself")

@@ -58,6 +58,7 @@ from allsource.cli.targets import name_store
 from allsource.cluster.membership import changes
 from allsource.cluster.membership.addresses import check_reachable
 from allsource.cluster.membership.cluster_map import ClusterMap, Member, MemberState
+from allsource.cluster.membership.departure import NOTICE_S
 from allsource.cluster.membership.plan import has_same_placement, is_within
 from allsource.config.load import load_settings
 from allsource.config.schema import CATCH_UP_RATE, Settings
@@ -76,6 +77,9 @@ POLL_INTERVAL_S = 0.5
 LINE_EVERY_S = 5.0
 """The interval between progress lines in a pipe."""
 _MOVES_SHOWN = 12
+_EXIT_S = 5.0
+"""The time for a removed node to exit, and for its supervisor to report that. A script that waits until the
+node is unready expects its exit status next, but a notice makes the node unready earlier."""
 
 
 @click.group()
@@ -568,9 +572,12 @@ async def _wait(change: _Change, version: int) -> None:
                 f" {to_type('cluster', 'status', '--config', change.file)}"
             )
 
+    began_s = time.monotonic()
     async with ClusterApi(change.settings, change.founding_id) as api:
         await api.map()
         done = await watch(api, version, until_done=True, check=check, expected=joining)
+    if leaving and time.monotonic() - began_s > NOTICE_S - 2:  # it may have begun before the watch
+        await asyncio.sleep(_EXIT_S)
     if count := change.plan.planned.deviations(done.newest):
         note(
             f"note: the cluster has since placed {pluralize(count, 'replica')} of this plan elsewhere, for"

@@ -241,6 +241,9 @@ class Heartbeat(NativeStruct):
     """The sender's copies that wait for disk space (rule 54). Their leaders send them no entries."""
     space: SpaceReport | None = None
     """The sender's replicas and disk, in bytes (rule 55). None from a release before 0.12."""
+    serves_http: bool = False
+    """Since its start, the sender has had a load balancer's probe or an application's HTTP request, so its
+    removal needs a notice (`membership.departure`). The shell fills this in."""
 
     @property
     def readiness(self) -> Readiness:

@@ -8,6 +8,7 @@ plan           describes for operators what it takes to reach a map
 replica_names  the names of replicas, such as `n2@17`
 founding       distinguishes one founding of a cluster from another
 recovery       keeps replica names unique across restores and forced recoveries
+departure      the notice that a drained node gives its load balancers
 erasure        when a node may erase a replica
 inventory      where the replicas are, their bytes, and each machine's space
 copy_plan      which new replicas arrive as tables, and from which peers

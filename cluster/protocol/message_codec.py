@@ -112,7 +112,7 @@ MESSAGES = (
 BEAT = _layout(
     Kind.BEAT,
     Heartbeat,
-    optional=((), None, 0, None, False, False, 0, False, None, None, None, None, (), None, None),
+    optional=((), None, 0, None, False, False, 0, False, None, None, None, None, (), None, None, False),
 )
 
 _beat_values = attrgetter(*BEAT.fields)

@@ -144,6 +144,8 @@ class Replica:
         """What the heartbeats report about this node's traffic."""
         self.users_digest = 0
         """What the heartbeats report about this node's users."""
+        self.serves_http = False
+        """What the heartbeats report about this node's HTTP clients."""
         self.backup_us = 0
         """What the heartbeats report about the cluster's newest backup."""
         self.sent_groups: Sequence[GroupStatus] = ()
@@ -327,6 +329,7 @@ class Replica:
             beat.sample = self.sample
             beat.users_digest = self.users_digest
             beat.backup_us = self.backup_us
+            beat.serves_http = self.serves_http
             beat.sync_wait_us = 0
             self.sent_groups = beat.groups
             self._links.send_beat(peer, beat)

@@ -77,6 +77,7 @@ from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.partition import PARTITION_COUNT
 
 _BODY_BYTES_MAX = web.AppKey("body_bytes_max", int)
+_APPLICATION_PATHS = ("/v1/append", "/v1/events", "/v1/streams", "/v1/subscribe", "/v1/tags")
 _MEDIA_TYPES = {
     "/metrics": ("text/plain",),
     "/v1/log": PAGE_TYPES,
@@ -117,6 +118,8 @@ class Health(NamedTuple):
     """Returns whether the node knows no live leader of any partition."""
     load: LoadRecorder | None = None
     """Records the load of the last minute. The application starts and stops it."""
+    used: Callable[[], None] = lambda: None
+    """Is called for each request of an application, and each probe of a load balancer."""
 
 
 @dataclass(frozen=True)
@@ -189,7 +192,7 @@ def make_app(
     access, administration = access or Access(), administration or Administration()
     callers, audit = access.callers, access.audit
     admission = access.admission or Admission(audit=audit)
-    every_answer = _every_answer(health.answered, default_error_log(), access)
+    every_answer = _every_answer(health, default_error_log(), access)
     counting = [] if access.insecure is None else [_counting(access.insecure, access)]
     app = web.Application(middlewares=[*counting, every_answer], client_max_size=0)
     app[_BODY_BYTES_MAX] = body_bytes_max(limits)
@@ -298,7 +301,7 @@ async def _guarded(
     return await handler(request)
 
 
-def _every_answer(answered: Callable[[int], None], error_log: ClientErrorLog, access: Access) -> Middleware:
+def _every_answer(health: Health, error_log: ClientErrorLog, access: Access) -> Middleware:
     """The middleware: runs the guards, and turns any exception into an error response."""
     repeats = Repeats()
 
@@ -319,7 +322,10 @@ def _every_answer(answered: Callable[[int], None], error_log: ClientErrorLog, ac
         response = await answer_to(request, handler)
         if not request.content.is_eof():  # the rest of this body would be parsed as the next request
             response.force_close()
-        answered(response.status)
+        health.answered(response.status)
+        path = request.path
+        if path.startswith(_APPLICATION_PATHS) or (path == "/health/ready" and "partial" in request.query):
+            health.used()
         return response
 
     return every_answer

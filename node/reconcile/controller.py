@@ -31,6 +31,7 @@ from allsource.cluster.membership.cluster_map import (
     MemberState,
 )
 from allsource.cluster.membership.decisions import Action, Decision
+from allsource.cluster.membership.departure import Departure
 from allsource.cluster.membership.erasure import ErasureStep, Evidence, decide
 from allsource.cluster.membership.inventory import Inventory
 from allsource.cluster.protocol.requests import (
@@ -110,6 +111,7 @@ class Controller:
         this node's data partitions at startup. `read_bytes_per_s` limits the reads of the `Eraser`.
         `locate` returns where a member listens."""
         self.watch = watch
+        self.departure = Departure()
         self._locate = locate
         self._upgrades = upgrades
         self._highest_generation = highest_generation
@@ -268,6 +270,7 @@ class Controller:
         """Start the next automatic step, if one is due. Call this once per heartbeat interval."""
         self.watch.poll()
         now = self._loop.time()
+        self.departure.observe(self.map, self._groups.is_settled, now)
         if now - self._polled_at < STEP_EVERY_S or (self._step is not None and not self._step.done()):
             return
         self._polled_at = now
@@ -293,7 +296,15 @@ class Controller:
         if (decision := self.watch.due()) is not None:
             return decision
         has_transitions = any(member.state is not MemberState.MEMBER for member in present.members)
-        return self._settle if has_transitions and groups.is_settled() else None
+        return (
+            self._settle if has_transitions and groups.is_settled() and not self._gives_notice() else None
+        )
+
+    def _gives_notice(self) -> bool:
+        """Whether a load balancer may still send requests to a member that is about to be removed."""
+        running = set(self.departure.drained).intersection(self.living())
+        beats = (self._groups.newest_beats.get(node) for node in running)
+        return not self.departure.is_notice_over and any(beat and beat.serves_http for beat in beats)
 
     def _settle(self, newest: ClusterMap) -> ClusterMap:
         """Settle the map after one last check. A member that is removed too early takes its replicas with

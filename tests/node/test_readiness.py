@@ -1,7 +1,8 @@
-"""When a node with an empty directory becomes ready (guarantees: "Changes of the membership", 5)."""
+"""When a new node becomes ready (guarantees: "Changes of the membership", 5), and a leaving one unready."""
 
 from __future__ import annotations
 
+import math
 import shutil
 from contextlib import contextmanager
 from dataclasses import replace
@@ -9,9 +10,11 @@ from dataclasses import replace
 import pytest
 
 from allsource.cli.members.api import ClusterApi
+from allsource.cluster.membership import departure
 from allsource.storage.model.events import NewEvent
 from tests.node.members import streams_in
-from tests.support.nodes import Nodes, _quiet, apply, settings_in  # noqa: F401
+from tests.support.nodes import Nodes, _quiet, apply, running, settings_in  # noqa: F401
+from tests.waiting import until
 
 pytestmark = pytest.mark.long
 
@@ -84,3 +87,41 @@ async def test_a_node_that_only_joins_is_ready_before_it_has_its_replicas(nodes)
         await nodes.start("n4")
         await nodes.ready("n4")
         assert not any(map(nodes.running["n4"].parts.participation.member.replica.hosts, range(PARTITIONS)))
+
+
+async def remove(nodes, node):
+    async with ClusterApi(nodes.settings) as api:
+        await api.change("remove", {"map_version": (await api.map()).version, "node": node})
+
+
+def lacks_n4(view):
+    return "n4" not in [node["id"] for node in view["nodes"]]
+
+
+@pytest.mark.parametrize("sign", ["/health/ready?partial=true", "/v1/streams/before/events"])
+async def test_a_removed_node_is_unready_and_forwards_until_its_notice_ends(tmp_path, monkeypatch, sign):
+    monkeypatch.setattr(departure, "NOTICE_S", math.inf)
+    async with running(tmp_path, 4, partitions=PARTITIONS, replication_factor=3, durability="os") as nodes:
+        assert (await nodes.http("n4", sign))[0] == 200
+        members = [node.parts.participation.member for node in nodes.running.values()]
+        await remove(nodes, "n4")
+        await until(lambda: all(member.placement.controller.departure.drained for member in members))
+        for member in members:  # each takes the step that is due
+            controller = member.placement.controller
+            await until(lambda one=controller, last=controller._polled_at: one._polled_at > last)
+        for probe in ("/health/ready", "/health/ready?partial=true"):
+            assert (await nodes.http("n4", probe))[0] == 503
+        await nodes.ready("n1", "n2", "n3")
+        for stream in STREAMS:
+            body = {"events": [{"type": "T", "data": 1}]}
+            assert (await nodes.http("n4", f"/v1/streams/{stream}/events", body))[0] == 201
+        assert not lacks_n4((await nodes.http("n1", "/v1/cluster"))[1])
+        monkeypatch.setattr(departure, "NOTICE_S", 0)
+        await nodes.shows("n1", lacks_n4)
+
+
+async def test_a_node_without_http_clients_is_removed_without_a_notice(tmp_path, monkeypatch):
+    monkeypatch.setattr(departure, "NOTICE_S", math.inf)
+    async with running(tmp_path, 4, partitions=PARTITIONS, replication_factor=3, durability="os") as nodes:
+        await remove(nodes, "n4")
+        await nodes.shows("n1", lacks_n4)

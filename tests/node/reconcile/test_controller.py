@@ -57,6 +57,7 @@ class Case:
         self.leads = True
         self.members_max = 64
         self.settled = True
+        self.newest_beats: dict[str, Any] = {}
         self.newest = self.map
         """The newest map reported to the reconciler."""
         self.loop = asyncio.get_running_loop()
