@@ -39,6 +39,23 @@ def usable_memory(process: Path = _SELF) -> int:
     return min([installed, *(limit for file in files for limit in _numbers(file))])
 
 
+def within_requests(cores: int, memory: int) -> tuple[int, int]:
+    """The cores and the bytes, lowered to what an orchestrator has reserved for this container. No control
+    group shows that, so variables do. Raises `ValueError` if one is not a number."""
+    millicores, reserved = _request("ALLSOURCE_REQUESTED_MILLICORES"), _request("ALLSOURCE_REQUESTED_BYTES")
+    return min(cores, max(1, millicores // 1000)) if millicores else cores, min(memory, reserved or memory)
+
+
+def _request(variable: str) -> int:
+    """The variable's number. 0 means unknown, as in the downward API of Kubernetes."""
+    text = os.environ.get(variable) or "0"
+    if not text.isdecimal():
+        raise ValueError(
+            f"${variable} is {text!r}; allowed: a whole number without a unit, or 0 if unknown"
+        )
+    return int(text)
+
+
 def _groups(controller: str, process: Path) -> Iterator[Path]:
     """The directories of the process's groups that may have this controller, and of their ancestors."""
     own: dict[str, PurePosixPath] = {}

@@ -33,6 +33,7 @@ from structlog.typing import FilteringBoundLogger
 
 from allsource.cluster.transport.certificates import BadCertificates
 from allsource.config.document import ConfigFault
+from allsource.config.resources import within_requests
 from allsource.config.schema import Settings
 from allsource.node.assembly import NodeRemoved
 from allsource.node.bootstrap.origins import LISTEN_FIRST_S
@@ -80,7 +81,8 @@ def run_node(
     with node_log(settings.log, node_id) as log:
         try:
             settings.node(node_id)
-        except LookupError as error:
+            within_requests(1, 1)  # checks the variables, which are otherwise first read after joining
+        except (LookupError, ValueError) as error:
             return _refuse(node_id, str(error), EXIT_SETTINGS)
         shorten_switch_interval()
         raise_descriptors()

@@ -26,7 +26,7 @@ from allsource.cluster.membership.space import RESERVES_KEPT, CopySpace, DiskSpa
 from allsource.cluster.protocol.incarnations import LogEnd
 from allsource.cluster.shell.log_reader import LogReader
 from allsource.cluster.shell.replica import Links
-from allsource.config.resources import usable_cores, usable_memory
+from allsource.config.resources import usable_cores, usable_memory, within_requests
 from allsource.config.schema import Settings
 from allsource.node.activity.recorder import ActivityRecorder
 from allsource.node.observe.audit import Audit
@@ -361,7 +361,7 @@ def _build_copies(
         return None
     core, machines = driver.replica.core, newest_map().machines()
     nodes_here = list(machines.values()).count(machines.get(context.node_id, "")) or 1
-    capacity = capacity_of(usable_cores(), usable_memory(), nodes_here)
+    capacity = capacity_of(*within_requests(usable_cores(), usable_memory()), nodes_here)
     cores = asyncio.Semaphore(capacity.cores)
     reserve = settings.limits.disk_free_bytes_min
     arrivals = Arrivals(

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from allsource.config.resources import usable_cores, usable_memory
+from allsource.config.resources import usable_cores, usable_memory, within_requests
 
 UNIT = "shop.slice/allsource.service"
 CORES, GIB = 64, 1 << 30
@@ -73,3 +73,18 @@ def test_without_a_limit_the_whole_machine_is_usable(tmp_path) -> None:
 @pytest.mark.parametrize(("own", "root"), [("/../elsewhere", "/"), ("/elsewhere", "/shop.slice")])
 def test_a_tree_that_does_not_hold_the_process_does_not_limit_it(tmp_path, own, root) -> None:
     assert limits(tmp_path, f"0::{own}\n", {"v2/cpu.max": "100000 100000"}, root) == (CORES, 64)
+
+
+@pytest.mark.parametrize(
+    ("millicores", "reserved", "expected"),
+    [
+        ("2500", str(2 * GIB), (2, 2 * GIB)),
+        ("100", "0", (1, 8 * GIB)),
+        ("0", "", (4, 8 * GIB)),
+        ("16000", str(64 * GIB), (4, 8 * GIB)),
+    ],
+)
+def test_a_request_only_lowers_and_0_is_unknown(monkeypatch, millicores, reserved, expected) -> None:
+    monkeypatch.setenv("ALLSOURCE_REQUESTED_MILLICORES", millicores)
+    monkeypatch.setenv("ALLSOURCE_REQUESTED_BYTES", reserved)
+    assert within_requests(4, 8 * GIB) == expected
