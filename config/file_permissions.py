@@ -21,11 +21,25 @@ _OTHERS = stat.S_IRWXG | stat.S_IRWXO
 
 
 def is_open_to_others(path: Path) -> bool:
-    """Whether the mode gives access to anyone but the owner. False if the mode cannot be read."""
+    """Whether the mode gives access to anyone but the owner, or a pod's own group. False if the mode cannot
+    be read."""
     try:
-        return os.name == "posix" and not path.is_fifo() and bool(path.stat().st_mode & _OTHERS)
+        if os.name != "posix" or path.is_fifo():
+            return False
+        access = path.stat().st_mode & _OTHERS
+        return bool(access) and not (access == stat.S_IRGRP and _is_mounted_for_this_pod(path))
     except OSError:
         return False
+
+
+def _is_mounted_for_this_pod(path: Path) -> bool:
+    """Whether a kubelet has mounted the file for a group of this process. Such a file belongs to root, so a
+    pod can read it only through its group, and cannot change its mode. `..data` is the kubelet's link."""
+    return (
+        any((folder / "..data").is_symlink() for folder in path.parents)
+        and bool(os.statvfs(path).f_flag & os.ST_RDONLY)
+        and path.stat().st_gid in (os.getegid(), *os.getgroups())
+    )
 
 
 def exposures(file: Path) -> list[str]:

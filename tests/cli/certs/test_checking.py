@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
 
 import pytest
 from cryptography.hazmat.primitives.serialization import (
@@ -200,3 +202,25 @@ def test_an_expired_ca_signs_nothing(cluster: Cluster) -> None:
     assert cluster.files() == before
     assert "cannot cross-sign" in cluster.certs("new-authority", "nodes")
     cluster.certs("node", "n1")
+
+
+@pytest.mark.parametrize(
+    "flaw", ["", "all can read", "group can write", "other group", "writable", "no pod"]
+)
+def test_a_key_may_be_readable_only_by_the_group_of_its_pod(cluster: Cluster, monkeypatch, flaw) -> None:
+    cluster.certs("init")
+    folder = cluster.places.pair("n1").key.parent
+    files, link = list(folder.iterdir()), "current" if flaw == "no pod" else "..data"
+    (folder / "..2027_01_01").mkdir()
+    (folder / link).symlink_to("..2027_01_01")
+    for file in files:
+        file.chmod({"all can read": 0o444, "group can write": 0o460}.get(flaw, 0o440))
+        file.rename(folder / link / file.name)
+        file.symlink_to(f"{link}/{file.name}")
+    flags = 0 if flaw == "writable" else os.ST_RDONLY
+    monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(f_flag=flags))
+    group = files[0].stat().st_gid
+    monkeypatch.setattr(os, "getegid", lambda: group + 1)
+    monkeypatch.setattr(os, "getgroups", lambda: [] if flaw == "other group" else [group])
+    told = cluster.certs("check", status=1 if flaw else 0)
+    assert told.count("can be read by others") == (3 if flaw else 0)
