@@ -89,15 +89,27 @@ def _fits(now: ClusterMap, inventory: Inventory, node: str) -> bool:
 
 def _goes_first(now: ClusterMap, seen: Observations, other: str, node: str) -> bool:
     """Whether the replacement of `other` is unfinished, and can finish before that of `node` begins. It
-    cannot if `other` stays away, or in a partition that also waits for a new replica on `node`."""
+    cannot if `other` stays away, or in a partition that also waits for a new replica on `node`, or whose
+    move waits for a node that is not running."""
     if seen.silent_us.get(other, 0) >= seen.reassign_after_us:
         return False
     inventory = seen.inventory
     for partition in now.replacements_on(other):
         if node in now.nodes_of(partition) and not inventory.may_vote(partition, node):
             continue
+        if _move_may_wait(now, seen, partition, other):
+            continue
         held = inventory.replicas.get(partition, {}).get(other, HeldReplica())
         is_new = held.generation == now.generation_at(partition, other)
         if not (is_new and other in inventory.voters.get(partition, ())):
             return True
     return False
+
+
+def _move_may_wait(now: ClusterMap, seen: Observations, partition: int, receiver: str) -> bool:
+    """A new replica takes a vote only if the running voters that stay are a majority without it, or once
+    all nodes of the row are ready (`reassignment.next_configuration`)."""
+    row = now.nodes_of(partition)
+    running = [node for node in row if node != receiver and node in seen.reports]
+    staying = [node for node in running if seen.inventory.may_vote(partition, node)]
+    return len(running) < len(row) - 1 and 2 * len(staying) <= len(row)
