@@ -8,7 +8,7 @@ come first.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from allsource.cluster.membership.cluster_map import ClusterMap
 from allsource.cluster.membership.domains import FailureDomains
@@ -16,11 +16,20 @@ from allsource.cluster.membership.replica_names import replica_name
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.log import PartitionWrite
 from tests.simulation.copies import Copy
-from tests.simulation.disk import Replica
+from tests.simulation.disk import Replica, SimDisk
 
 if TYPE_CHECKING:
     from tests.simulation.node import SimNode
     from tests.simulation.volumes import Tables
+
+
+class Directory(NamedTuple):
+    """A data directory that no process uses."""
+
+    disk: SimDisk
+    map: ClusterMap | None
+    copies: dict[int, int]
+    damaged: set[int]
 
 
 class Hosting:
@@ -176,6 +185,17 @@ class Hosting:
         self.arriving.clear()
         for partition in list(self.copies):
             self._drop(partition)
+
+    def swap(self, other: Directory | None = None) -> Directory:
+        """Kill the process, and return its directory intact. The node gets the other, or an empty one."""
+        node = self._node
+        node.crash()
+        for partition in self.copies:
+            node.invariants.copy_ends(node, partition)
+        taken = Directory(node.disk, self.map, self.copies, self.damaged)
+        node.disk, self.map, self.copies, self.damaged = other or Directory(SimDisk(()), None, {}, set())
+        self.arriving.clear()
+        return taken
 
     def replica(self, partition: int) -> str:
         """The name of the local replica."""

@@ -16,7 +16,7 @@ from unittest import mock
 
 from allsource.cluster.membership import absence, changes, repair
 from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
-from allsource.cluster.membership.decisions import Action, Decision
+from allsource.cluster.membership.decisions import Action, Decision, EmptyDisk
 from allsource.cluster.membership.exchanges import Exchanges
 from allsource.cluster.membership.projection import Fit, Projection
 from allsource.cluster.membership.space import CopySpace, DiskReport, DiskSpace, SpaceReport
@@ -78,7 +78,7 @@ class Losses:
                 lambda: node.hosting.map,
                 self._settings_us.get(node.name, self._after_us),
                 waiting_peers=(),
-                empty_disks=dict,
+                empty_disks=lambda: self._empty_disks(node),
                 inventory=self._inventories[key].inventory,
                 steady_us=node.clock,
                 audit=mock.Mock(spec=Audit),
@@ -98,6 +98,9 @@ class Losses:
             self._operator.change(decision(present))
             self._watches[key].record(decision, self._operator.map.version)
             self._check(node, decision, present)
+
+    def _empty_disks(self, node: SimNode) -> dict[str, EmptyDisk]:
+        return {}
 
     def _measure(self, node: SimNode) -> DiskSpace | None:
         return self._disk
@@ -281,10 +284,13 @@ class Losses:
             raise Violation("rule 52, no repair without cause", str(self._decisions))
 
     def _lose_until_some_step(self, victim: SimNode) -> None:
-        """Most steps are too short to hit by time, so this counts the configurations that the logs get."""
         victim.crash()
+        self._world.run_until(self._world.now + 2 * self._after_us, lambda: bool(self._decisions))
+        self._pass_some_steps()
+
+    def _pass_some_steps(self) -> None:
+        """Most steps are too short to hit by time, so this counts the configurations that the logs get."""
         world, logs = self._world, [node.disk.index for node in self._running()]
-        world.run_until(world.now + 2 * self._after_us, lambda: bool(self._decisions))
 
         def steps() -> int:
             return sum(len(index.configurations) for each in logs for index in each.values())

@@ -40,6 +40,7 @@ from tests.simulation.conditions import CONDITION_MUTANTS
 from tests.simulation.copies import COPY_MUTANTS
 from tests.simulation.deletion_mutants import DELETION_MUTANTS
 from tests.simulation.disaster_mutants import DISASTER_MUTANTS
+from tests.simulation.emptying import EMPTY_DISK_MUTANTS
 from tests.simulation.following_mutants import FOLLOWING_MUTANTS
 from tests.simulation.group_mutants import GROUP_MUTANTS
 from tests.simulation.losses import LOSS_MUTANTS
@@ -474,6 +475,10 @@ MUTANTS: dict[str, Mutant] = {
         for name, (what, broken) in CONDITION_MUTANTS.items()
     },
     **{name: Mutant(what, broken=broken, theme="losses") for name, (what, broken) in LOSS_MUTANTS.items()},
+    **{
+        name: Mutant(what, broken=broken, theme="emptying")
+        for name, (what, broken) in EMPTY_DISK_MUTANTS.items()
+    },
     **{
         name: Mutant(what, broken=broken, theme="filling") for name, (what, broken) in SPACE_MUTANTS.items()
     },

@@ -14,7 +14,7 @@ reconnects, a restart causes a completed handshake, and a pause or a cut causes 
 from __future__ import annotations
 
 import copy
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from allsource.cluster.consensus.messages import Append
@@ -116,6 +116,10 @@ class Network:
         """The arrival time of the last message that was held, or sent on an ordered link while it was slow.
         Until then, other messages may queue after it although the link is healthy, and a node may be told
         to campaign by a leader that has long abandoned the transfer."""
+        self.rejects: Callable[[str, str], bool] = lambda _one, _other: False
+        """Whether one of two running nodes rejects the other's data directory."""
+        self.dialled: Callable[[str, str], None] = lambda _source, _target: None
+        """Called when an attempt to connect has succeeded or was refused."""
 
     # -- messages
 
@@ -176,6 +180,9 @@ class Network:
     def _arrive(self, link: Link, lane: int, payload: Any, epoch: int, incarnation: int) -> None:
         target = link.target
         if not target.alive or target.incarnation != incarnation:
+            return
+        if self.rejects(link.source.name, target.name):
+            self._broken(link, link.epoch)
             return
         if self._plan.ordered:
             if lane == DATA and (epoch != link.epoch or not link.up):
@@ -266,7 +273,8 @@ class Network:
             return
         if source.paused or self._is_cut(link) or (target.alive and target.paused):
             self._dial_later(link, self._plan.reconnect_us)
-        elif not target.alive:
+        elif not target.alive or self.rejects(source.name, target.name):
+            self.dialled(source.name, target.name)
             source.peer_refused(target.name)
             self._dial_later(link, self._plan.reconnect_us)
         else:
@@ -286,6 +294,7 @@ class Network:
             return
         link.up = True
         link.epoch += 1
+        self.dialled(source.name, target.name)
         source.peer_connected(target.name)
 
     def renew(self, source: str, target: str) -> None:

@@ -9,7 +9,7 @@ tolerate: it does not wipe a disk if that would leave a partition without a majo
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 
 from allsource.cluster.membership import changes
@@ -44,6 +44,8 @@ class Operator:
             assert node.hosting is not None
             node.hosting.found(self.map)
         self._every_us = plan.consensus.suspicion_us
+        self.is_withheld: Callable[[SimNode], bool] = lambda _node: False
+        """Whether a node gets no newer map for now."""
 
     def begin_with(self, newest: ClusterMap) -> None:
         """The cluster begins with this map instead (`disasters`). The awaited members come soon."""
@@ -79,7 +81,8 @@ class Operator:
 
     def _tell(self, node: SimNode) -> None:
         assert node.hosting is not None
-        node.do(node.hosting.learn, self.map)
+        if not self.is_withheld(node):
+            node.do(node.hosting.learn, self.map)
 
     def change(self, newest: ClusterMap) -> None:
         """Publish the next map."""

@@ -198,6 +198,8 @@ class Plan:
     """The manners in which nodes are lost after phase one (`losses`)."""
     fills_disks: bool = False
     """Whether replicas take space on disks of limited size. The episodes are then those of `filling`."""
+    empties_disks: bool = False
+    """Whether nodes return with empty disks. The episodes are then those of `emptying`."""
     copies_logs: bool = False
     """Whether new replicas begin with a copy of a peer's log (`copies`)."""
 

@@ -27,6 +27,7 @@ from tests.simulation.clients import Client
 from tests.simulation.conditions import ConditionalWriters
 from tests.simulation.disasters import continue_after
 from tests.simulation.disk import Index
+from tests.simulation.emptying import Emptying
 from tests.simulation.faults import Faults
 from tests.simulation.filling import Filling
 from tests.simulation.history import (
@@ -122,7 +123,8 @@ class Simulation:
         scavenges = plan.load.deletions or plan.timed_writers
         self.scavengers = [Scavenger(node) for node in self.nodes] if scavenges else []
         self.operator = Operator(self.world, plan, self.nodes, self.invariants) if plan.founders else None
-        self.losses = (Filling if plan.fills_disks else Losses)(self) if plan.reassign_after_us else None
+        losses = Filling if plan.fills_disks else Emptying if plan.empties_disks else Losses
+        self.losses = losses(self) if plan.reassign_after_us else None
         self.faults = Faults(self.world, plan, self.nodes, self.network, self.operator)
         for node in self.nodes:
             node.elected = self.faults.elected

@@ -17,6 +17,7 @@ import pytest
 from allsource.cluster.consensus.multiraft import ConsensusConfig
 from tests.simulation.copies import STEPS
 from tests.simulation.draw import draw_plan
+from tests.simulation.emptying import EPISODES
 from tests.simulation.plan import DiskPlan, Fault, NetworkPlan
 from tests.simulation.run import describe_failure, first_failure, run_many, run_plan, run_seed
 from tests.simulation.simulation import Simulation
@@ -77,6 +78,28 @@ def test_replicas_begin_with_copied_logs_and_crash_at_each_step() -> None:
         if not missing:
             break
     assert not missing
+
+
+@pytest.mark.long
+def test_empty_disks_are_refilled_in_each_episode_and_old_directories_do_no_harm() -> None:
+    missing = {
+        *EPISODES,
+        "empty disks without a quorum",
+        "empty disks that are replaced in turn",
+        "replaced directories that lead",
+    }
+    for outcome in run_many(range(60, 260), theme="emptying"):
+        assert not outcome.failed, describe_failure(outcome, theme="emptying")
+        missing -= {*outcome.counts, *draw_plan(outcome.seed, "emptying").episodes}
+        if not missing:
+            break
+    assert not missing
+
+
+@pytest.mark.long
+def test_two_replacements_beside_a_departure_do_not_wait_for_each_other() -> None:
+    outcome = run_seed(549, theme="emptying")
+    assert not outcome.failed, describe_failure(outcome, theme="emptying")
 
 
 @pytest.mark.long

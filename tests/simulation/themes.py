@@ -12,7 +12,7 @@ from random import Random
 
 from allsource.cluster.consensus.multiraft import ConsensusConfig
 from allsource.config.schema import NODES_MAX, Limits
-from tests.simulation import filling
+from tests.simulation import emptying, filling
 from tests.simulation.disasters import DISASTERS
 from tests.simulation.losses import EPISODES, EPISODES_IN_A_RUN
 from tests.simulation.mixture import KINDS, draw_faults, draw_targets
@@ -538,6 +538,25 @@ def _filling(plan: Plan, random: Random) -> Plan:
     )
 
 
+def _emptying(plan: Plan, random: Random) -> Plan:
+    """Members return with empty disks, and their old directories return too (rule 58). A third of the
+    clusters have three nodes. One more node may join."""
+    layouts = ((3, 3, 0, 0),) * 3 + ((4, 3, 0, 0), (5, 3, 0, 0), (5, 5, 0, 0), (6, 5, 0, 0))
+    founders, factor, machines, zones = random.choice((*layouts, (6, 5, 7, 3), (6, 3, 3, 0)))
+    plan = _losses(plan, random).lasting(4 * plan.consensus.suspicion_us)
+    return replace(
+        plan,
+        nodes=founders + 1,
+        founders=founders,
+        replication_factor=factor,
+        machines=machines,
+        zones=zones,
+        skew=(1.0,) * (founders + 1),
+        empties_disks=True,
+        episodes=tuple(random.sample(list(emptying.EPISODES), EPISODES_IN_A_RUN)),
+    )
+
+
 def _copies(plan: Plan, random: Random) -> Plan:
     """New replicas begin with a copy of a peer's log, which scavenging may have rewritten (rule 53)."""
     plan = replace(random.choice((_members, _exchanges))(plan, random), copies_logs=True)
@@ -767,5 +786,6 @@ THEMES: dict[str, tuple[float, Callable[[Plan, Random], Plan]]] = {
     "losses": (0, _losses),
     "full_members": (0, _full_members),
     "filling": (0, _filling),
+    "emptying": (0, _emptying),
 }
 """By name: how often a seed draws it, and how it shapes the mixed plan."""
