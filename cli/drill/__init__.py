@@ -1,7 +1,7 @@
 """Drills: inject faults into a real cluster under load, then compare its data with its acknowledgements.
 
 - `command` runs a drill, and `rounds` injects each fault and waits for recovery.
-- `repairs` has the rounds in which nodes stay away, and the cluster replaces their replicas.
+- `repairs` has the rounds in which nodes stay away or lose a disk, and their replicas are replaced.
 - `filling` fills disks of different sizes and adds a node, on the file systems of `small_disks`.
 - `writers` append events and record the results in a `history`.
 - `readback` reads every replica, `checks` finds violations (pure), and `report` prints them.

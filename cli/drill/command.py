@@ -33,7 +33,7 @@ from allsource.cli.drill.filling import (
 )
 from allsource.cli.drill.page.document import render
 from allsource.cli.drill.readback import read_back
-from allsource.cli.drill.repairs import LOSE, bring_back, lose_machine
+from allsource.cli.drill.repairs import EMPTY, LOSE, bring_back, empty_disk, lose_machine
 from allsource.cli.drill.report import INTERRUPTED, Report, report_json, round_line, verdict_lines
 from allsource.cli.drill.rounds import KILL, KILL_MACHINE, PAUSE, STOP, InjectedFault, run_round
 from allsource.cli.drill.small_disks import enter_namespace, mounted
@@ -59,6 +59,7 @@ _WRITE_PAUSE_S = 0.04
 _REPAIR_WRITE_PAUSE_S = 0.2
 """The same for `lose-nodes`, which runs for longer, and with more nodes on one machine."""
 _NODES_TO_LOSE_FROM = 8
+_NODES_WITHOUT_SPARE = 3
 _REASSIGN_AFTER_S = 5
 _REASSIGN_VARIABLE = "ALLSOURCE__REASSIGN_AFTER"
 _STEADY_S = 0.5
@@ -195,7 +196,7 @@ def pause_node(**options: Any) -> int:
 @click.option("--config", type=EXISTING_FILE, help=f"{CONFIG_HELP} Without one, the default settings.")
 @click.option(
     "--nodes",
-    type=click.IntRange(4, NODES_MAX),
+    type=click.IntRange(_NODES_WITHOUT_SPARE, NODES_MAX),
     help="How many nodes to begin with. Default: the config file's machines if it has more of them than"
     f" replicas, otherwise {_NODES_TO_LOSE_FROM}.",
 )
@@ -206,6 +207,9 @@ def lose_nodes(config: Path | None, nodes: int | None, **options: Any) -> int:
     A temporary cluster with a short `reassign_after` loses one machine after the other, until it has as
     many machines as replicas. Then they all return, and must get their share again. At the end, the drill
     compares all replicas with the acknowledged writes.
+
+    With --nodes 3 there is no spare. One node restarts with an empty disk instead, and the cluster must
+    replace it without a command. That needs the rocksdb backend.
 
     It fails if a repair takes ten minutes, or a partition accepts no writes for 30 seconds. The times
     without writes include the writers' pauses of about 0.2 s. The cluster has no zones. On a busy machine,
@@ -222,7 +226,10 @@ def lose_nodes(config: Path | None, nodes: int | None, **options: Any) -> int:
         settings = load_settings(source)
         factor, machines = settings.replication_factor, len(settings.machines)
         nodes = nodes or (0 if machines > factor else _NODES_TO_LOSE_FROM)
-        if (rounds := (nodes or machines) - factor) < 1:
+        empties = nodes == factor == _NODES_WITHOUT_SPARE
+        if empties and not settings.storage.traits.in_data_dir:
+            raise click.UsageError("only rocksdb has a disk to empty: use it, or set --nodes above 3")
+        if (rounds := 1 if empties else (nodes or machines) - factor) < 1:
             raise click.UsageError(f"{factor} replicas leave no node to lose: set --nodes above {factor}")
         delay = f"{_REASSIGN_AFTER_S}s"
         file = copy_config(
@@ -231,8 +238,10 @@ def lose_nodes(config: Path | None, nodes: int | None, **options: Any) -> int:
         remark = f"each repair and the return include a `reassign_after` of {delay}"
         if not settings.storage.traits.survives_restart:
             remark = f"each repair includes a `reassign_after` of {delay}; nodes in memory cannot return"
+        if empties:
+            remark = f"the repair includes a `reassign_after` of {delay}; the drill gave no command"
         return _drill(
-            LOSE,
+            EMPTY if empties else LOSE,
             config=file,
             backend=None,
             rounds=rounds,
@@ -459,7 +468,7 @@ async def _perform(plan: _DrillOptions, config: Path, report: Report, timeline: 
             cluster.start()
         await cluster.settled()
         async with connect(cluster.settings) as client:
-            pause_s = _REPAIR_WRITE_PAUSE_S if plan.fault is LOSE else _WRITE_PAUSE_S
+            pause_s = _REPAIR_WRITE_PAUSE_S if plan.fault in (LOSE, EMPTY) else _WRITE_PAUSE_S
             writers = _writers(client, cluster, plan.seed, pause_s)
             await _rounds(plan, cluster, writers, report, timeline)
         if not report.stopped:
@@ -488,6 +497,8 @@ async def _rounds(
             await asyncio.sleep(_STEADY_S if plan.page else 0)
             if plan.fault is LOSE:
                 round_ = await lose_machine(number, fault, cluster, writers, random)
+            elif plan.fault is EMPTY:
+                round_ = await empty_disk(number, fault, cluster, writers, random)
             else:
                 round_ = await run_round(number, fault, cluster, writers, random, plan.victims)
             report.rounds.append(round_)

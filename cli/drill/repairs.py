@@ -1,9 +1,11 @@
 """The rounds of `drill lose-nodes`: kill a machine for good, and wait until the cluster has replaced its
-replicas. At the end, the machines return. The drill sends the cluster no command."""
+replicas. At the end, the machines return. Three nodes have no spare, so one returns at once with an empty
+disk. The drill sends the cluster no command."""
 
 from __future__ import annotations
 
 import asyncio
+import shutil
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
@@ -13,6 +15,7 @@ from allsource.cli.control.cluster import ClusterFault, ClusterProcess
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.drill.rounds import (
     ACCEPT_TIMEOUT_S,
+    KILL,
     KILL_MACHINE,
     InjectedFault,
     Repair,
@@ -24,8 +27,19 @@ from allsource.cli.drill.rounds import (
 from allsource.cli.drill.writers import Writers
 from allsource.cli.numbers import ranges
 from allsource.cluster.membership.changes import founding_map
+from allsource.cluster.membership.cluster_map import MemberState
+
+
+def _start_empty(cluster: ClusterProcess, victims: Sequence[str]) -> None:
+    if cluster.is_adopted:
+        raise ClusterFault("the drill empties only the disks of its own temporary cluster")
+    for victim in victims:
+        shutil.rmtree(cluster.config.with_name(victim))  # in the `Scratch`, whatever a setting names
+    cluster.start(*victims)
+
 
 LOSE = replace(KILL_MACHINE.permanent(), name="lose-nodes")
+EMPTY = replace(KILL.permanent(), name=LOSE.name, past="killed and emptied", heal=_start_empty)
 MOVE_TIMEOUT_S = 600.0
 """The drill fails if a repair or the return takes longer."""
 _POLL_S = 0.2
@@ -56,6 +70,37 @@ async def lose_machine(
     replicas = sum(node in round_.victims for row in before for node in row)
     longest_s = await _longest_outage(cluster, writers, killed, f"{victims} {fault.past}")
     return replace(round_, repair=Repair(replicas, took_s, longest_s))
+
+
+async def empty_disk(
+    number: int, fault: InjectedFault, cluster: ClusterProcess, writers: Writers, random: Random
+) -> Round:
+    """One round. Raises `ClusterFault` unless the status announces a replacement, which then succeeds."""
+    round_ = await fail_over(number, fault, cluster, writers, random, victims=1)
+    (victim,), started = round_.victims, writers.now()
+    assert fault.heal is not None
+    fault.heal(cluster, [victim])
+    status = await _until(
+        cluster, lambda status: bool(announcement(status, victim)), f"the status to show {victim} as empty"
+    )
+    cluster.found(victim)
+    await _until(cluster, is_refilled, f"the replacement of {victim}")
+    killed, ended = started - round_.accept_s, writers.now()
+    longest_s = await _longest_outage(cluster, writers, killed, f"{victim} {fault.past}")
+    repair = Repair(cluster.settings.partitions, ended - killed, longest_s, announcement(status, victim))
+    return replace(round_, back_s=ended - started, repair=repair)
+
+
+def announcement(status: ClusterStatus, node_id: str) -> str:
+    """What the status says of this node's empty disk. Empty unless a replacement is scheduled."""
+    wait_s = next(node.replace_in_s for node in status.nodes if node.id == node_id)
+    return "" if wait_s is None else f"{node_id} has an empty disk, and is replaced in {wait_s} s"
+
+
+def is_refilled(status: ClusterStatus) -> bool:
+    """Whether every node is a full member, and votes in its partitions."""
+    members = [node.id for node in status.nodes if node.membership == MemberState.MEMBER]
+    return not any(node.empty_disk for node in status.nodes) and is_placed(status, members)
 
 
 async def bring_back(cluster: ClusterProcess, writers: Writers) -> Return:

@@ -98,6 +98,7 @@ def repair_lines(report: Report) -> list[str]:
     """The repairs and the return of lost nodes, if the drill had any."""
     lines = []
     if repairs := [round_.repair for round_ in report.rounds if round_.repair]:
+        lines += [f"status: {repair.announcement}" for repair in repairs if repair.announcement]
         lines.append(
             f"repairs: {', '.join(f'{repair.took_s:.1f} s' for repair in repairs)};"
             f" at most {show_ms(max(repair.longest_outage_s for repair in repairs))} ms without writes"
@@ -208,6 +209,7 @@ def _repair_json(repair: Repair) -> dict[str, Any]:
         "replicas": repair.replicas,
         "took_ms": round(repair.took_s * 1000, 3),
         "without_writes_max_ms": round(repair.longest_outage_s * 1000, 3),
+        **({"status": repair.announcement} if repair.announcement else {}),
     }
 
 

@@ -79,12 +79,14 @@ PAUSE = InjectedFault("pause-node", "paused", _pause, _resume, ends=False)
 
 @dataclass(frozen=True, slots=True)
 class Repair:
-    """How the cluster replaced the replicas of nodes that did not return."""
+    """How the cluster replaced the replicas of nodes that did not return, or lost their disks."""
 
     replicas: int
     took_s: float
     """From the fault until every partition had all its replicas, including `reassign_after`."""
     longest_outage_s: float
+    announcement: str = ""
+    """What the status said of an empty disk before its replacement."""
 
 
 @dataclass(frozen=True, slots=True)
