@@ -18,8 +18,9 @@ cluster of three to five nodes is restored from the checkpoints, and the same st
 Last, the steps and the oracle of the lifecycle test (`tests.lifecycle`) run on real processes, with
 consumer groups, retention, backups and exports.
 
-The script stays within what a cluster can tolerate: it wipes a disk only while all other replicas are
-healthy.
+The script stays within what a cluster can tolerate: it destroys a disk only while all other replicas are
+healthy. Nodes also restart on empty directories, even two at once, and no command replaces them. Their old
+directories are kept, and return at each stage of the replacement.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ from tests.network.cluster import LanCluster, write_lan_config
 from tests.network.lan import Lan, own_network
 from tests.torture.deletions import Deleter, judge_deletions, judge_files, judge_returned
 from tests.torture.restores import Backup, judge_restore, surviving
-from tests.torture.steps import LOSSES, MEMBERS_MIN, REASSIGN_AFTER_S, Steps
+from tests.torture.steps import EMPTYINGS, LOSSES, MEMBERS_MIN, REASSIGN_AFTER_S, Steps
 
 NODES, FOUNDERS = 6, 4
 PATIENCE_S = 90.0
@@ -220,7 +221,9 @@ def main() -> int:
         f" (default: one for every {MINUTES_PER_LIFECYCLE} minutes begun)",
     )
     parser.add_argument("--losses", action="store_true", help="begin with each way to lose a node")
+    parser.add_argument("--empty-disks", action="store_true", help="begin with each way to empty a disk")
     options = parser.parse_args()
+    first = [*(LOSSES if options.losses else ()), *(EMPTYINGS if options.empty_disks else ())]
     lifecycles = (
         ceil(options.minutes / MINUTES_PER_LIFECYCLE) if options.lifecycles is None else options.lifecycles
     )
@@ -231,7 +234,7 @@ def main() -> int:
     own_network()
     directory = Path(tempfile.mkdtemp(prefix="allsource-torture-"))
     with Lan([f"n{number}" for number in range(1, NODES + 1)]) as lan:
-        torture = Torture(directory, lan, options.seed, LOSSES if options.losses else ())
+        torture = Torture(directory, lan, options.seed, first)
         asyncio.run(torture.run(options.minutes, restores))
     complaints = torture.complaints
     if complaints:

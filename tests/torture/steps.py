@@ -7,23 +7,25 @@ import asyncio
 import json
 import shutil
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from enum import StrEnum
 from functools import partial
 from pathlib import Path
 from random import Random
-from typing import Any
+from typing import Any, NamedTuple
 
 import yaml
 
+from allsource.cli.admin import AdminError
 from allsource.cli.control.cluster import ClusterFault
 from allsource.cli.control.processes import NodeProcess, node_command
 from allsource.cli.drill.readback import DirectReader
 from allsource.cli.drill.repairs import is_placed
-from allsource.cli.members.api import ClusterApi
+from allsource.cli.members.api import ClusterApi, OutdatedPlan
 from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
 from allsource.cluster.membership.status import NodeView
-from allsource.node.replica.exit import EXIT_DAMAGED, EXIT_STORAGE
+from allsource.node.replica.exit import EXIT_DAMAGED, EXIT_LEFT, EXIT_STORAGE
 from allsource.storage.model.errors import AllsourceError
 from tests.network.cluster import LanCluster
 from tests.network.lan import Lan
@@ -38,6 +40,28 @@ CUTS = ("isolate", "mute", "deaf", "bridge", "one link one way", "flapping")
 REASSIGN_AFTER_S = 6
 LOSSES = ("lose", "lose_for_a_while", "lose_two", "lose_during_change", "reach_partly", "come_and_go")
 """The steps in which a node is away for about `reassign_after`, or longer."""
+EMPTYINGS = (
+    *("empty", "empty_two", "empty_during_refill"),
+    *("return_before_decision", "return_after_decision", "return_during_refill", "return_after_refill"),
+)
+"""The steps in which a node restarts on an empty directory, and no command replaces it."""
+
+
+class Stage(StrEnum):
+    """How far the replacement of an empty disk has come."""
+
+    ANNOUNCED = "before the decision"
+    DECIDED = "just after the decision"
+    REFILLING = "during the refill"
+    REFILLED = "after the refill"
+
+
+class OldDisk(NamedTuple):
+    """The data directory that was taken from a node."""
+
+    node_id: str
+    replica_id: str
+    path: Path
 
 
 def _is_in_order(node: NodeView) -> bool:
@@ -99,6 +123,7 @@ class Steps:
         steps = [self.kill, self.kill, self.kill_two, self.pause, self.cut, self.cut, self.damage]
         steps += [self.scavenge] * 2
         steps += [getattr(self, loss) for loss in self._chance.sample(LOSSES, 3)]
+        steps += [getattr(self, emptying) for emptying in self._chance.sample(EMPTYINGS, 3)]
         if len(self.members) > MEMBERS_MIN:
             steps += [self.leave, self.replace]
         else:
@@ -282,6 +307,150 @@ class Steps:
 
         await self._cluster.until(is_repaired, f"the repair of {sorted(self._away)}", PATIENCE_S)
 
+    # -- empty disks
+
+    async def empty(self) -> None:
+        """A disk is lost for good. Requires all other replicas to be healthy."""
+        old = await self._empty_one()
+        await self._reach(Stage.REFILLED, old)
+        shutil.rmtree(old.path)
+
+    async def return_before_decision(self) -> None:
+        await self._return_at(Stage.ANNOUNCED, await self._empty_one())
+
+    async def return_after_decision(self) -> None:
+        await self._return_at(Stage.DECIDED, await self._empty_one())
+
+    async def return_during_refill(self) -> None:
+        await self._return_at(Stage.REFILLING, await self._empty_one())
+
+    async def return_after_refill(self) -> None:
+        await self._return_at(Stage.REFILLED, await self._empty_one())
+
+    async def empty_two(self) -> None:
+        """Empty two replicas of a partition at once. Neither node may be replaced until the old directory
+        of one has restored the quorum."""
+        await self.make_well()
+        now = await self._map()
+        row = now.nodes_of(self._chance.randrange(now.partitions))
+        first, second = await self._empty(*self._chance.sample(row, 2))
+        for old in (first, second):
+            await self._until_shown(old)
+        await asyncio.sleep(self._chance.uniform(1.2, 2) * REASSIGN_AFTER_S)
+        for old in (first, second):
+            assert not await self._is_replaced(old), f"{old.node_id} was replaced without a quorum"
+        assert await self._put_back(first), f"the old directory of {first.node_id} was refused"
+        await self._return_at(self._chance.choice(list(Stage)), second)
+
+    async def empty_during_refill(self) -> None:
+        """Empty a second disk during a replacement. Some partitions may then need its old directory."""
+        first = await self._empty_one()
+        await self._reach(self._chance.choice([Stage.DECIDED, Stage.REFILLING]), first)
+        (second,) = await self._empty(self._chance.choice(sorted({*self.members} - {first.node_id})))
+        await asyncio.sleep(self._chance.uniform(0, 2 * REASSIGN_AFTER_S))
+        await self._put_back(second)
+        await self.make_well()
+        shutil.rmtree(first.path)
+
+    async def _empty_one(self) -> OldDisk:
+        """Often there is no spare. Otherwise the repair competes with the replacement."""
+        if len(self.members) > MEMBERS_MIN and self._chance.random() < 1 / 3:
+            await self.leave()
+        await self.make_well()
+        (old,) = await self._empty(self._chance.choice(self.members))
+        return old
+
+    async def _empty(self, *node_ids: str) -> list[OldDisk]:
+        """Restart these nodes on empty directories, and keep the old ones."""
+        now, olds = await self._map(), []
+        self._cluster.kill(*node_ids)
+        for node_id in node_ids:
+            directory = self._cluster.settings.node(node_id).data_dir
+            kept = directory.rename(directory.with_suffix(".old"))
+            olds.append(OldDisk(node_id, now.member(node_id).replica_id, kept))
+        self._cluster.start(*node_ids)
+        return olds
+
+    async def _is_replaced(self, old: OldDisk) -> bool:
+        self._supervise()
+        return old.replica_id in (await self._map()).removed
+
+    async def _until_shown(self, old: OldDisk) -> None:
+        async def is_shown() -> bool:
+            statuses = filter(None, await asyncio.gather(*map(self._cluster.status, self.members)))
+            empty = {node.id for status in statuses for node in status.nodes if node.empty_disk}
+            return old.node_id in empty or await self._is_replaced(old)
+
+        await self._cluster.until(is_shown, f"the status to show {old.node_id} as empty", PATIENCE_S)
+
+    async def _reach(self, stage: Stage, old: OldDisk) -> None:
+        """Wait for a stage. A busy machine may be further already."""
+
+        async def has_joined() -> bool:
+            self._supervise()
+            return bool((await self._map()).member(old.node_id).replica_id)
+
+        if stage is Stage.ANNOUNCED:
+            await self._until_shown(old)
+            await asyncio.sleep(self._chance.uniform(0, REASSIGN_AFTER_S - 1))
+            return
+        is_replaced = partial(self._is_replaced, old)
+        await self._cluster.until(is_replaced, f"the replacement of {old.node_id}", PATIENCE_S)
+        if stage is Stage.REFILLING:
+            await self._cluster.until(has_joined, f"{old.node_id} to join", PATIENCE_S)
+            await asyncio.sleep(0.01 * 200 ** self._chance.random())
+        elif stage is Stage.REFILLED:
+            await self.make_well()
+
+    async def _return_at(self, stage: Stage, old: OldDisk) -> None:
+        await self._reach(stage, old)
+        is_accepted = await self._put_back(old)
+        print(f"{'':11}{old.node_id} returns {stage}: {'accepted' if is_accepted else 'refused'}")
+        assert stage is Stage.ANNOUNCED or not is_accepted, (
+            f"{old.node_id} serves from a replaced directory"
+        )
+        await self.make_well()
+
+    async def _put_back(self, old: OldDisk) -> bool:
+        """Restart a node on its old directory, and return whether the cluster accepts that. At first, only
+        clients may reach it. A refused node continues on its new directory, or on another empty one."""
+        node = self._cluster.nodes[old.node_id]
+        directory = self._cluster.settings.node(old.node_id).data_dir
+        self._cluster.kill(old.node_id)
+        directory.mkdir(exist_ok=True)  # the node may not have come so far
+        new = directory.rename(directory.with_suffix(".new"))
+        old.path.rename(directory)
+        logged = len(self._cluster.log(old.node_id))
+        self._away.add(old.node_id)
+        is_cut_off = self._chance.random() < 1 / 2
+        for peer in self._present() if is_cut_off else ():
+            self._lan.cut(old.node_id, peer)
+        node.start()
+        if is_cut_off:
+            await asyncio.sleep(self._chance.uniform(2, 5))
+            self._lan.heal()
+
+        async def is_decided() -> bool:
+            self._supervise()
+            return not node.running or await self._cluster.is_ready(old.node_id)
+
+        await self._cluster.until(is_decided, f"{old.node_id} to be ready or to exit", PATIENCE_S)
+        is_accepted = node.running
+        if not is_accepted:
+            last_words = self._cluster.log(old.node_id)[logged:][-1000:]
+            assert node.exit_status == EXIT_LEFT, (
+                f"{old.node_id} ended with {node.exit_status}: {last_words}"
+            )
+            assert "has removed" in last_words, f"{old.node_id} gives no reason: {last_words}"
+            assert await self._is_replaced(old), f"{old.node_id} is refused, but was not replaced"
+            shutil.rmtree(directory)
+            if self._chance.random() < 2 / 3:
+                new.rename(directory)
+            node.start()
+        shutil.rmtree(new, ignore_errors=True)
+        self._away.remove(old.node_id)
+        return is_accepted
+
     # -- who belongs to the cluster
 
     async def join(self) -> None:
@@ -315,11 +484,11 @@ class Steps:
         await self._replace(self._chance.choice(self.members))
 
     async def _replace(self, node_id: str) -> None:
-        self._cluster.kill(node_id)
-        shutil.rmtree(self._cluster.settings.node(node_id).data_dir)
-        self._cluster.start(node_id)
+        """The command races with the automatic replacement, and either may win."""
+        (old,) = await self._empty(node_id)
+        shutil.rmtree(old.path)
         self._away.discard(node_id)
-        await self._change("replace", node=node_id)
+        await self._change("replace", lambda now: old.replica_id in now.removed, node=node_id)
         await self.make_well()
 
     async def damage(self) -> None:
@@ -389,17 +558,20 @@ class Steps:
         kept = [one for one in damaged if before.generation_at(one, node_id) is not None]
         return all(now.generation_at(one, node_id) != before.generation_at(one, node_id) for one in kept)
 
-    async def _change(self, name: str, **wish: object) -> None:
-        """Retry a change until it succeeds. The cluster may change the map meanwhile, and a node that was
-        just killed may still be considered alive."""
-        refusal: AllsourceError | None = None
+    async def _change(
+        self, name: str, is_done: Callable[[ClusterMap], bool] = lambda now: False, **wish: object
+    ) -> None:
+        """Retry a change until it succeeds or `is_done`. The cluster may change the map meanwhile, and a
+        node that was just killed may still be considered alive."""
+        refusal: Exception | None = None
         for _ in range(int(PATIENCE_S)):
             try:
                 async with ClusterApi(self._cluster.settings) as api:
                     now = await api.map()
-                    await api.change(name, {"map_version": now.version, **wish})
+                    if not is_done(now):
+                        await api.change(name, {"map_version": now.version, **wish})
                     return
-            except AllsourceError as error:
+            except (AdminError, OutdatedPlan) as error:
                 refusal = error
                 await asyncio.sleep(1)
         assert refusal is not None
