@@ -1,7 +1,9 @@
-"""The steps in which the cluster moves replicas by itself: from a lost node, and from a tight machine."""
+"""The steps in which the cluster moves replicas by itself: from a lost node, to an empty disk, and from a
+tight machine."""
 
 from __future__ import annotations
 
+import asyncio
 from unittest.mock import patch
 
 from allsource.cluster.membership.space import RESERVES_KEPT
@@ -50,6 +52,27 @@ async def lose_node(world: World, which: int) -> None:
 
     await start_nodes(world, node)
     await scavenge(world)
+    await until_placed(world, lost=set())
+
+
+@step(1, which=range(4))
+async def empty_disk(world: World, which: int) -> None:
+    """A node restarts with an empty disk, and is replaced without a command. Meanwhile every stream gets
+    events, and one of each partition is erased."""
+    needs_nodes(world)
+    cluster = world.cluster
+    only_if(cluster.is_complete)
+    node = sorted(cluster.members)[which % len(cluster.members)]
+    only_if(
+        not any(one["cordoned"] for one in (await world.client.cluster())["nodes"] if one["id"] == node)
+    )
+    await cluster.discard(node)
+
+    async def write() -> None:
+        await append_everywhere(world)
+        world.seen["event erased while a disk was empty"] += await _erase_in_each_partition(world)
+
+    await asyncio.gather(start_nodes(world, node), write())
     await until_placed(world, lost=set())
 
 

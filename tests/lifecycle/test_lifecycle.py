@@ -25,7 +25,7 @@ EVERY_STEP = parse("""
     run_schedule(); pass_time();
     cancel_timer('order-1'); schedule('log-1', 'set cancel', 2, True); set_timer('log-1', 1.5);
     set_timer('order-1', 0.5);
-    replay('ledger', True); subscribe('orders'); backup(False); prune(1); remove_policy(0);
+    empty_disk(0); replay('ledger', True); subscribe('orders'); backup(False); prune(1); remove_policy(0);
     import_undelete(); import_csv(); rebuild_table('ledger'); relay_outbox(True);
     break_clock(0, -86400); kill_node(1); append_batch(); subscribe('ordered');
     scavenge(); fix_clock(); restart_node();
@@ -54,6 +54,7 @@ def test_a_run_of_every_step_holds(backend: str) -> None:
     left_out = STEPS.keys() - {"restore_dump"} - {call.name for call in outcome.calls}
     assert left_out == ({"move", "checkpoint", "relieve_machine"} if backend == "postgres" else {"move"})
     assert outcome.seen["event erased while a node was lost"]
+    assert outcome.seen["event erased while a disk was empty"]
     assert outcome.seen["restore that resumes"]
     assert outcome.seen["deletion undone"]
     assert outcome.seen["write rejected by the quota"]
