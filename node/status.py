@@ -62,7 +62,7 @@ from allsource.node.retention.service import Retention
 from allsource.storage import kernels
 from allsource.storage.interface import Remote, Storage
 from allsource.storage.model.cleanup.retention_plan import Hold
-from allsource.storage.model.errors import Corrupt
+from allsource.storage.model.errors import Corrupt, NoOwner
 from allsource.storage.model.printable import pluralize
 
 _UNJOINED_PEER_STATE = SUSPECT
@@ -190,7 +190,9 @@ class NodeStatus:
         return None if known is None else (known.host, known.port, known.http_port)
 
     def http_addresses_of_peers(self) -> dict[str, str]:
-        """The HTTP address of each other member that is up."""
+        """The HTTP address of each other member that is up. Raises `NoOwner` until this node knows that."""
+        if self._member() is None:
+            raise NoOwner(f"{_NOT_JOINED}; use another node")
         nodes = map(self._node, self._map().members)
         return {
             node.id: node.http_address for node in nodes if node.state == UP and node.id != self._node_id

@@ -57,6 +57,7 @@ from allsource.storage.model.errors import (
     AccessDenied,
     EventsDeleted,
     InvalidRequest,
+    NoOwner,
     OutcomeUnknown,
     Overloaded,
     ShuttingDown,
@@ -85,7 +86,7 @@ _PARAMETERS = (
     Parameter("member", "path", "The member's name.", schemas.MEMBER, "n1-http-5be0c1d2a4f7e93b6a08c47d"),
     *TIMEOUTS,
 )
-_ERRORS: Errors = (MemberGone, OutcomeUnknown, *WITH_BODY)
+_ERRORS: Errors = (MemberGone, NoOwner, OutcomeUnknown, *WITH_BODY)
 _NOTE = "If the cluster has a users file, only the user who joined may send this request."
 _B = TypeVar("_B", shapes.CurrentBatch, shapes.FailedBatch)
 

@@ -16,8 +16,9 @@ from allsource.cluster.membership.decisions import Action, Decision
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.origin import EmptyPeer
 from allsource.node.bootstrap.empty_disks import KNOWN_FOR_US, EmptyDisks
+from allsource.node.http.groups.workers import member_name
 from allsource.node.running import start_node
-from allsource.storage.model.errors import NotFound
+from allsource.storage.model.errors import NoOwner, NotFound
 from allsource.storage.model.events import NewEvent
 from allsource.storage.rocksdb.storage import RocksStorage
 from tests.node.members import streams_in, until
@@ -87,6 +88,9 @@ async def test_1_and_3_the_status_tells_an_empty_disk_and_the_old_directory_retu
         assert ("n3 has an empty disk" in problems(now), now.late) == (True, ())
         assert any("n3 is replaced in" in line for line in missing_replicas(now))
         assert {"state": "down", "empty_disk": True}.items() <= status_json(now)["members"][2].items()
+        member = member_name("n1", "0" * 12, "")
+        code, error = await nodes.http("n3", f"/v1/groups/g/members/{member}/ack", {"batch": 1})
+        assert (code, error["error"]) == (503, NoOwner.code), "the member on n1 is not gone"
 
         await swap(nodes, "n3", away="new", back="old")
         await nodes.shows("n1", lambda view: not view["nodes"][2]["empty_disk"])
