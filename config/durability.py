@@ -44,8 +44,8 @@ def guarantee_of(settings: Settings) -> DurabilityGuarantee:
     return DurabilityGuarantee(
         "memory",
         "a node loses its data when its process exits, and rejoins only after `allsource cluster "
-        f"replace`; the cluster survives the loss of {losses or 'none'} of its {len(settings.nodes)} "
-        "processes at a time",
+        f"replace` or `reassign_after`; the cluster survives the loss of {losses or 'none'} of its "
+        f"{len(settings.nodes)} processes at a time",
         True,
     )
 

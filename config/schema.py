@@ -278,7 +278,7 @@ class StorageSettings:
 
     - `rocksdb`: in `data_dir`, with nothing else to install.
     - `memory`: for tests and demonstrations. **A node loses its events and Raft votes when its process
-      exits.** After a restart its peers reject it until `allsource cluster replace` refills it. The cluster
+      exits.** After a restart its peers reject it until the cluster has replaced it. The cluster
       serves while each partition has a quorum. `durability` has no effect.
     - `postgres`: in the server that `dsn` names, with one schema per node, so that events can be queried
       with SQL. Needs the `postgres` extra.

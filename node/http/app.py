@@ -77,7 +77,8 @@ from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.partition import PARTITION_COUNT
 
 _BODY_BYTES_MAX = web.AppKey("body_bytes_max", int)
-_APPLICATION_PATHS = ("/v1/append", "/v1/events", "/v1/streams", "/v1/subscribe", "/v1/tags")
+_OPERATOR_PATHS = ("/v1/backup", "/v1/checkpoints", "/v1/cluster", "/v1/cut", "/v1/scavenge")
+"""Commands send these requests to each node, and not to a load balancer."""
 _MEDIA_TYPES = {
     "/metrics": ("text/plain",),
     "/v1/log": PAGE_TYPES,
@@ -324,7 +325,8 @@ def _every_answer(health: Health, error_log: ClientErrorLog, access: Access) -> 
             response.force_close()
         health.answered(response.status)
         path = request.path
-        if path.startswith(_APPLICATION_PATHS) or (path == "/health/ready" and "partial" in request.query):
+        is_of_application = path.startswith("/v1/") and not path.startswith(_OPERATOR_PATHS)
+        if is_of_application or (path == "/health/ready" and "partial" in request.query):
             health.used()
         return response
 

@@ -98,7 +98,7 @@ def lacks_n4(view):
     return "n4" not in [node["id"] for node in view["nodes"]]
 
 
-@pytest.mark.parametrize("sign", ["/health/ready?partial=true", "/v1/streams/before/events"])
+@pytest.mark.parametrize("sign", ["/health/ready?partial=true", "/v1/groups"])
 async def test_a_removed_node_is_unready_and_forwards_until_its_notice_ends(tmp_path, monkeypatch, sign):
     monkeypatch.setattr(departure, "NOTICE_S", math.inf)
     async with running(tmp_path, 4, partitions=PARTITIONS, replication_factor=3, durability="os") as nodes:
