@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import yaml
@@ -24,6 +25,7 @@ EVERYTHING = (
     *("extraEnv[0].name=A", "extraEnv[0].value=b", "persistence.storageClass=fast"),
     *("allowedHosts={events.example}", "zones={a,b,c,a,b}", "shutdown.waitSeconds=0", "processes=2"),
     *("backup.destination=s3://bucket/shop", "backup.existingSecret=aws", "backup.serviceAccountName=s3"),
+    *("restore.source=s3://bucket/old", "restore.until=2026-01-31T12:00:00Z", "restore.flags={--undelete}"),
     "topologySpreadConstraints[0].topologyKey=topology.kubernetes.io/zone",
     "topologySpreadConstraints[0].maxSkew=1",
     "topologySpreadConstraints[0].whenUnsatisfiable=DoNotSchedule",
@@ -37,10 +39,17 @@ def options(*values: str) -> list[str]:
     return ["--namespace", NAMESPACE, *(f"--set={value}" for value in values)]
 
 
-def template(*values: str, release: str = "allsource"):
-    return attempt(tool("helm"), "template", release, CHART, *options(*values))
+def template(*values: str, release: str = "allsource", chart: Path = CHART):
+    return attempt(tool("helm"), "template", release, chart, *options(*values))
 
 
-def render(*values: str, release: str = "allsource") -> Objects:
-    documents = yaml.safe_load_all(output(template(*values, release=release)))
+def render(*values: str, release: str = "allsource", chart: Path = CHART) -> Objects:
+    documents = yaml.safe_load_all(output(template(*values, release=release, chart=chart)))
     return {(one["kind"], one["metadata"]["name"]): one for one in documents}
+
+
+def mounted_config(objects: Objects) -> Any:
+    """The ConfigMap that the nodes' pods mount."""
+    volumes = objects["StatefulSet", "allsource"]["spec"]["template"]["spec"]["volumes"]
+    (name,) = (volume["configMap"]["name"] for volume in volumes if "configMap" in volume)
+    return objects["ConfigMap", name]

@@ -26,7 +26,7 @@ from tests.waiting import DEADLINE_S
 
 PORT = 6443
 TOKEN = "a-token-for-this-test"
-CONTROLLERS = ("statefulset", "endpointslice", "disruption", "serviceaccount", "garbagecollector")
+CONTROLLERS = "statefulset,endpointslice,disruption,serviceaccount,garbagecollector,pvc-protection"
 
 
 class ControlPlane:
@@ -123,7 +123,7 @@ def control_plane(directory: Path) -> Iterator[ControlPlane]:
         start(
             "kube-controller-manager",
             f"--kubeconfig={plane.kubeconfig}",
-            f"--controllers={','.join(CONTROLLERS)}",
+            f"--controllers={CONTROLLERS}",
             "--bind-address=127.0.0.1",
             "--secure-port=0",
             "--leader-elect=false",

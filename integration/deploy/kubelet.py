@@ -3,7 +3,7 @@
 Each pod gets a thread, which runs the pod's command in a `Container`, with the variables, volumes, probes
 and preStop hook of its spec, and reports its status. Names and Service members come from the real
 EndpointSlices. Limits, affinities and the grace period are not enforced, and a failed liveness probe fails
-the test.
+the test. A pod that is never restarted, such as a hook of Helm, runs once.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class Kubelet:
     def __init__(self, plane: ControlPlane, network: Network, namespaces: set[str]) -> None:
         self.plane, self.network = plane, network
         self.pods: dict[tuple[str, str], Pod] = {}
-        """The pods that exist, by namespace and name."""
+        """The nodes' pods that exist, by namespace and name."""
         self.services: dict[tuple[str, str], dict[str, str]] = {}
         """The names and addresses of each Service's ready pods."""
         self.stops: list[Stop] = []
@@ -111,8 +111,10 @@ class Kubelet:
                 if metadata["uid"] not in seen:
                     seen[metadata["uid"]] = Pod(self, manifest)
                     self._tasks.append(self._threads.submit(seen[metadata["uid"]].run))
-                pod = pods[metadata["namespace"], metadata["name"]] = seen[metadata["uid"]]
+                pod = seen[metadata["uid"]]
                 pod.is_deleted = "deletionTimestamp" in metadata
+                if not pod.runs_once:
+                    pods[metadata["namespace"], metadata["name"]] = pod
             self.pods = pods
             self._publish()
 
@@ -139,6 +141,7 @@ class Pod:
 
     def __init__(self, kubelet: Kubelet, manifest: Any) -> None:
         self.name, self.namespace = manifest["metadata"]["name"], manifest["metadata"]["namespace"]
+        self.runs_once = manifest["spec"]["restartPolicy"] == "Never"
         self.is_deleted = False
         self.is_lost = False
         """Set it to cut the power of the pod's machine, and clear it to let the machine return."""
@@ -146,6 +149,7 @@ class Pod:
         self.hook_began: float | None = None
         self._kubelet, self._plane, self._network = kubelet, kubelet.plane, kubelet.network
         self._uid, self._spec = manifest["metadata"]["uid"], manifest["spec"]
+        self._annotations = manifest["metadata"].get("annotations", {})
         self._path = f"/api/v1/namespaces/{self.namespace}/pods/{self.name}"
         (self._main,) = self._spec["containers"]
         self._exits: list[int] = []
@@ -169,6 +173,9 @@ class Pod:
     def run(self) -> None:
         binding = {"metadata": {"name": self.name}, "target": {"name": MACHINE}}
         self._send("POST", "/binding", binding)
+        if self.runs_once:
+            self._run_once()
+            return
         start_at = 0.0
         while self._goes_on():
             if not self.is_lost and time.monotonic() >= start_at and (container := self._start()):
@@ -177,6 +184,14 @@ class Pod:
         if not self._kubelet.closed.is_set():
             self._terminate()
             self._send("DELETE", "", {"gracePeriodSeconds": 0, "preconditions": {"uid": self._uid}})
+
+    def _run_once(self) -> None:
+        while self._goes_on():
+            if self.container is None:
+                self._start()
+            elif (status := self.container.status()) is not None:
+                self._send("PATCH", "/status", {"status": {"phase": "Failed" if status else "Succeeded"}})
+                return
 
     def _goes_on(self) -> bool:
         return not self._kubelet.closed.wait(POLL_S) and not self.is_deleted
@@ -257,7 +272,7 @@ class Pod:
         paths = {mount["name"]: mount["mountPath"] for mount in self._main["volumeMounts"]}
         user = self._spec["securityContext"]
         spec = Spec(self.name, self._variables(), uid=user["runAsUser"], gid=user["runAsGroup"])
-        spec.command = IMAGE.entrypoint + self._main["args"]
+        spec.command = self._main.get("command", IMAGE.entrypoint) + self._main.get("args", [])
         with self._kubelet.starting:
             for volume in self._spec["volumes"]:
                 if claim := volume.get("persistentVolumeClaim"):
@@ -290,11 +305,14 @@ class Pod:
     def _project(self, volume: Any) -> Path | None:
         """Write a volume's files. The pods share the directory, so the running ones see the update too."""
         if source := volume.get("secret"):
-            files = self._data("secrets", source["secretName"])
+            origin, files = f"secret-{source['secretName']}", self._data("secrets", source["secretName"])
+        elif source := volume.get("configMap"):
+            origin, files = f"configmap-{source['name']}", self._data("configmaps", source["name"])
         else:
-            source = volume["configMap"]
-            files = self._data("configmaps", source["name"])
-        directory = self._network.directory / f"{self.namespace}-{volume['name']}"
+            source, origin = volume["downwardAPI"], self._uid
+            keys = {item["path"]: item["fieldRef"]["fieldPath"].split("'")[1] for item in source["items"]}
+            files = {path: self._annotations[key] for path, key in keys.items()}
+        directory = self._network.directory / f"{self.namespace}-{origin}"
         directory.mkdir(exist_ok=True)
         directory.chmod(0o755)
         for name, text in files.items():

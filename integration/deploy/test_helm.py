@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -17,12 +18,14 @@ from integration.deploy.chart import (
     EVERYTHING,
     INSECURE,
     SECURE,
+    mounted_config,
     options,
     render,
     template,
 )
-from integration.deploy.containers import Network, Spec
-from integration.deploy.tools import attempt, output, run, tool, wait_for
+from integration.deploy.containers import Container, Network, Spec
+from integration.deploy.tools import output, run, tool, wait_for
+from tests.waiting import DEADLINE_S
 
 
 @pytest.mark.parametrize("values", [INSECURE, SECURE, EVERYTHING], ids=["insecure", "secure", "everything"])
@@ -47,6 +50,13 @@ def test_the_chart_passes_lint(values: tuple[str, ...]) -> None:
         ((*INSECURE, "backup.destination=/tmp/shop"), "destination"),
         ((*INSECURE, "backup.destination=/backups/shop"), "backup.existingClaim"),
         ((*SECURE, "serviceMonitor.enabled=true"), "serviceMonitor.existingSecret"),
+        ((*INSECURE, "restore.source=/backups/shop"), "restore.existingClaim"),
+        (
+            (*INSECURE, "restore.source=s3://b/shop/", "backup.destination=s3://b/shop"),
+            "backup.destination",
+        ),
+        ((*INSECURE, "restore.source=s3://b/shop", "restore.until=1h"), "until"),
+        ((*INSECURE, "restore.source=s3://b/shop", "restore.flags={--id=n1}"), "flags"),
     ],
 )
 def test_wrong_values_are_rejected(values: tuple[str, ...], named: str) -> None:
@@ -71,15 +81,55 @@ def test_settings_restart_the_pods_and_replicas_do_not() -> None:
     assert pod() != pod("processes=1") != pod("processes=2") != pod("processes=3")
 
 
-def test_an_upgrade_cannot_unset_processes(tmp_path: Path) -> None:
-    """`helm template` finds no running StatefulSet, so a copy of the chart gives the check one."""
+@pytest.mark.parametrize("value", ["config.suspicion_timeout=2s", "processes=2", "clusterDomain=other"])
+def test_a_pod_gets_other_settings_only_at_its_turn(value: str) -> None:
+    before, after = mounted_config(render(*INSECURE)), render(*INSECURE, value)
+    assert ("ConfigMap", before["metadata"]["name"]) not in after
+    assert before["metadata"]["annotations"]["helm.sh/resource-policy"] == "keep"
+    assert mounted_config(after)["data"] == after["ConfigMap", "allsource"]["data"]
+
+
+def test_running_pods_and_the_backup_get_the_new_list_of_nodes() -> None:
+    values = (*INSECURE, "backup.destination=s3://bucket/shop")
+    before, after = render(*values), render(*values, "replicas=4", "zones={a,b,c,a}")
+    name = mounted_config(before)["metadata"]["name"]
+    nodes = yaml.safe_load(after["ConfigMap", name]["data"]["allsource.yaml"])["nodes"]
+    assert [node["zone"] for node in nodes] == ["a", "b", "c", "a"]
+    job = after["CronJob", "allsource-backup"]["spec"]["jobTemplate"]["spec"]["template"]["spec"]
+    assert {"name": "config", "configMap": {"name": name}} in job["volumes"]
+
+
+@pytest.mark.parametrize(
+    "key",
+    [
+        "resources",
+        "podSecurityContext.runAsUser",
+        "config.log",
+        "shutdown.waitSeconds",
+        "backup",
+        "restore",
+    ],
+)
+def test_a_null_can_be_reused(key: str, tmp_path: Path) -> None:
+    """`--reuse-values` takes the release's merged values as the defaults, and applies the null again."""
     chart = shutil.copytree(CHART, tmp_path / "chart")
-    running = render(*INSECURE, "processes=2")["StatefulSet", "allsource"]
-    (chart / "running.yaml").write_text(yaml.safe_dump(running))
-    check = '{{ include "allsource.checkProcesses" (list . (.Files.Get "running.yaml" | fromYaml)) }}'
-    (chart / "templates/check.yaml").write_text(check)
-    assert "processes=2" in attempt(tool("helm"), "template", chart, *options(*INSECURE)).stderr
-    run(tool("helm"), "template", chart, *options(*INSECURE, "processes=1"))
+    section = defaults = yaml.safe_load((CHART / "values.yaml").read_text())
+    *parents, name = key.split(".")
+    for parent in parents:
+        section = section[parent]
+    del section[name]
+    (chart / "values.yaml").write_text(yaml.safe_dump(defaults))
+    values = (*INSECURE, "existingSecret=own", f"{key}=null")
+    assert render(*values, chart=chart) == render(*values)
+
+
+def test_the_backup_has_requests_unless_its_resources_are_set() -> None:
+    def resources(*values: str) -> dict:
+        job = render(*INSECURE, "backup.destination=s3://b/shop", *values)["CronJob", "allsource-backup"]
+        return job["spec"]["jobTemplate"]["spec"]["template"]["spec"]["containers"][0]["resources"]
+
+    assert resources()["requests"].keys() == {"cpu", "memory"}
+    assert resources("backup.resources.limits.cpu=50m") == {"limits": {"cpu": "50m"}}
 
 
 def test_the_probes_and_the_hook_cover_every_process_of_a_pod(network: Network) -> None:
@@ -175,7 +225,7 @@ def test_a_long_release_name_and_large_numbers_make_a_valid_config(tmp_path: Pat
     values = tmp_path / "values.yaml"  # Helm reads the numbers of a file as floats
     values.write_text("replicas: 15\nconfig: {limits: {queue_capacity: 2000000}}")
     text = run(tool("helm"), "template", "r" * 53, CHART, "-f", values, *options(*INSECURE))
-    (config,) = (one for one in yaml.safe_load_all(text) if one["kind"] == "ConfigMap")
+    config = next(one for one in yaml.safe_load_all(text) if one["kind"] == "ConfigMap")
     (tmp_path / "allsource.yaml").write_text(config["data"]["allsource.yaml"])
     env = {**os.environ, "ALLSOURCE_CLUSTER_SECRET": "a-secret-for-this-test"}
     assert "2000000" in run(
@@ -204,6 +254,40 @@ def test_the_hook_waits_only_while_that_helps(responses: list, seconds: int, *, 
     hook["ask"] = Mock(side_effect=responses)
     failure = hook["main"]("HTTP", "127.0.0.1", 10, 5)
     assert (hook["ask"].call_count, sum(slept), bool(failure)) == (len(responses), seconds, fails)
+
+
+def test_the_hooks_stop_waiting_when_all_pods_are_deleted(network: Network) -> None:
+    """Each pod's node says that a quorum depends on it, as it does while a third pod is missing."""
+    objects = render(*INSECURE, "shutdown.delaySeconds=0")
+    (main,) = objects["StatefulSet", "allsource"]["spec"]["template"]["spec"]["containers"]
+    hook = main["lifecycle"]["preStop"]["exec"]["command"]
+    node = (
+        "from http.server import *\n"
+        "class Node(BaseHTTPRequestHandler):\n"
+        "    def do_GET(self): self.send_error(503)\n"
+        "HTTPServer(('', 8101), Node).serve_forever()"
+    )
+    command = ["tini", "--", "python", "-c", node]
+    first, second = (network.start(Spec(f"allsource-{n}", {}, command=command)) for n in (1, 2))
+    for pod in (first, second):
+        wait_for(lambda pod=pod: network.curl(f"http://{pod.address}:8101")[0] == 503, "a node")
+
+    def publish(*pods: Container) -> None:
+        lines = (f"{pod.address} allsource-nodes.shop.svc.cluster.local\n" for pod in pods)
+        with network.hosts.open("r+") as file:
+            file.write("".join(lines).ljust(200, "\n"))
+
+    publish(second, first)
+    with ThreadPoolExecutor() as threads:
+        try:
+            waiting = threads.submit(first.exec, *hook)
+            wait_for(lambda: first.log().count("GET /health/stoppable") > 1, "the hook to ask again")
+            assert not waiting.done()
+            output(second.exec(*hook))
+            publish(first)
+            output(waiting.result(DEADLINE_S))
+        finally:
+            first.stop()
 
 
 @pytest.mark.parametrize(

@@ -161,7 +161,14 @@ def test_the_life_of_a_release(kubelet: Kubelet, tmp_path: Path) -> None:
     load = Load(release)
     install_the_chart_of_0_3(release, tmp_path)
     with load.running():
-        for stage in (upgrade_the_chart, roll_while_pod_0_is_down, grow, lose_two_machines, shrink):
+        for stage in (
+            upgrade_the_chart,
+            roll_while_pod_0_is_down,
+            grow,
+            lose_two_machines,
+            shrink,
+            mistype,
+        ):
             print(f"{time.strftime('%X')} {stage.__name__}")
             stage(release, load)
             load.continues()
@@ -185,7 +192,9 @@ def install_the_chart_of_0_3(release: Release, directory: Path) -> None:
 def upgrade_the_chart(release: Release, load: Load) -> None:
     load.continues()
     secrets = release.get("secrets")["data"]
-    output(release.upgrade(f"shutdown.delaySeconds={DELAY_S}"))
+    old_file = release.get("configmaps")["data"]
+    output(release.upgrade(f"shutdown.delaySeconds={DELAY_S}", "config.reassign_after=1h"))
+    assert release.get("configmaps")["data"] == old_file  # the old pods mount it, and 0.3 lacks that key
     release.wait_for_rollout(3)
     assert_rolled(release, delay_s=0)  # the old pods have no hook
     assert release.get("secrets")["data"] == secrets
@@ -240,6 +249,7 @@ def grow(release: Release, load: Load) -> None:
     zones = ["a", "b", "c", "a", "b"]
     output(release.upgrade("replicas=5", f"zones={{{','.join(zones)}}}"))
     release.wait_for_rollout(5)
+    assert "reassign_after" in release.get("configmaps")["data"]["allsource.yaml"]
     output(release.pod(0).exec("allsource", "cluster", "apply", "--yes"))
     cluster = release.pod(0).get("/v1/cluster")[1]
     zone_of = {node["id"]: node["zone"] for node in cluster["nodes"]}
@@ -278,6 +288,21 @@ def shrink(release: Release, load: Load) -> None:
     release.wait_for_rollout(3)
 
 
+def mistype(release: Release, load: Load) -> None:
+    """A wrong value changes nothing, and does not stay for the next upgrade."""
+
+    def state() -> object:
+        return release.stateful_set()["spec"], release.kubectl("get", "configmaps", "--output=yaml")
+
+    before = state()
+    assert "allsource-check" in release.upgrade("config.suspicon_timeout=2s").stderr
+    assert "suspicon_timeout: unknown key" in release.kubelet.network.containers[-1].log()
+    assert state() == before
+    output(release.upgrade())
+    assert "allsource-check" in release.helm("rollback", "allsource").stderr  # to the refused revision
+    assert state() == before
+
+
 def uninstall(release: Release) -> None:
     """The pods do not wait for a peer that will never return."""
     release.pod(2).is_lost = True
@@ -294,6 +319,11 @@ def follow_the_manual(release: Release, home: Path) -> None:
     pod, work, network = release.pod(0), home / "allsource-shop", release.kubelet.network
     assert pod.container.is_healthy()  # the image's health check, with TLS
     output(pod.exec("allsource", "append", "order-1", '"kept"'))
+
+    release.kubectl("create", "secret", "generic", "wrong", "--from-literal=user.yaml=")
+    assert "allsource-check" in release.upgrade("users.existingSecret=wrong").stderr
+    assert "users.yaml" in network.containers[-1].log()
+    output(release.upgrade())
 
     release.wait_for(lambda: pod.get("/health/stoppable")[0] == 200, "healthy nodes")
     release.kubectl("delete", "pod", pod.name, "--wait=false")

@@ -10,7 +10,7 @@ image:
 
 # The number of pods. A higher number adds members. Before you lower it, remove the last members with
 # `allsource cluster remove`. If one of them cannot run to confirm that, set scaleDownTo to the new number.
-# A value of scaleDownTo confirms one upgrade.
+# A value of scaleDownTo confirms one upgrade, or an install that leaves old volumes unused.
 replicas: 3
 scaleDownTo: 0
 
@@ -18,8 +18,8 @@ scaleDownTo: 0
 # Once it is set, it can be lowered to 1 but not to 0. A cluster has at most 64 nodes.
 processes: 0
 
-# `helm upgrade` refuses to restart pods while an earlier one is not ready. The message names the revision
-# that overrides this for one upgrade.
+# `helm upgrade` refuses to restart pods while an earlier one is not ready, or with settings that would keep
+# them out of the cluster. The message names the revision that overrides this for one upgrade.
 forceRevision: 0
 
 # The zone that each pod runs in, by its number, such as [a, b, c, a]. The replicas of a partition go to
@@ -78,7 +78,22 @@ backup:
   fullOnDay: 7
   # Each backup is read back, and replaces a damaged chain. Needs an image of 0.10 or later.
   verify: true
+  # Also those of a restore. By default, the pod requests a tenth of a core and 256 MiB.
   resources: {}
+
+# For `helm install`: fills the new volumes from a backup, once.
+restore:
+  # The old release's backup.destination. The new release needs another one.
+  source: ""
+  # By default, the newest backup. Or name a backup's id, or a time such as "2026-01-31T12:00:00Z".
+  backup: ""
+  until: ""
+  # Further options of `allsource restore`, such as [--undelete].
+  flags: []
+  # By default, those of `backup`.
+  existingClaim: ""
+  existingSecret: ""
+  serviceAccountName: ""
 
 # Needs the Prometheus Operator.
 serviceMonitor:

@@ -7,6 +7,9 @@ The StatefulSet controller deletes a pod even while another one is down. A delet
 until this hook returns, so the hook first waits while a quorum depends on the node. It then delays SIGTERM
 until the Service's proxies have stopped sending new connections.
 
+A pod does not wait for a peer that will never return. That is so if the Service is gone, or if all pods
+that exist are deleted, as in a deleted namespace. The hooks tell each other of that on a port of their own.
+
 The wait comes first so that pods that are deleted together do not wait for each other. The hook is part of
 the chart, not of the image, so that it works with an older image.
 """
@@ -14,10 +17,13 @@ the chart, not of the image, so that it works with an older image.
 import socket
 import ssl
 import sys
+import threading
 import time
+from contextlib import suppress
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 
 FIRST_PORT, NODES_MAX = 8101, 64
+HOOK_PORT, GREETING = 7100, b"deleted"
 TIMEOUT_S = 5
 SILENCES_MAX = 3
 """A node that is busy gets further tries. One that hangs is of no use to a quorum."""
@@ -58,13 +64,30 @@ def ask_all(scheme: str, processes: int) -> int:
     return statuses[0]
 
 
+def announce() -> None:
+    """Greet each pod that connects, for as long as this hook runs."""
+    is_dual = socket.has_dualstack_ipv6()
+    family = socket.AF_INET6 if is_dual else socket.AF_INET
+    with socket.create_server(("", HOOK_PORT), family=family, dualstack_ipv6=is_dual) as server:
+        while True:
+            with suppress(OSError), server.accept()[0] as connection:
+                connection.sendall(GREETING)
+
+
+def is_deleted(address: str) -> bool:
+    """Whether the pod's hook runs. A proxy may accept any connection, so only the greeting counts."""
+    with suppress(OSError), socket.create_connection((address, HOOK_PORT), timeout=1) as connection:
+        return connection.recv(len(GREETING)) == GREETING
+    return False
+
+
 def is_uninstalled(service: str) -> bool:
-    """Whether the Service is gone, so that no peer will return. A failure of DNS does not count."""
+    """Whether the Service is gone, or all its pods are deleted. A failure of DNS does not count."""
     try:
-        socket.getaddrinfo(service, None)
+        found = socket.getaddrinfo(service, None, type=socket.SOCK_STREAM)
     except socket.gaierror as error:
         return error.errno == socket.EAI_NONAME
-    return False
+    return all(is_deleted(str(address[0])) for *_, address in found)
 
 
 def main(scheme: str, service: str, wait_s: int, delay_s: int, processes: int = 0) -> str | None:
@@ -88,4 +111,5 @@ def main(scheme: str, service: str, wait_s: int, delay_s: int, processes: int = 
 
 
 if __name__ == "__main__":
+    threading.Thread(target=announce, daemon=True).start()
     sys.exit(main(sys.argv[1], sys.argv[2], *map(int, sys.argv[3:])))

@@ -41,6 +41,9 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
     "insecure" .Values.insecure
     "listen" "::"
     "http" (dict "allowed_hosts" (concat $hosts .Values.allowedHosts | join ", ")) -}}
+{{- with include "allsource.restoreId" . -}}
+  {{- $_ := set $settings "cluster_id" . -}}
+{{- end -}}
 {{- if .Values.tls.existingSecret -}}
   {{- $tls := dict "cert" "../tls/{node}.pem" "key" "../tls/{node}.key" "peer_ca" "../tls/nodes-ca.pem" -}}
   {{- if .Values.tls.clientCertificates -}}
@@ -52,6 +55,37 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
   {{- $_ := set $settings "auth" (dict "users_file" "../users/users.yaml") -}}
 {{- end -}}
 {{- mergeOverwrite $settings (deepCopy .Values.config) | toYaml -}}
+{{- end -}}
+
+{{- define "allsource.configFile" -}}
+{{- $name := include "allsource.name" . -}}
+{{- $zones := .Values.zones | default list -}}
+{{- if and $zones (lt (len $zones) (int .Values.replicas)) -}}
+  {{- fail (printf "zones has %d entries, but replicas is %d. Name the zone of each pod." (len $zones) (int .Values.replicas)) -}}
+{{- end -}}
+{{- if gt (mul .Values.replicas (int .Values.processes)) 64 -}}
+  {{- fail "A cluster has at most 64 nodes. Lower replicas or processes." -}}
+{{- end -}}
+{{- include "allsource.settings" . }}
+nodes:
+{{- range until (int .Values.replicas) }}
+- id: {{ $name }}-{{ . }}
+  host: {{ $name }}-{{ . }}.{{ $name }}-nodes.{{ $.Release.Namespace }}.svc.{{ $.Values.clusterDomain }}
+  {{- if $zones }}
+  zone: {{ index $zones . | quote }}
+  {{- end }}
+  port: 7101
+  http_port: 8101
+  data_dir: /var/lib/allsource/data
+  {{- with int $.Values.processes }}
+  processes: {{ . }}
+  {{- end }}
+{{- end }}
+{{- end -}}
+
+{{/* The ConfigMap that the pods mount. `replicas` and `zones` change its content, and all else its name. */}}
+{{- define "allsource.configMapName" -}}
+{{ include "allsource.name" . }}-{{ list (include "allsource.settings" .) (int .Values.processes) | toJson | sha256sum | trunc 10 }}
 {{- end -}}
 
 {{- define "allsource.scheme" -}}

@@ -7,11 +7,10 @@
 metadata:
   labels:
     {{- merge (include "allsource.selector" . | fromYaml) .Values.podLabels | toYaml | nindent 4 }}
+  {{- with .Values.podAnnotations }}
   annotations:
-    checksum/settings: {{ include "allsource.settings" . | sha256sum | quote }}
-    {{- with .Values.podAnnotations }}
     {{- toYaml . | nindent 4 }}
-    {{- end }}
+  {{- end }}
 spec:
   automountServiceAccountToken: false
   # A Service named allsource would otherwise add variables that begin with ALLSOURCE_.
@@ -48,28 +47,31 @@ spec:
     - name: {{ quote . }}
     {{- end }}
   {{- end }}
-  containers:
-    - name: allsource
-      image: "{{ required "Set image.repository to where you pushed the image." .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
-      imagePullPolicy: {{ .Values.image.pullPolicy }}
-      args: [node]
+  {{- if (.Values.restore | default dict).source }}
+  initContainers:
+    - name: restore
+      {{- include "allsource.image" . | nindent 6 }}
+      command: {{ include "allsource.restoreCommand" (list . "hold") }}
       env:
-        - name: ALLSOURCE_CONFIG
-          value: /etc/allsource/config/allsource.yaml
+        - {name: ALLSOURCE_CONFIG, value: /etc/allsource/config/allsource.yaml}
         - name: ALLSOURCE_NODE_ID
           valueFrom:
             fieldRef: {fieldPath: metadata.name}
-        {{- range $variable, $key := dict "ALLSOURCE_CLUSTER_SECRET" "secret" "ALLSOURCE__CLIENT_SECRET" "client-secret" "ALLSOURCE__PREVIOUS_SECRET" "previous-secret" "ALLSOURCE__PREVIOUS_CLIENT_SECRET" "previous-client-secret" }}
-        - name: {{ $variable }}
+      resources:
+        {{- toYaml .Values.resources | nindent 8 }}
+      volumeMounts:
+        - {name: data, mountPath: /var/lib/allsource}
+        - {name: config, mountPath: /etc/allsource/config, readOnly: true}
+  {{- end }}
+  containers:
+    - name: allsource
+      {{- include "allsource.image" . | nindent 6 }}
+      args: [node]
+      env:
+        - name: ALLSOURCE_NODE_ID
           valueFrom:
-            secretKeyRef:
-              name: {{ include "allsource.secretName" $ | quote }}
-              key: {{ $key }}
-              optional: {{ hasPrefix "previous" $key }}
-        {{- end }}
-        {{- with .Values.extraEnv }}
-        {{- toYaml . | nindent 8 }}
-        {{- end }}
+            fieldRef: {fieldPath: metadata.name}
+        {{- include "allsource.env" . | nindent 8 }}
       ports:
         - {name: native, containerPort: 7101}
         - {name: http, containerPort: 8101}
@@ -111,31 +113,12 @@ spec:
               {{- end }}
       resources:
         {{- toYaml .Values.resources | nindent 8 }}
-      securityContext:
-        allowPrivilegeEscalation: false
-        readOnlyRootFilesystem: true
-        capabilities:
-          drop: [ALL]
-      terminationMessagePolicy: FallbackToLogsOnError
-      {{- $secrets := dict "tls" .Values.tls.existingSecret "users" .Values.users.existingSecret }}
       volumeMounts:
         - {name: data, mountPath: /var/lib/allsource}
-        - {name: config, mountPath: /etc/allsource/config, readOnly: true}
-        {{- range $volume, $secret := $secrets }}
-        {{- if $secret }}
-        - {name: {{ $volume }}, mountPath: /etc/allsource/{{ $volume }}, readOnly: true}
-        {{- end }}
-        {{- end }}
+        {{- include "allsource.configMounts" . | nindent 8 }}
   volumes:
     - name: config
       configMap:
-        name: {{ $name }}
-    {{- range $volume, $secret := $secrets }}
-    {{- if $secret }}
-    - name: {{ $volume }}
-      secret:
-        secretName: {{ quote $secret }}
-        defaultMode: 288  # 0440: the files belong to root and to fsGroup
-    {{- end }}
-    {{- end }}
+        name: {{ include "allsource.configMapName" . }}
+    {{- include "allsource.secretVolumes" . | nindent 4 }}
 {{- end -}}

@@ -1,4 +1,5 @@
 {{- /* `--reuse-values` omits the values that an earlier chart lacked, so they need defaults here. */ -}}
+{{- include "allsource.prepare" . -}}
 {{- $backup := .Values.backup | default dict -}}
 {{- if $backup.destination -}}
 {{- $name := include "allsource.name" . -}}
@@ -26,24 +27,13 @@ spec:
             app.kubernetes.io/instance: {{ .Release.Name | quote }}
         spec:
           restartPolicy: Never
-          automountServiceAccountToken: false
-          enableServiceLinks: false
-          securityContext: {{ toJson .Values.podSecurityContext }}
-          nodeSelector: {{ toJson .Values.nodeSelector }}
-          tolerations: {{ toJson .Values.tolerations }}
+          {{- include "allsource.taskSpec" . | nindent 10 }}
           {{- with $backup.serviceAccountName }}
           serviceAccountName: {{ quote . }}
           {{- end }}
-          {{- with .Values.image.pullSecrets }}
-          imagePullSecrets:
-            {{- range . }}
-            - name: {{ quote . }}
-            {{- end }}
-          {{- end }}
           containers:
             - name: backup
-              image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
-              imagePullPolicy: {{ .Values.image.pullPolicy }}
+              {{- include "allsource.image" . | nindent 14 }}
               command:
                 - tini
                 - --
@@ -53,30 +43,12 @@ spec:
                 - {{ quote $backup.destination }}
                 - {{ dig "fullOnDay" 7 $backup | quote }}
               env:
-                - name: ALLSOURCE_CONFIG
-                  value: /etc/allsource/config/allsource.yaml
-                {{- range $variable, $key := dict "ALLSOURCE_CLUSTER_SECRET" "secret" "ALLSOURCE__CLIENT_SECRET" "client-secret" "ALLSOURCE__PREVIOUS_SECRET" "previous-secret" "ALLSOURCE__PREVIOUS_CLIENT_SECRET" "previous-client-secret" }}
-                - name: {{ $variable }}
-                  valueFrom:
-                    secretKeyRef:
-                      name: {{ include "allsource.secretName" $ | quote }}
-                      key: {{ $key }}
-                      optional: {{ hasPrefix "previous" $key }}
-                {{- end }}
-                {{- with .Values.extraEnv }}
-                {{- toYaml . | nindent 16 }}
-                {{- end }}
+                {{- include "allsource.env" . | nindent 16 }}
               {{- with $backup.existingSecret }}
               envFrom:
                 - secretRef: {name: {{ quote . }}}
               {{- end }}
-              resources: {{ $backup.resources | default dict | toJson }}
-              securityContext:
-                allowPrivilegeEscalation: false
-                readOnlyRootFilesystem: true
-                capabilities:
-                  drop: [ALL]
-              terminationMessagePolicy: FallbackToLogsOnError
+              resources: {{ include "allsource.backupResources" . }}
               volumeMounts:
                 - {name: config, mountPath: /etc/allsource/config, readOnly: true}
                 {{- if .Values.tls.existingSecret }}
@@ -87,7 +59,7 @@ spec:
                 {{- end }}
           volumes:
             - name: config
-              configMap: {name: {{ $name }}}
+              configMap: {name: {{ include "allsource.configMapName" . }}}
             {{- with .Values.tls.existingSecret }}
             - name: tls
               secret: {secretName: {{ quote . }}, defaultMode: 288}

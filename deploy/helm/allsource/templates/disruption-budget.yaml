@@ -1,3 +1,4 @@
+{{- include "allsource.prepare" . -}}
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

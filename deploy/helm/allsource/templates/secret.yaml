@@ -1,3 +1,4 @@
+{{- include "allsource.prepare" . -}}
 {{- if not .Values.existingSecret -}}
 {{- $name := include "allsource.name" . -}}
 {{- $stored := (lookup "v1" "Secret" .Release.Namespace $name).data | default dict -}}

@@ -1,3 +1,4 @@
+{{- include "allsource.prepare" . -}}
 {{- $monitor := .Values.serviceMonitor | default dict -}}
 {{- if $monitor.enabled -}}
 {{- $name := include "allsource.name" . -}}

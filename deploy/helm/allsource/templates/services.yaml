@@ -1,3 +1,4 @@
+{{- include "allsource.prepare" . -}}
 # Gives each pod its DNS name. A node becomes ready only after it has reached its peers, so the names
 # must resolve before the pods are ready.
 apiVersion: v1

@@ -1,9 +1,12 @@
+{{- include "allsource.prepare" . -}}
 {{- $name := include "allsource.name" . -}}
 {{- $replicas := int .Values.replicas -}}
 {{- $pod := include "allsource.pod" . -}}
-{{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace $name -}}
+{{- $running := .Found.statefulSet -}}
 {{- include "allsource.checkScaleDown" (list . $running) -}}
-{{- include "allsource.checkProcesses" (list . $running) -}}
+{{- include "allsource.checkOldVolumes" . -}}
+{{- include "allsource.checkProcesses" . -}}
+{{- include "allsource.checkPeers" . -}}
 {{- include "allsource.checkRollout" (list . $running (sha256sum $pod)) -}}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -15,6 +18,7 @@ metadata:
   annotations:
     checksum/pod: {{ sha256sum $pod | quote }}
     allsource/processes: {{ int .Values.processes | quote }}
+    allsource/restore: {{ include "allsource.restoreId" . | quote }}
     {{- $isUsedNow := le $replicas (int .Values.scaleDownTo) }}
     allsource/used-scale-down-to: {{ ternary (int .Values.scaleDownTo) (include "allsource.usedScaleDownTo" (list . $running)) $isUsedNow | quote }}
 spec:
