@@ -295,6 +295,8 @@ class Pod:
                     variables[variable["name"]] = value
                 case {"valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}:
                     variables[variable["name"]] = self.name
+                case {"valueFrom": {"resourceFieldRef": _}}:
+                    variables[variable["name"]] = "0"  # this kubelet reserves nothing
                 case _:
                     reference = variable["valueFrom"]["secretKeyRef"]
                     secret = self._data("secrets", reference["name"])

@@ -103,6 +103,24 @@ serviceMonitor:
   # Required with users: a Secret whose key `token` is an access token with the role `ops`.
   existingSecret: ""
 
+# The shipped alerts, for the nodes of this release. Needs serviceMonitor.
+prometheusRule:
+  enabled: false
+  # The labels by which your Prometheus selects it.
+  labels: {}
+
+# Admits only the pods of this release and the peers below, each as in a NetworkPolicy's `from`.
+networkPolicy:
+  enabled: false
+  # For example [{podSelector: {matchLabels: {app: shop}}}]. List an ingress controller too.
+  clients: []
+  # These reach only the HTTP ports.
+  monitoring: []
+
+# The pod of `helm test`. With `helm template`, pass --skip-tests.
+helmTest:
+  enabled: false
+
 # See docs/operating/sizing.md.
 resources:
   requests:

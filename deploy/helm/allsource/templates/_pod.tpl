@@ -71,6 +71,14 @@ spec:
         - name: ALLSOURCE_NODE_ID
           valueFrom:
             fieldRef: {fieldPath: metadata.name}
+        {{- /* Without a limit, a node would size its copy workers for the whole machine. */}}
+        {{- range $resource, $unit := dict "cpu" "MILLICORES" "memory" "BYTES" }}
+        {{- if not (get (($.Values.resources | default dict).limits | default dict) $resource) }}
+        - name: ALLSOURCE_REQUESTED_{{ $unit }}
+          valueFrom:
+            resourceFieldRef: {resource: requests.{{ $resource }}, divisor: {{ ternary "1m" "1" (eq $resource "cpu") | quote }}}
+        {{- end }}
+        {{- end }}
         {{- include "allsource.env" . | nindent 8 }}
       ports:
         - {name: native, containerPort: 7101}

@@ -1,3 +1,4 @@
+{{- include "allsource.prepare" . -}}
 {{- /* `helm template` prints this pod too, and `kubectl apply` cannot update a pod. So it needs a switch. */ -}}
 {{- if (.Values.helmTest | default dict).enabled -}}
 {{- $name := include "allsource.name" . -}}
@@ -16,21 +17,10 @@ metadata:
     helm.sh/hook-delete-policy: before-hook-creation
 spec:
   restartPolicy: Never
-  automountServiceAccountToken: false
-  enableServiceLinks: false
-  securityContext: {{ toJson .Values.podSecurityContext }}
-  nodeSelector: {{ toJson .Values.nodeSelector }}
-  tolerations: {{ toJson .Values.tolerations }}
-  {{- with .Values.image.pullSecrets }}
-  imagePullSecrets:
-    {{- range . }}
-    - name: {{ quote . }}
-    {{- end }}
-  {{- end }}
+  {{- include "allsource.taskSpec" . | nindent 2 }}
   containers:
     - name: test
-      image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
-      imagePullPolicy: {{ .Values.image.pullPolicy }}
+      {{- include "allsource.image" . | nindent 6 }}
       command:
         - python
         - -I
@@ -46,12 +36,6 @@ spec:
       resources:
         requests: {cpu: 50m, memory: 64Mi}
         limits: {cpu: 500m, memory: 64Mi}
-      securityContext:
-        allowPrivilegeEscalation: false
-        readOnlyRootFilesystem: true
-        capabilities:
-          drop: [ALL]
-      terminationMessagePolicy: FallbackToLogsOnError
   {{- with .Values.tls.existingSecret }}
       volumeMounts:
         - {name: tls, mountPath: /etc/allsource/tls, readOnly: true}

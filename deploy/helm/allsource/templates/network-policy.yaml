@@ -1,3 +1,4 @@
+{{- include "allsource.prepare" . -}}
 {{- $policy := .Values.networkPolicy | default dict -}}
 {{- if $policy.enabled -}}
 apiVersion: networking.k8s.io/v1

@@ -1,3 +1,4 @@
+{{- include "allsource.prepare" . -}}
 {{- /* files/alerts.yaml is a link to deploy/prometheus/alerts.yaml. `helm package` includes its content. */ -}}
 {{- $rule := .Values.prometheusRule | default dict -}}
 {{- if $rule.enabled -}}
