@@ -170,7 +170,7 @@ def fill(pod: Pod, source: str, *options: str) -> int:
     status, report = 0, ""
     if unfilled := pod.unfilled():
         try:
-            state = state._replace(backup=state.backup or newest_backup(source))
+            state = state._replace(backup=state.backup or newest_backup(source), report="")
         except OSError as error:
             print(report := f"{source} cannot be read: {error}")
             state._replace(report=report).save()
