@@ -44,7 +44,8 @@ class Release:
 
     def _start(self, number: int, container: Any, mounts: dict[str, Path] | None = None) -> Container:
         name = f"allsource-{number}"
-        env = {one["name"]: one.get("value", f"the-value-of-{one['name']}") for one in container["env"]}
+        env = {one["name"]: one["value"] for one in container["env"] if "value" in one}
+        env["ALLSOURCE_CLUSTER_SECRET"] = "a-secret-for-this-test"
         spec = Spec(name, env | {"ALLSOURCE_NODE_ID": name}, volume_name=f"{self._name}-{number}")
         spec.mounts = {"/etc/allsource/config": self._config, **(mounts or {})}
         spec.command = container.get("command", IMAGE.entrypoint) + container.get("args", [])
