@@ -38,5 +38,11 @@ def test_deploy_has_the_packaged_dashboard_and_no_copy() -> None:
     assert (ROOT / "deploy/grafana/dashboard.json").resolve() == PATH
 
 
+def test_the_chart_has_the_same_rules() -> None:
+    source, copy = "deploy/prometheus/alerts.yaml", "deploy/helm/allsource/files/alerts.yaml"
+    assert (ROOT / copy).read_text() == (ROOT / source).read_text(), f"run: cp {source} {copy}"
+    assert not any(path.is_symlink() for path in (ROOT / "deploy/helm").rglob("*")), "users copy the chart"
+
+
 def test_the_package_has_the_rules_of_deploy_and_no_copy() -> None:
     assert (ROOT / "config/prometheus-alerts.yml").resolve() == ROOT / "deploy/prometheus/alerts.yaml"

@@ -1,5 +1,5 @@
 {{- include "allsource.prepare" . -}}
-{{- /* files/alerts.yaml is a link to deploy/prometheus/alerts.yaml. `helm package` includes its content. */ -}}
+{{- /* files/alerts.yaml is a checked copy of deploy/prometheus/alerts.yaml. A link would break a copied chart. */ -}}
 {{- $rule := .Values.prometheusRule | default dict -}}
 {{- if $rule.enabled -}}
 {{- if not (.Values.serviceMonitor | default dict).enabled -}}
@@ -7,9 +7,6 @@
 {{- end -}}
 {{- $name := include "allsource.name" . -}}
 {{- $groups := (.Files.Get "files/alerts.yaml" | fromYaml).groups -}}
-{{- if not $groups -}}
-  {{- fail "The chart's files/alerts.yaml has no rules. Replace it with deploy/prometheus/alerts.yaml." -}}
-{{- end -}}
 {{- /*
 The Prometheus Operator gives each target the labels `namespace` and `service`. Each selector gets them, so
 that a rule reads only this release. So does each alert, because an aggregation drops them.
