@@ -49,7 +49,8 @@ insecure: false
 # at a time. `partitions` and `cluster_name` cannot change after the first start.
 config:
   partitions: 32
-  # How long a pod may be down before its replicas move to other pods, or `never`.
+  # How long a pod may be down before its replicas move to other pods, and how long it runs on an empty
+  # volume before the cluster refills it. `never` turns both off.
   # reassign_after: 30m
   log:
     format: json
