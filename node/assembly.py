@@ -165,7 +165,7 @@ class Parts:
             disconnect=self._disconnect,
             is_connected=lambda peer: self.links.reached_at(peer) is not None,
             has_no_events=self._has_no_events,
-            describe_empty=self._empty_disks.own,
+            describe_empty=lambda: self._empty_disks.own(self.joining.would_succeed()),
         )
 
         self.trail = AuditTrail(
@@ -189,7 +189,7 @@ class Parts:
         )
         self._shares = FairShares(clock_us, worked_us, lambda name: self._accounts.limits_of(name).inflight)
 
-        self.joining = self._build_joining(join_addresses)
+        self.joining: Joining = self._build_joining(join_addresses)
         self.participation: Participation = Participation(
             bootstrap,
             self._incarnation_check,

@@ -136,12 +136,11 @@ class Participation:
                     "an older copy",
                     doubts=dict(doubts),
                 )
-            case JoinState.FORMING if self._bootstrap.joins:
-                self.ask_to_join()
-            case JoinState.FORMING if self._bootstrap.conflict:
-                self._log.error(
-                    "the cluster already exists; not creating another", reason=self._bootstrap.conflict
-                )
+            case JoinState.FORMING if not self._bootstrap.may_found:
+                if conflict := self._bootstrap.conflict:
+                    self._log.error("the cluster already exists; not creating another", reason=conflict)
+                if self._bootstrap.joins:
+                    self.ask_to_join()
             case JoinState.FORMING:
                 self._log.info(
                     "first start of this node: waiting for the other nodes",

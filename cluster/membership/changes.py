@@ -170,7 +170,8 @@ def join(
     if known.replica_id != node.replica_id and not is_awaited(known):
         raise InvalidRequest(
             f"{node.id} belongs to the cluster with another data directory. If that directory is "
-            f"permanently lost, let this node replace it: allsource cluster replace {node.id}"
+            f"permanently lost, let this node replace it: allsource cluster replace {node.id}",
+            needs_replacement=True,
         )
     arrived = changed(node, state=known.state)
     if arrived == known:

@@ -50,6 +50,7 @@ class Obstacle(StrEnum):
     UNREACHABLE = "most members cannot reach it"
     NEEDED = "not every partition has a quorum without it"
     LEAVING = "it is leaving the cluster"
+    CANNOT_JOIN = "its requests to join fail for another reason"
     ANOTHER_REPLACEMENT = "the replacement of another node is unfinished"
 
 
@@ -59,6 +60,8 @@ class EmptyDisk(NamedTuple):
     replica_id: str
     running_us: int
     """For how long, by its own clock."""
+    can_join: bool | None
+    """Whether a replacement would let it in. None if it does not know yet."""
     space: Space | None = None
 
 

@@ -38,16 +38,18 @@ def replacements(now: ClusterMap, seen: Observations) -> dict[str, Replacement]:
 
 def _replacement(now: ClusterMap, seen: Observations, member: Member, disk: EmptyDisk) -> Replacement:
     inventory = _with_empty_disk(now, seen.inventory, member.id, disk)
-    if (obstacle := _obstacle(now, seen, member, inventory)) is not None:
+    if (obstacle := _obstacle(now, seen, member, disk, inventory)) is not None:
         return Replacement(obstacle=obstacle)
     # The node's own time alone would also run while the cluster is down, or hears the old directory.
     empty_us = min(disk.running_us, seen.silent_us.get(member.id, 0))
-    if wait_us := max(0, seen.reassign_after_us - empty_us):
+    if wait_us := max(0 if disk.can_join else 1, seen.reassign_after_us - empty_us):
         return Replacement(wait_us)
     return Replacement(0, decision=Decision(Action.REPLACE, member.id, {}, inventory))
 
 
-def _obstacle(now: ClusterMap, seen: Observations, member: Member, inventory: Inventory) -> Obstacle | None:
+def _obstacle(
+    now: ClusterMap, seen: Observations, member: Member, disk: EmptyDisk, inventory: Inventory
+) -> Obstacle | None:
     node = member.id
     if not all(_has_quorum(now, seen, partition, without=node) for partition in range(now.control + 1)):
         return Obstacle.NEEDED
@@ -57,6 +59,8 @@ def _obstacle(now: ClusterMap, seen: Observations, member: Member, inventory: In
         return obstacle
     if inventory.outdated:
         return Obstacle.UNMEASURED
+    if disk.can_join is False:  # the member would be left without any directory that works
+        return Obstacle.CANNOT_JOIN
     if not _fits(now, inventory, node):
         return Obstacle.OWN_SPACE
     if any(_goes_first(now, seen, other.id, node) for other in now.members if other is not member):

@@ -423,9 +423,9 @@ def _read_origin(more: list[Any]) -> Origin | None:
 
 def _read_empty(more: list[Any]) -> EmptyDirectory | None:
     match more:
-        case [[int(running_us), int() | None as free_bytes, int(reserve_bytes), *_], *_]:
-            check_uints((running_us, free_bytes or 0, reserve_bytes))
-            return EmptyDirectory(running_us, free_bytes, reserve_bytes)
+        case [[int(running_us), int() | None as free, int(reserve), bool() | None as can_join, *_], *_]:
+            check_uints((running_us, free or 0, reserve))
+            return EmptyDirectory(running_us, free, reserve, can_join)
     return None
 
 

@@ -26,6 +26,8 @@ class EmptyDirectory(NamedTuple):
     free_bytes: int | None
     """None if its backend has no local disk."""
     reserve_bytes: int
+    can_join: bool | None
+    """Whether only its old directory keeps it from joining. None until its requests have an outcome."""
 
 
 class EmptyPeer(ProtocolError):

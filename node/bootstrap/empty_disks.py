@@ -30,23 +30,23 @@ class EmptyDisks:
         self._peers: dict[str, tuple[int, EmptyDisk]] = {}
         """With the time of the handshake."""
 
-    def own(self) -> EmptyDirectory:
+    def own(self, can_join: bool | None) -> EmptyDirectory:
         """This node's report, for as long as its directory is empty."""
         free = None
         if isinstance(self._storage, OnLocalDisk):
             free = 0
             with suppress(OSError):  # nothing fits on a disk that has failed
                 free = self._storage.disk_space()[0]
-        return EmptyDirectory(self._steady_us() - self._started_at, free, self._reserve)
+        return EmptyDirectory(self._steady_us() - self._started_at, free, self._reserve, can_join)
 
     def dialled(self, peer: str, error: Exception | None) -> None:
         """Record the outcome of an attempt to connect to a peer."""
         if not isinstance(error, EmptyPeer):
             self._peers.pop(peer, None)
             return
-        running_us, free, reserve = error.directory
+        running_us, free, reserve, can_join = error.directory
         space = None if free is None else Space(free, reserve, stored=0)
-        self._peers[peer] = self._steady_us(), EmptyDisk(error.replica_id, running_us, space)
+        self._peers[peer] = self._steady_us(), EmptyDisk(error.replica_id, running_us, can_join, space)
 
     def of_peers(self) -> dict[str, EmptyDisk]:
         """The peers that run on an empty directory now."""

@@ -170,6 +170,8 @@ class Origins:
             raise ProtocolError(NOT_A_MEMBER, f"node {self._me.node_id} has not joined the cluster yet")
         if origin.expects != self._me.replica_id:
             self._conflict(f"node {node_id}", origin.founding_id or _UNKNOWN)
+            if not self._bootstrap.is_restored:
+                self._join(origin.members)
         elif self._bootstrap.joins:  # the cluster has added this node, and the answer was lost
             self._join(origin.members)
 

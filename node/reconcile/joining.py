@@ -5,6 +5,9 @@ cluster does not list it. It sends `POST /v1/cluster/join`, signed with the clus
 in turn until one accepts. The response is the cluster map that includes the node. The request is
 idempotent: a known member gets the same map.
 
+A wiped node asks too, although the answer is no until its old directory is replaced. It learns from that
+answer that nothing else keeps it out.
+
 Meanwhile the node must not found a cluster of its own. It serves only after it has met all founders or has
 been added (`bootstrap`).
 """
@@ -60,6 +63,8 @@ class Joining:
         self._log_format = log_format
         self._refusals: dict[str, str] = {}
         """By address: the last reason why the request failed."""
+        self._needs_replacement: dict[str, bool] = {}
+        """By address: whether that reason was only the node's old directory."""
         self._addresses = list(addresses)
         self._secrets = [secret, previous_secret] if previous_secret else [secret]
         self._body = msgspec.json.encode(dict(about))
@@ -72,6 +77,12 @@ class Joining:
     def add_addresses(self, addresses: Sequence[str]) -> None:
         """Also send the request to these HTTP addresses."""
         self._addresses += [address for address in addresses if address not in self._addresses]
+
+    def would_succeed(self) -> bool | None:
+        """Whether a member would add this node if its old directory were replaced. None if unknown yet."""
+        if any(self._needs_replacement.values()):
+            return True
+        return False if self._needs_replacement.keys() >= {*self._addresses} and self._task else None
 
     def ask(self) -> None:
         """Keep asking until the cluster adds this node. Further calls have no effect."""
@@ -106,7 +117,9 @@ class Joining:
                     break
             if response.status == 200:
                 return ClusterMap.decode(body)
-            self._refused(address, _message_in(body) or f"HTTP status {response.status}")
+            refusal = _error_in(body)
+            reason = str(refusal.get("message") or f"HTTP status {response.status}")
+            self._refused(address, reason, needs_replacement=refusal.get("needs_replacement") is True)
         except (aiohttp.ClientError, OSError, Corrupt) as error:
             self._refused(address, why_no_response(error))
         return None
@@ -115,7 +128,8 @@ class Joining:
         """The current TLS context; None without TLS."""
         return None if self._certificates is None else self._certificates.now.asking
 
-    def _refused(self, address: str, reason: str) -> None:
+    def _refused(self, address: str, reason: str, *, needs_replacement: bool = False) -> None:
+        self._needs_replacement[address] = needs_replacement
         if reason != self._refusals.get(address):
             self._refusals[address] = reason
             self._log.warning(
@@ -137,10 +151,10 @@ async def _read_body(content: aiohttp.StreamReader) -> bytes:
     return body
 
 
-def _message_in(body: bytes) -> str:
-    """The message in an error response, or an empty string."""
+def _error_in(body: bytes) -> dict[str, Any]:
+    """The fields of an error response, if it is one."""
     try:
         document = msgspec.json.decode(body)
     except (msgspec.DecodeError, UnicodeDecodeError):
-        return ""
-    return str(document.get("message", "")) if isinstance(document, dict) else ""
+        return {}
+    return document if isinstance(document, dict) else {}

@@ -46,6 +46,8 @@ _EMPTY_ADVICE = {
     Obstacle.PAUSED: _ADVICE[Obstacle.PAUSED],
     Obstacle.CORDONED: "Put its old directory back, or run `allsource cluster uncordon {node}`.",
     Obstacle.OWN_SPACE: "Check that its volume is mounted, and free space or enlarge the disk.",
+    Obstacle.CANNOT_JOIN: "Its log has the reason. It must reach a member's HTTP port, and its config file"
+    " must fit the cluster.",
     Obstacle.ANOTHER_REPLACEMENT: "It is next. `allsource cluster status` shows the copies.",
 }
 _BY_HAND_ADVICE = f"Put its old directory back, or run {_REPLACE}."

@@ -120,7 +120,7 @@ class Emptying(Losses):
         error = None
         if process := self._empty.get(target):
             refusal = ProtocolError(IDENTITY_CHANGED, "wiped")
-            error = EmptyPeer(refusal, process.member.replica_id, process.report.own())
+            error = EmptyPeer(refusal, process.member.replica_id, process.report.own(can_join=True))
         self._known[source, self._nodes[source].incarnation].dialled(target, error)
 
     def _empty_disks(self, node: SimNode) -> dict[str, EmptyDisk]:

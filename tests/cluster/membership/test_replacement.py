@@ -17,9 +17,9 @@ from tests.cluster.membership.layouts import AFTER, RESERVE, TIGHT, founded, fre
 MINUTE = 60_000_000
 
 
-def seeing(now, *empty, down=(), running_us=AFTER, disk=None, **others):
+def seeing(now, *empty, down=(), running_us=AFTER, disk=None, can_join=True, **others):
     space = None if disk is None else Space(disk, RESERVE, 0)
-    disks = {node: EmptyDisk(f"new disk of {node}", running_us, space) for node in empty}
+    disks = {node: EmptyDisk(f"new disk of {node}", running_us, can_join, space) for node in empty}
     return observed(now, *empty, *down, empty_disks=disks, **others)
 
 
@@ -95,6 +95,11 @@ def test_2_a_leader_that_has_yet_to_step_down_is_no_quorum():
 )
 def test_2_an_operator_or_an_old_release_prevents_it(now, others, obstacle):
     assert fate(now, "n3", **others) == Replacement(obstacle=obstacle)
+
+
+def test_2_the_node_must_know_that_it_can_join():
+    assert fate(founded(3), "n3", can_join=False) == Replacement(obstacle=Obstacle.CANNOT_JOIN)
+    assert fate(founded(3), "n3", can_join=None) == Replacement(wait_us=1)
 
 
 def test_2_nothing_is_replaced_beside_0_11():

@@ -153,6 +153,19 @@ async def test_2_and_3_the_node_is_replaced_and_its_old_directory_is_refused(tmp
                 assert [event.json() async for event in client.stream(stream)] == [stream] * 2
 
 
+async def test_2_a_node_that_could_not_join_is_not_replaced(tmp_path):
+    async with three_nodes(tmp_path, reassign_after_ms=1000) as nodes:
+        await swap(nodes, "n3", away="old")
+        mistaken = replace(nodes.settings, partitions=4)
+        nodes.running["n3"] = await start_node(mistaken, "n3", structlog.get_logger())
+        watch = controller_of(nodes, "n1").watch
+        await until(lambda: any(disk.running_us > 3 * 10**6 for disk in watch._empty_disks().values()))
+        await nodes.shows("n1", warns("requests to join fail"))
+        await swap(nodes, "n3", away="new", back="old")
+        await nodes.start("n3")
+        await nodes.ready()
+
+
 @pytest.mark.parametrize("is_up", [True, False])
 async def test_3_a_replacement_that_is_no_longer_due_changes_nothing(tmp_path, is_up):
     async with three_nodes(tmp_path) as nodes:
@@ -171,7 +184,7 @@ async def test_3_a_replacement_that_is_no_longer_due_changes_nothing(tmp_path, i
 def test_a_report_counts_until_the_next_attempt_to_connect_or_for_a_few_seconds():
     now = [0]
     disks = EmptyDisks(object(), 1, lambda: now[0])
-    report = EmptyPeer(ProtocolError("identity_changed", ""), "new", disks.own())
+    report = EmptyPeer(ProtocolError("identity_changed", ""), "new", disks.own(True))
     for outcome in (None, ConnectionRefusedError(), ProtocolError("identity_changed", "")):
         disks.dialled("n3", report)
         disks.dialled("n3", outcome)
