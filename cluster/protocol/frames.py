@@ -12,6 +12,8 @@ from __future__ import annotations
 
 import struct
 
+from allsource.cluster.protocol.origin import EmptyPeer
+
 LENGTH = struct.Struct(">I")
 FRAME_BYTES_MAX = 16 << 20
 """The default size limit of a payload. For clients, `limits.frame_bytes_max` overrides it."""
@@ -48,6 +50,8 @@ class ProtocolError(Exception):
         self.code = code
         self.message = message
         self.by_peer = by_peer
+        self.empty_peer: EmptyPeer | None = None
+        """The dialler's handshake sets it if that is why the other side has refused."""
 
 
 def encode_frame(payload: bytes) -> bytes:

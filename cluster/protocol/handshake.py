@@ -243,7 +243,7 @@ class DiallerHandshake:
         except ProtocolError as error:
             peer = self._met.peer if self._met and error.code == IDENTITY_CHANGED else None
             if peer and peer.origin and peer.origin.empty:
-                raise EmptyPeer(error, peer.start.replica_id, peer.origin.empty) from None
+                error.empty_peer = EmptyPeer(peer.start.replica_id, peer.origin.empty)
             raise
         if self._challenge is None:
             return DiallerStep(self._prove(payload), None)

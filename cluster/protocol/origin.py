@@ -10,8 +10,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple, Protocol
 
-from allsource.cluster.protocol.frames import ProtocolError
-
 WRONG_CLUSTER = "wrong_cluster"
 """The error code for a node or client of another cluster."""
 FOUNDING_HEADER = "X-Allsource-Founding-Id"
@@ -30,13 +28,11 @@ class EmptyDirectory(NamedTuple):
     """Whether only its old directory keeps it from joining. None until its requests have an outcome."""
 
 
-class EmptyPeer(ProtocolError):
-    """The refusal by a dialled node that runs on an empty directory, instead of the expected one."""
+class EmptyPeer(NamedTuple):
+    """A dialled node that runs on an empty directory, instead of the expected one."""
 
-    def __init__(self, refusal: ProtocolError, replica_id: str, directory: EmptyDirectory) -> None:
-        super().__init__(refusal.code, refusal.message, by_peer=True)
-        self.replica_id = replica_id
-        self.directory = directory
+    replica_id: str
+    directory: EmptyDirectory
 
 
 class Origin(NamedTuple):

@@ -11,7 +11,8 @@ from contextlib import suppress
 
 from allsource.cluster.membership.decisions import EmptyDisk
 from allsource.cluster.membership.space import Space
-from allsource.cluster.protocol.origin import EmptyDirectory, EmptyPeer
+from allsource.cluster.protocol.frames import ProtocolError
+from allsource.cluster.protocol.origin import EmptyDirectory
 from allsource.storage.interface import OnLocalDisk, Storage
 
 KNOWN_FOR_US = 5_000_000
@@ -41,12 +42,12 @@ class EmptyDisks:
 
     def dialled(self, peer: str, error: Exception | None) -> None:
         """Record the outcome of an attempt to connect to a peer."""
-        if not isinstance(error, EmptyPeer):
+        if not isinstance(error, ProtocolError) or error.empty_peer is None:
             self._peers.pop(peer, None)
             return
-        running_us, free, reserve, can_join = error.directory
+        replica_id, (running_us, free, reserve, can_join) = error.empty_peer
         space = None if free is None else Space(free, reserve, stored=0)
-        self._peers[peer] = self._steady_us(), EmptyDisk(error.replica_id, running_us, can_join, space)
+        self._peers[peer] = self._steady_us(), EmptyDisk(replica_id, running_us, can_join, space)
 
     def of_peers(self) -> dict[str, EmptyDisk]:
         """The peers that run on an empty directory now."""

@@ -119,8 +119,8 @@ class Emptying(Losses):
     def _dialled(self, source: str, target: str) -> None:
         error = None
         if process := self._empty.get(target):
-            refusal = ProtocolError(IDENTITY_CHANGED, "wiped")
-            error = EmptyPeer(refusal, process.member.replica_id, process.report.own(can_join=True))
+            error = ProtocolError(IDENTITY_CHANGED, "wiped")
+            error.empty_peer = EmptyPeer(process.member.replica_id, process.report.own(can_join=True))
         self._known[source, self._nodes[source].incarnation].dialled(target, error)
 
     def _empty_disks(self, node: SimNode) -> dict[str, EmptyDisk]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import copy
 import re
+from importlib import import_module
 from typing import Any
 
 import pytest
@@ -36,6 +37,23 @@ def test_no_function_is_changed_or_moved(module: str) -> None:
 def test_the_classes_that_are_named_exist(name: str) -> None:
     module, _, cls = name.rpartition(".")
     assert re.search(rf"^class {cls}[(:]", source_of(module), re.MULTILINE)
+
+
+def test_interpreted_code_subclasses_only_the_open_classes() -> None:
+    """A compiled method raises `TypeError` for an instance of any other subclass, also of an exception."""
+    import_module("allsource.node.daemon")
+    classes = {
+        one for name in MODULES for one in vars(import_module(name)).values() if isinstance(one, type)
+    }
+    subclassed = {
+        f"{base.__module__}.{base.__name__}"
+        for base in classes
+        if base.__module__ in MODULES and not getattr(base, "_is_protocol", False)
+        for each in type.__subclasses__(base)
+        if each.__module__.startswith("allsource.") and each.__module__ not in MODULES
+    }
+    assert subclassed
+    assert subclassed <= OPEN
 
 
 def test_constants_become_final_and_types_and_variables_do_not() -> None:

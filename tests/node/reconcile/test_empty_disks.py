@@ -184,7 +184,8 @@ async def test_3_a_replacement_that_is_no_longer_due_changes_nothing(tmp_path, i
 def test_a_report_counts_until_the_next_attempt_to_connect_or_for_a_few_seconds():
     now = [0]
     disks = EmptyDisks(object(), 1, lambda: now[0])
-    report = EmptyPeer(ProtocolError("identity_changed", ""), "new", disks.own(True))
+    report = ProtocolError("identity_changed", "")
+    report.empty_peer = EmptyPeer("new", disks.own(True))
     for outcome in (None, ConnectionRefusedError(), ProtocolError("identity_changed", "")):
         disks.dialled("n3", report)
         disks.dialled("n3", outcome)
