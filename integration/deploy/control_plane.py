@@ -114,6 +114,7 @@ def control_plane(directory: Path) -> Iterator[ControlPlane]:
             "--service-cluster-ip-range=10.90.0.0/24",
             f"--cert-dir={plane.certificate.parent}",
             f"--token-auth-file={directory}/tokens.csv",
+            "--authorization-mode=RBAC",
             "--service-account-issuer=test",
             f"--service-account-key-file={directory}/accounts.key",
             f"--service-account-signing-key-file={directory}/accounts.key",

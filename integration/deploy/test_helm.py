@@ -52,11 +52,11 @@ def test_the_chart_passes_lint(values: tuple[str, ...]) -> None:
         ((*SECURE, "serviceMonitor.enabled=true"), "serviceMonitor.existingSecret"),
         ((*INSECURE, "restore.source=/backups/shop"), "restore.existingClaim"),
         (
-            (*INSECURE, "restore.source=s3://b/shop/", "backup.destination=s3://b/shop"),
+            (*INSECURE, "restore.source=s3://b/shop/ --backup b", "backup.destination=s3://b/shop"),
             "backup.destination",
         ),
-        ((*INSECURE, "restore.source=s3://b/shop", "restore.until=1h"), "until"),
-        ((*INSECURE, "restore.source=s3://b/shop", "restore.flags={--id=n1}"), "flags"),
+        ((*INSECURE, "restore.source=s3://b/shop --until 1h"), "source"),
+        ((*INSECURE, "restore.source=s3://b/shop --id=n1"), "source"),
     ],
 )
 def test_wrong_values_are_rejected(values: tuple[str, ...], named: str) -> None:
@@ -85,7 +85,6 @@ def test_settings_restart_the_pods_and_replicas_do_not() -> None:
 def test_a_pod_gets_other_settings_only_at_its_turn(value: str) -> None:
     before, after = mounted_config(render(*INSECURE)), render(*INSECURE, value)
     assert ("ConfigMap", before["metadata"]["name"]) not in after
-    assert before["metadata"]["annotations"]["helm.sh/resource-policy"] == "keep"
     assert mounted_config(after)["data"] == after["ConfigMap", "allsource"]["data"]
 
 
@@ -95,8 +94,8 @@ def test_running_pods_and_the_backup_get_the_new_list_of_nodes() -> None:
     name = mounted_config(before)["metadata"]["name"]
     nodes = yaml.safe_load(after["ConfigMap", name]["data"]["allsource.yaml"])["nodes"]
     assert [node["zone"] for node in nodes] == ["a", "b", "c", "a"]
-    job = after["CronJob", "allsource-backup"]["spec"]["jobTemplate"]["spec"]["template"]["spec"]
-    assert {"name": "config", "configMap": {"name": name}} in job["volumes"]
+    job = after["CronJob", "allsource-backup"]["spec"]["jobTemplate"]["spec"]["template"]
+    assert yaml.safe_load(job["metadata"]["annotations"]["allsource/config"])["nodes"] == nodes
 
 
 @pytest.mark.parametrize(

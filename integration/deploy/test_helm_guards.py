@@ -18,6 +18,7 @@ from integration.deploy.control_plane import ControlPlane, control_plane
 from integration.deploy.tools import output, wait_for
 
 NUMBERS = count()
+CHECKED = "upgradeCheck.enabled=true"
 RESTORE = (*INSECURE, "restore.source=s3://bucket/shop")
 
 
@@ -86,7 +87,7 @@ def namespace(plane: ControlPlane) -> Namespace:
 
 
 def test_an_upgrade_keeps_the_settings_that_the_data_and_the_peers_need(namespace: Namespace) -> None:
-    namespace.start(*INSECURE)
+    namespace.start(*INSECURE, CHECKED)
     assert "hooks" not in json.loads(output(namespace.plan("config.partitions=8"))), "no quorum is at risk"
     namespace.make_ready()
     for value, named in {
@@ -109,7 +110,8 @@ def test_an_upgrade_keeps_the_settings_that_the_data_and_the_peers_need(namespac
 def test_the_check_is_a_restricted_pod_outside_the_services(namespace: Namespace) -> None:
     namespace.start(*SECURE)
     namespace.make_ready()
-    (hook,) = json.loads(output(namespace.plan("replicas=4")))["hooks"]
+    assert "hooks" not in json.loads(output(namespace.plan("replicas=4")))
+    (hook,) = json.loads(output(namespace.plan("replicas=4", CHECKED)))["hooks"]
     pod = yaml.safe_load(hook["manifest"])
     selector = namespace.request("GET", "services/allsource-nodes")["spec"]["selector"]
     assert not selector.items() <= pod["metadata"]["labels"].items()
@@ -120,6 +122,53 @@ def test_the_check_is_a_restricted_pod_outside_the_services(namespace: Namespace
     enforced = {"metadata": {"labels": {"pod-security.kubernetes.io/enforce": "restricted"}}}
     namespace.request("PATCH", "", enforced)
     namespace.request("POST", "pods?dryRun=All", pod)
+
+
+def test_the_files_that_pods_mount_stay_in_the_release(namespace: Namespace) -> None:
+    """No pod becomes ready, so at most the last one is replaced."""
+
+    def files() -> dict[str, str]:
+        manifest = yaml.safe_load_all(output(namespace.helm("get", "manifest", "allsource")))
+        listed = {one["metadata"]["name"] for one in manifest if one and one["kind"] == "ConfigMap"}
+        found = {one["metadata"]["name"]: one for one in namespace.request("GET", "configmaps")["items"]}
+        assert listed == {name for name in found if name.startswith("allsource")}
+        return {name: found[name]["data"]["allsource.yaml"] for name in listed - {"allsource"}}
+
+    namespace.start(*INSECURE)
+    first = files()
+    for timeout in ("2s", "3s"):
+        output(namespace.upgrade(f"config.suspicion_timeout={timeout}"))
+        assert first.items() < files().items()
+    output(namespace.helm("rollback", "allsource", "1"))
+    assert files() == first
+
+
+def test_an_account_needs_no_more_rights_than_for_the_chart_of_0_11(namespace: Namespace) -> None:
+    kinds = ["configmaps", "secrets", "services", "statefulsets", "poddisruptionbudgets"]
+    rules = [
+        {"apiGroups": ["*"], "resources": kinds, "verbs": ["*"]},
+        {"apiGroups": [""], "resources": ["pods"], "verbs": ["get"]},
+    ]
+    rbac, name = "apis/rbac.authorization.k8s.io/v1", {"name": "narrow"}
+    namespace.request("POST", "roles", {"metadata": name, "rules": rules}, rbac)
+    binding = {
+        "metadata": name,
+        "roleRef": {"kind": "Role", **name},
+        "subjects": [{"kind": "User", **name}],
+    }
+    namespace.request("POST", "rolebindings", binding, rbac)
+
+    def helm(*arguments: Any) -> subprocess.CompletedProcess[str]:
+        return namespace.helm("--kube-as-user=narrow", *arguments, "allsource", CHART, values=INSECURE)
+
+    wait_for(lambda: helm("install", "--dry-run=server").returncode == 0, "the role to apply")
+    for _ in range(2):
+        output(helm("install"))
+        wait_for(lambda: len(namespace.names("pods")) == 3, "the pods")
+        namespace.make_ready()
+        output(helm("upgrade"))
+        namespace.uninstall()
+    assert "forbidden" in helm("install", "--set=replicas=2").stderr
 
 
 def test_an_install_on_old_volumes_keeps_their_members(namespace: Namespace) -> None:
@@ -149,7 +198,7 @@ def test_only_an_install_on_new_volumes_restores(namespace: Namespace) -> None:
     namespace.start(*RESTORE)
     assert "has not finished" in namespace.plan().stderr
     namespace.uninstall()
-    assert "new volumes" in namespace.install(*RESTORE, "restore.until=2026-01-31").stderr
+    assert "new volumes" in namespace.install(*INSECURE, f"{RESTORE[-1]} --until 2026-01-31").stderr
     namespace.start(*RESTORE)  # resumes
     cluster_id, batch = namespace.cluster_id(), "apis/batch/v1"
     assert cluster_id

@@ -63,7 +63,7 @@ def wait_for_log(container: Container, text: str) -> None:
 
 def test_a_job_follows_its_pod_and_the_pod_cannot_read_the_backups() -> None:
     objects = render(
-        *RESTORE, "backup.existingSecret=aws", "restore.flags={--undelete}", "restore.backup=b"
+        *RESTORE, "backup.existingSecret=aws", "restore.source=/backups/shop --undelete --backup=b"
     )
     job = objects["Job", "allsource-restore-1"]["spec"]["template"]["spec"]
     (term,) = job["affinity"]["podAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]

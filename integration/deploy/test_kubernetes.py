@@ -294,6 +294,7 @@ def mistype(release: Release, load: Load) -> None:
     def state() -> object:
         return release.stateful_set()["spec"], release.kubectl("get", "configmaps", "--output=yaml")
 
+    output(release.upgrade("upgradeCheck.enabled=true"))
     before = state()
     assert "allsource-check" in release.upgrade("config.suspicon_timeout=2s").stderr
     assert "suspicon_timeout: unknown key" in release.kubelet.network.containers[-1].log()

@@ -22,6 +22,11 @@ processes: 0
 # them out of the cluster. The message names the revision that overrides this for one upgrade.
 forceRevision: 0
 
+# `helm upgrade` first checks the new values in a pod. That needs the rights to create and delete pods, and
+# quota for one more.
+upgradeCheck:
+  enabled: false
+
 # The zone that each pod runs in, by its number, such as [a, b, c, a]. The replicas of a partition go to
 # different zones. This does not place the pods: topologySpreadConstraints does.
 zones: []
@@ -84,13 +89,9 @@ backup:
 
 # For `helm install`: fills the new volumes from a backup, once.
 restore:
-  # The old release's backup.destination. The new release needs another one.
+  # The old release's backup.destination. The new release needs another one. Options of `allsource restore`
+  # may follow, as in "s3://backups/shop --until 2026-01-31T12:00:00Z".
   source: ""
-  # By default, the newest backup. Or name a backup's id, or a time such as "2026-01-31T12:00:00Z".
-  backup: ""
-  until: ""
-  # Further options of `allsource restore`, such as [--undelete].
-  flags: []
   # By default, those of `backup`.
   existingClaim: ""
   existingSecret: ""

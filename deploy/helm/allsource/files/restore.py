@@ -176,7 +176,7 @@ def fill(pod: Pod, source: str, *options: str) -> int:
             state._replace(report=report).save()
             return 1
         state.save()
-        if state.backup and not any(option.startswith(("--backup=", "--until=")) for option in options):
+        if state.backup and not any(option.startswith(("--backup", "--until")) for option in options):
             options += (f"--backup={state.backup}",)
         status, report = run("allsource", "restore", source, *options, *(f"--id={one}" for one in unfilled))
     outcome = "the restore has failed" if status else "this volume is restored; waiting for the others"

@@ -5,9 +5,11 @@ In `helm template`, all of that is empty.
   statefulSet  the running StatefulSet
   pods         its pods
   ready        those that are ready and not deleted
-  claims       if there is no StatefulSet, the numbers of the pods whose volumes exist
-  configMap    the ConfigMap of the release's name, which outlives `helm uninstall`
-  record       the annotations of the StatefulSet and of that ConfigMap, if the volumes exist
+  claims       the numbers of the pods whose volumes exist, if an install might conflict with them
+  record       the annotations of the StatefulSet and of the ConfigMap that outlives it, if the volumes exist
+
+An account may lack the right to list claims, so an install does that only if it has a reason. The charts up
+to 0.11 leave no record, but they leave their generated Secret.
 */}}
 {{- define "allsource.prepare" -}}
 {{- if not .Found -}}
@@ -27,20 +29,27 @@ In `helm template`, all of that is empty.
       {{- end -}}
     {{- end -}}
   {{- end -}}
+  {{- $kept := lookup "v1" "ConfigMap" $namespace $name | dig "metadata" "annotations" dict -}}
   {{- $claims := list -}}
-  {{- if not $running -}}
+  {{- $hadMore := gt (get $kept "allsource/replicas" | int) (int .Values.replicas) -}}
+  {{- if not (or $running $kept .Values.existingSecret) -}}
+    {{- $hadMore = lookup "v1" "Secret" $namespace $name -}}
+  {{- end -}}
+  {{- $losesPods := and $hadMore (ne (int .Values.replicas) (int .Values.scaleDownTo)) -}}
+  {{- $losesProcesses := and (get $kept "allsource/processes" | int) (not (int .Values.processes)) -}}
+  {{- $restores := or (get $kept "allsource/restore") (.Values.restore | default dict).source -}}
+  {{- if and (not $running) (or $losesPods $losesProcesses $restores) -}}
     {{- range (lookup "v1" "PersistentVolumeClaim" $namespace "").items -}}
       {{- if and (regexMatch (printf "^data-%s-[0-9]+$" $name) .metadata.name) (not .metadata.deletionTimestamp) -}}
         {{- $claims = append $claims (splitList "-" .metadata.name | last | atoi) -}}
       {{- end -}}
     {{- end -}}
   {{- end -}}
-  {{- $configMap := lookup "v1" "ConfigMap" $namespace $name -}}
   {{- $record := dict -}}
   {{- if or $running $claims -}}
-    {{- $record = merge $record (dig "metadata" "annotations" dict $running) (dig "metadata" "annotations" dict $configMap) -}}
+    {{- $record = merge $record (dig "metadata" "annotations" dict $running) $kept -}}
   {{- end -}}
-  {{- $_ := set . "Found" (dict "statefulSet" $running "pods" $pods "ready" $ready "claims" $claims "configMap" $configMap "record" $record) -}}
+  {{- $_ := set . "Found" (dict "statefulSet" $running "pods" $pods "ready" $ready "claims" $claims "record" $record) -}}
 {{- end -}}
 {{- end -}}
 

@@ -9,7 +9,7 @@ values say. It is derived from the request, so that each rendering by `helm temp
 {{- define "allsource.requestedRestoreId" -}}
 {{- $restore := .Values.restore | default dict -}}
 {{- if $restore.source -}}
-  {{- $request := list .Release.Namespace .Release.Name $restore.source ($restore.backup | default "") ($restore.until | default "") ($restore.flags | default list) -}}
+  {{- $request := list .Release.Namespace .Release.Name $restore.source -}}
   {{- regexReplaceAll "^(.{8})(.{4}).(.{3}).(.{3})(.{12}).*" (toJson $request | sha256sum) "${1}-${2}-8${3}-8${4}-${5}" -}}
 {{- end -}}
 {{- end -}}
@@ -38,7 +38,7 @@ values say. It is derived from the request, so that each rendering by `helm temp
 {{- if $requested -}}
   {{- $destination := (.Values.backup | default dict).destination | default "" -}}
   {{- $isSameClaim := or (not .Values.restore.existingClaim) (eq .Values.restore.existingClaim ((.Values.backup | default dict).existingClaim | default "")) -}}
-  {{- if and (eq (clean $destination) (clean .Values.restore.source)) (or $isSameClaim (hasPrefix "s3:" $destination)) -}}
+  {{- if and (eq (clean $destination) (splitList " " .Values.restore.source | first | clean)) (or $isSameClaim (hasPrefix "s3:" $destination)) -}}
     {{- fail (printf "The restored cluster is a new one, and cannot add to the backups in restore.source. Set another backup.destination, such as %s-2." (trimSuffix "/" $destination)) -}}
   {{- end -}}
 {{- end -}}

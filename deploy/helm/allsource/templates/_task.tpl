@@ -38,6 +38,15 @@ terminationMessagePolicy: FallbackToLogsOnError
 {{- end }}
 {{- end -}}
 
+{{/* A Job can outlive a ConfigMap, and a hook precedes it. Such a pod has the file in an annotation. */}}
+{{- define "allsource.ownConfigVolume" -}}
+- name: config
+  downwardAPI:
+    items:
+      - path: allsource.yaml
+        fieldRef: {fieldPath: "metadata.annotations['allsource/config']"}
+{{- end -}}
+
 {{- define "allsource.secretVolumes" -}}
 {{- range $volume, $secret := dict "tls" .Values.tls.existingSecret "users" .Values.users.existingSecret }}
 {{- if $secret -}}

@@ -25,6 +25,8 @@ spec:
           labels:
             app.kubernetes.io/name: allsource-backup
             app.kubernetes.io/instance: {{ .Release.Name | quote }}
+          annotations:
+            allsource/config: {{ include "allsource.configFile" . | toJson }}
         spec:
           restartPolicy: Never
           {{- include "allsource.taskSpec" . | nindent 10 }}
@@ -58,8 +60,7 @@ spec:
                 - {name: backups, mountPath: /backups}
                 {{- end }}
           volumes:
-            - name: config
-              configMap: {name: {{ include "allsource.configMapName" . }}}
+            {{- include "allsource.ownConfigVolume" . | nindent 12 }}
             {{- with .Values.tls.existingSecret }}
             - name: tls
               secret: {secretName: {{ quote . }}, defaultMode: 288}

@@ -1,9 +1,10 @@
 {{- /*
 A pod that is recreated ahead of its turn gets the new template. So the new image first checks the new config
 file, before Helm changes anything. Without a ready pod there is no quorum to protect.
+The check needs rights and quota that the nodes do not, so it is optional.
 */ -}}
 {{- include "allsource.prepare" . -}}
-{{- if .Found.ready -}}
+{{- if and (.Values.upgradeCheck | default dict).enabled .Found.ready -}}
 {{- $name := include "allsource.name" . -}}
 {{- /* `config check` only warns of missing files. Those of new pods may follow later. */ -}}
 {{- $settings := include "allsource.settings" . | fromYaml -}}
@@ -66,10 +67,6 @@ spec:
       volumeMounts:
         {{- include "allsource.configMounts" . | nindent 8 }}
   volumes:
-    - name: config
-      downwardAPI:
-        items:
-          - path: allsource.yaml
-            fieldRef: {fieldPath: "metadata.annotations['allsource/config']"}
+    {{- include "allsource.ownConfigVolume" . | nindent 4 }}
     {{- include "allsource.secretVolumes" . | nindent 4 }}
 {{- end }}

@@ -1,29 +1,38 @@
 {{- include "allsource.prepare" . -}}
 {{- $name := include "allsource.name" . -}}
 {{- $file := include "allsource.configFile" . -}}
-# The file that the pods mount. Other settings make another ConfigMap, which a pod gets at its own turn.
+{{- /*
+The pods that a rollout has not reached keep their file. Those ConfigMaps stay in the release, because Helm 3
+cannot roll back to an object that it has only been told to keep.
+*/ -}}
+{{- $files := dict (include "allsource.configMapName" .) $file -}}
+{{- range .Found.pods -}}
+  {{- $mounted := include "allsource.configMapOf" . -}}
+  {{- if not (hasKey $files $mounted) -}}
+    {{- with lookup "v1" "ConfigMap" $.Release.Namespace $mounted | dig "data" "allsource.yaml" "" -}}
+      {{- $_ := set $files $mounted (trimSuffix "\n" .) -}}
+    {{- end -}}
+  {{- end -}}
+{{- end -}}
+{{- range $mounted, $content := omit $files $name }}
+# A file that pods mount. Other settings make another ConfigMap, which a pod gets at its own turn.
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  name: {{ include "allsource.configMapName" . }}
-  namespace: {{ .Release.Namespace | quote }}
+  name: {{ $mounted }}
+  namespace: {{ $.Release.Namespace | quote }}
   labels:
-    {{- include "allsource.labels" . | nindent 4 }}
+    {{- include "allsource.labels" $ | nindent 4 }}
   annotations:
-    # The pods that a rollout has not reached still need it.
-    helm.sh/resource-policy: keep
+    # `helm template` does not see the running pods.
     argocd.argoproj.io/sync-options: Prune=false
     argocd.argoproj.io/compare-options: IgnoreExtraneous
 data:
   allsource.yaml: |
-    {{- $file | nindent 4 }}
+    {{- $content | nindent 4 }}
 ---
-{{- /* The pods of the charts up to 0.11 mount this one, so it stays as it is while one of them exists. */}}
-{{- range .Found.pods }}
-  {{- if eq (include "allsource.configMapOf" .) $name }}
-    {{- $file = dig "data" "allsource.yaml" $file $.Found.configMap | trimSuffix "\n" }}
-  {{- end }}
 {{- end }}
+{{- /* The pods of the charts up to 0.11 mount this one, so it stays as it is while one of them exists. */}}
 # A copy of the file for operators. The annotations describe the volumes to a later `helm install`.
 apiVersion: v1
 kind: ConfigMap
@@ -39,4 +48,4 @@ metadata:
     allsource/restore: {{ include "allsource.restoreId" . | quote }}
 data:
   allsource.yaml: |
-    {{- $file | nindent 4 }}
+    {{- get $files $name | default $file | nindent 4 }}

@@ -8,12 +8,8 @@
 {{- if hasPrefix "/" $restore.source -}}
   {{- $claim = $restore.existingClaim | default $backup.existingClaim | required "A directory as restore.source needs a volume. Set restore.existingClaim." -}}
 {{- end -}}
-{{- $arguments := prepend ($restore.flags | default list) $restore.source -}}
-{{- range $option := list "backup" "until" -}}
-  {{- with get $restore $option -}}
-    {{- $arguments = append $arguments (printf "--%s=%s" $option .) -}}
-  {{- end -}}
-{{- end -}}
+{{- /* They are one value, so that a later restore from saved values inherits no time or option. */ -}}
+{{- $arguments := splitList " " $restore.source | compact -}}
 {{- range $number := until (int .Values.replicas) }}
 {{- $pod := printf "%s-%d" (include "allsource.name" $) $number }}
 ---
