@@ -1,12 +1,8 @@
-"""Builds the Dockerfile with Buildah, which needs no engine, and runs the result.
-
-A minimal Debian with Python replaces the default base image, so no registry is needed either.
-"""
+"""Builds the Dockerfile, and runs the result."""
 
 from __future__ import annotations
 
 import json
-import os
 import re
 import signal
 from pathlib import Path
@@ -14,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from integration.deploy.containers import IMAGE, Network, Spec
-from integration.deploy.tools import DEPLOY, ROOT, output, run, tied, tool, wait_for
+from integration.deploy.images import BUILT, Images
+from integration.deploy.tools import output, wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(5400)]
 
@@ -22,31 +19,16 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(5400)]
 @pytest.fixture
 def image(base: Path, tmp_path: Path) -> Path:
     """The root directory of the built image."""
-
-    def buildah(*arguments: str | Path) -> str:
-        storage = ["--storage-driver=vfs", f"--root={tmp_path}/layers", f"--runroot={tmp_path}/run"]
-        env = {**os.environ, "TMPDIR": str(tmp_path), "BUILDAH_ISOLATION": "chroot"}
-        return run(*tied(tool("buildah"), *storage, *arguments), env=env, timeout=3600).strip()
-
-    empty = buildah("from", "scratch")
-    buildah("copy", empty, base / "system", "/")
-    buildah("config", "--env=PATH=/usr/sbin:/usr/bin", empty)
-    buildah("commit", "--rm", empty, "localhost/base")
-    options = [
-        "--pull-never",
-        "--format=docker",
-        "--build-arg=BASE=localhost/base",
-        "--tag=localhost/built",
-    ]
-    buildah("build", *options, "--file", DEPLOY / "docker/Dockerfile", ROOT)
+    images = Images(base, tmp_path)
+    images.build()
 
     # The other tests, and `Container`, take these from the text of the Dockerfile.
-    config = json.loads(buildah("inspect", "--type=image", "localhost/built"))["Docker"]["config"]
+    config = json.loads(images.buildah("inspect", "--type=image", BUILT))["Docker"]["config"]
     assert (config["Entrypoint"], config["Cmd"]) == (IMAGE.entrypoint, IMAGE.command)
     assert config["Healthcheck"]["Test"] == ["CMD", *IMAGE.health_check]
     assert config["User"] == f"{IMAGE.uid}:{IMAGE.gid}"
     assert dict(text.split("=", 1) for text in config["Env"]) == IMAGE.env
-    return Path(buildah("mount", buildah("from", "--pull-never", "localhost/built")))
+    return Path(images.buildah("mount", images.buildah("from", "--pull-never", BUILT)))
 
 
 def test_the_built_image_runs_a_compiled_node_that_keeps_its_events(image: Path, network: Network) -> None:
