@@ -111,13 +111,13 @@ def test_the_check_is_a_restricted_pod_outside_the_services(namespace: Namespace
     namespace.start(*SECURE)
     namespace.make_ready()
     assert "hooks" not in json.loads(output(namespace.plan("replicas=4")))
-    (hook,) = json.loads(output(namespace.plan("replicas=4", CHECKED)))["hooks"]
+    (hook,) = json.loads(output(namespace.plan("replicas=4", "processes=2", CHECKED)))["hooks"]
     pod = yaml.safe_load(hook["manifest"])
     selector = namespace.request("GET", "services/allsource-nodes")["spec"]["selector"]
     assert not selector.items() <= pod["metadata"]["labels"].items()
     (main,) = pod["spec"]["containers"]
     assert main["resources"]["requests"]
-    assert "../tls/allsource-2.key" in main["command"]
+    assert {"../tls/allsource-2.key", "../tls/allsource-2-2.key"} <= {*main["command"]}
     assert "../tls/allsource-3.key" not in main["command"]
     enforced = {"metadata": {"labels": {"pod-security.kubernetes.io/enforce": "restricted"}}}
     namespace.request("PATCH", "", enforced)

@@ -12,7 +12,10 @@ The check needs rights and quota that the nodes do not, so it is optional.
 {{- range $file := append (pick ($settings.tls | default dict) "cert" "key" "peer_ca" "ca" | values) ($settings.auth | default dict).users_file -}}
   {{- if and $file (kindIs "string" $file) -}}
     {{- range until (min $.Values.replicas $.Found.statefulSet.spec.replicas | int) -}}
-      {{- $files = append $files (replace "{node}" (printf "%s-%d" $name .) $file) -}}
+      {{- $pod := printf "%s-%d" $name . -}}
+      {{- range until (max 1 (int $.Values.processes) | int) -}}
+        {{- $files = append $files (replace "{node}" (ternary $pod (printf "%s-%d" $pod (add1 .)) (eq . 0)) $file) -}}
+      {{- end -}}
     {{- end -}}
   {{- end -}}
 {{- end -}}
