@@ -139,6 +139,11 @@ def test_the_files_that_pods_mount_stay_in_the_release(namespace: Namespace) -> 
     for timeout in ("2s", "3s"):
         output(namespace.upgrade(f"config.suspicion_timeout={timeout}"))
         assert first.items() < files().items()
+    existing = files()
+    output(namespace.upgrade("config.suspicion_timeout=4s", CHECKED, "replicas=2", "scaleDownTo=2"))
+    wait_for(lambda: len(namespace.names("pods")) == 2, "the last pod to go")
+    output(namespace.upgrade("config.suspicion_timeout=5s"))
+    assert existing.items() < files().items()
     output(namespace.helm("rollback", "allsource", "1"))
     assert files() == first
 

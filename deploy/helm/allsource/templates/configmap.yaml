@@ -6,8 +6,20 @@ The pods that a rollout has not reached keep their file. Those ConfigMaps stay i
 cannot roll back to an object that it has only been told to keep.
 */ -}}
 {{- $files := dict (include "allsource.configMapName" .) $file -}}
+{{- $kept := list -}}
 {{- range .Found.pods -}}
-  {{- $mounted := include "allsource.configMapOf" . -}}
+  {{- $kept = append $kept (include "allsource.configMapOf" .) -}}
+{{- end -}}
+{{- /* Nor can it roll back from a refused upgrade that would have removed one. */ -}}
+{{- if and (.Values.upgradeCheck | default dict).enabled .Found.pods -}}
+  {{- range (lookup "v1" "ConfigMap" .Release.Namespace "").items -}}
+    {{- $release := dig "metadata" "annotations" "meta.helm.sh/release-name" "" . -}}
+    {{- if and (eq $release $.Release.Name) (regexMatch (printf "^%s-[0-9a-f]{10}$" $name) .metadata.name) -}}
+      {{- $kept = append $kept .metadata.name -}}
+    {{- end -}}
+  {{- end -}}
+{{- end -}}
+{{- range $mounted := $kept -}}
   {{- if not (hasKey $files $mounted) -}}
     {{- with lookup "v1" "ConfigMap" $.Release.Namespace $mounted | dig "data" "allsource.yaml" "" -}}
       {{- $_ := set $files $mounted (trimSuffix "\n" .) -}}
