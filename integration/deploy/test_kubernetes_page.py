@@ -270,7 +270,7 @@ def restart(shop: Shop) -> None:
 
 def grow(shop: Shop) -> None:
     """The page describes these steps in words."""
-    before, file = shop.pods(), shop.cluster.home / WORK / "config/allsource.yaml"
+    before, file = shop.pods(), shop.cluster.home / WORK / "config" / "allsource.yaml"
     config = yaml.safe_load(file.read_text())
     config["nodes"].append(json.loads(json.dumps(config["nodes"][2]).replace("allsource-2", "allsource-3")))
     file.write_text(yaml.safe_dump(config))
