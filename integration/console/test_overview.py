@@ -222,7 +222,12 @@ STATES = [
     ),
     (made_up(9, {"n9": DOWN | {"lost": True}, 8: {"owner": "n1"}}), [], "warn", [("warn", "n9 is down")]),
     (made_up(4, {"n4": {"lost": True, "reassign_in_s": 9}}), [], "ok", [("info", "n4 has returned")]),
-    (made_up(3, {"n3": DOWN | {"empty_disk": True}}), [], "warn", [("warn", "n3 has an empty disk")]),
+    (
+        made_up(3, {"n3": DOWN | {"empty_disk": True, "replace_in_s": 9}, 2: {"owner": "n1"}}),
+        [],
+        "warn",
+        [("warn", "n3 has an empty disk")],
+    ),
     (made_up(3, {"n2": FULL}), [], "warn", [("warn", "full on n2")]),
     (made_up(1, {"n1": FULL}), [], "bad", [("bad", "full on n1")]),
     (made_up(3), [{"n2": 600}, {"n2": 0}, {"n2": 600}], "warn", [("warn", "n2 lags by 1,200")]),
