@@ -190,24 +190,27 @@ class ReplicaSizes:
 
     def _start_round(self, held: Collection[int]) -> Future[_Measured | None]:
         assert self._measured is not None
-        if (versions := self._current_versions()) != self._versions:  # a flush may have ended here
+        versions = self._current_versions()
+        entries, rows = self._buffered()  # the other thread could see a write that is not counted yet
+        flushed = self._entries.total - entries, self._rows.total - rows
+        if versions != self._versions:  # a flush may have ended here
             self._entries.begin_slice()
             self._rows.begin_slice()
         self._versions = versions
         dropped, self._dropped = self._dropped, set()
         for partition in dropped:
             self._measured.files.pop(partition, None)
-        self._round = self._thread.submit(self._measure, held, dropped)
+        self._round = self._thread.submit(self._measure, held, dropped, flushed)
         return self._round
 
-    def _measure(self, held: Collection[int], dropped: Collection[int]) -> _Measured | None:
+    def _measure(
+        self, held: Collection[int], dropped: Collection[int], flushed: tuple[int, int]
+    ) -> _Measured | None:
         """One round, in the thread."""
         began_s, database, files = thread_time(), self._database, self._files
         files.forget(dropped)
         with suppress(Exception):  # a repair has replaced a family; the next round finds the new one
             checkpoints = self._checkpoints_version()
-            entries, rows = self._buffered()
-            flushed = self._entries.total - entries, self._rows.total - rows
             blobs = {file.path.name: file for file in database.blob_files()}
             tables: dict[str, Table] = {}
             for role in keys.BY_PARTITION:

@@ -153,6 +153,23 @@ def test_write_buffers_count_at_once_and_only_until_their_flush(tmp_path, logs, 
         shows(storage, without(truth, TEXT))
 
 
+def test_a_write_during_a_round_counts_only_for_its_replica(tmp_path, monkeypatch, logs, truth) -> None:
+    with closing(opened(tmp_path)) as storage:
+        fill(storage, {MIXED: logs[MIXED]})
+        thread, is_written, commit = storage._sizes._thread, Event(), storage._commit
+        thread.submit(is_written.wait, 60)
+        storage.replica_bytes()  # its round waits for the thread
+
+        def commit_and_measure(batch) -> None:
+            commit(batch)
+            is_written.set()
+            thread.submit(lambda: None).result(60)
+
+        monkeypatch.setattr(storage, "_commit", commit_and_measure)
+        storage.write([PartitionWrite(HUGE, entries=logs[HUGE][:1])])
+        shows(storage, {MIXED: truth[MIXED], HUGE: truth[HUGE] // len(logs[HUGE])})
+
+
 @pytest.mark.parametrize("restarts", [False, True])
 def test_a_dropped_replica_is_reclaimable_until_its_space_is_free(
     tmp_path, monkeypatch, logs, truth, restarts
