@@ -360,7 +360,12 @@ async def test_an_invalid_request_gets_an_error_and_the_others_still_get_respons
     server = await serve(handler)
     for config in (client(), dialler()):
         caller = await Caller(config).connect(server.port)
-        items = [[1, 9, 2, "s", -1, 9, True, False, ""], [2, 9, 4], [3, 2**60, 4], [4, 9, 99]]
+        items = [
+            [1, 60_000, 2, "s", -1, 9, True, False, ""],
+            [2, 60_000, 4],
+            [3, 2**60, 4],
+            [4, 60_000, 99],
+        ]
         caller.writer.write(encode_frame(msgpack.packb([Kind.REQUESTS, items])))
         assert await caller.answer(2) == ClusterView({"up": True})
         for bad, error in ((1, InvalidRequest), (3, InvalidRequest), (4, UpgradeRequired)):
