@@ -17,6 +17,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from uuid import UUID
 
+import aiohttp
+
 from allsource import context
 from allsource.client import (
     BINARY,
@@ -59,6 +61,7 @@ from tests.lifecycle.model import DATA_BYTES, Ended, Filter, Model, Pending, Sto
 from tests.lifecycle.ordering import causes_come_first
 from tests.lifecycle.stored_errors import resolved_quotations
 from tests.lifecycle.world import Backup, World, expect, require
+from tests.support.http_workers import call
 
 STREAMS = ("order-1", "order-2", "order-4", "order-eu-1", "log-1", "log-2")
 PREFIXES = ("", "order-", "order-eu-", "log-", snapshots.PREFIX)
@@ -1267,12 +1270,13 @@ async def pause_a_move(world: World) -> None:
     needs_nodes(world)
     cluster = world.cluster
     only_if(cluster.is_complete and len(cluster.members) == FOUNDERS)
-    founders = set(cluster.members)
+    founders, founder_url = set(cluster.members), cluster.running_url()
     await world.run("cluster", "pause", *cluster.target, connects=False)
     await start_nodes(world, cluster.add_member())
     await world.run("cluster", "apply", cluster.config, "--yes", "--no-wait", connects=False)
     await world.heartbeats(10)
-    view = await world.client.cluster()
+    async with aiohttp.ClientSession() as http:  # the new node knows only the target replicas
+        view = await call(http, "GET", f"{founder_url}/v1/cluster")
     hosts = {node for part in view["partitions"] for node in part["replicas"]}
     require(view["paused"], "the status does not show the pause")
     require(hosts <= founders, f"during a pause, the replicas have moved to {hosts}")
