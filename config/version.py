@@ -5,4 +5,4 @@ editable install keeps the metadata of the day on which it was made. Change the 
 `scripts/set-version`, which also updates the manifests in `deploy/`.
 """
 
-VERSION = "0.12.0"
+VERSION = "0.13.0"
