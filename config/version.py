@@ -5,4 +5,25 @@ editable install keeps the metadata of the day on which it was made. Change the 
 `scripts/set-version`, which also updates the manifests in `deploy/`.
 """
 
+import re
+
 VERSION = "0.13.0"
+
+PREVIOUS_RELEASE = (0, 12)
+"""The oldest release whose nodes this version works with."""
+
+
+def is_too_old(version: str | None) -> bool:
+    """Whether a node that reports this version, or none, is older than the previous release."""
+    numbers = [int(number) for number in re.findall(r"[0-9]{1,9}", version or "")]
+    return tuple(numbers[:2]) < PREVIOUS_RELEASE
+
+
+def too_old(node: str, version: str | None) -> str:
+    """Why this version does not work with a node, and what to do."""
+    previous = "{}.{}".format(*PREVIOUS_RELEASE)
+    return (
+        f"node {node} runs allsource {version or f'older than {previous}'}, and {VERSION} works only with"
+        f" {previous} or later. Upgrade every node to {previous} first, or stop all nodes and start them"
+        f" with {VERSION}"
+    )
