@@ -48,6 +48,8 @@ RELEASE_0_10 = "4ab2e036"
 """The first release that has schedules, and the last that keeps the replicas of a lost node."""
 RELEASE_0_11 = "e31815ed"
 """The first release that replaces the replicas of a lost node."""
+PREVIOUS = "13071a7d"
+"""Release 0.12, the only one whose nodes and programs work beside today's."""
 RELEASES = (
     FORMAT_1,
     FORMAT_2,
@@ -102,9 +104,14 @@ class Build:
         return ["env", f"PYTHONPATH={self.directory / 'site'}", sys.executable]
 
     @property
+    def module(self) -> str:
+        """The module that runs this release's command."""
+        return "allsource" if (self.source / "sdk/__main__.py").exists() else "allsource.node.cli"
+
+    @property
     def command(self) -> list[str]:
         """The command line of this release's `allsource`."""
-        return [*self.python, "-m", "allsource.node.cli"]
+        return [*self.python, "-m", self.module]
 
     def run(self, *arguments: object, cwd: Path | None = None, stdin: str = "") -> str:
         """Run this release's Python, which must succeed, and return its standard output."""
@@ -117,7 +124,7 @@ class Build:
 
     def allsource(self, *arguments: object, cwd: Path | None = None, stdin: str = "") -> str:
         """Run this release's command, which must succeed, and return its standard output."""
-        return self.run("-m", "allsource.node.cli", *arguments, cwd=cwd, stdin=stdin)
+        return self.run("-m", self.module, *arguments, cwd=cwd, stdin=stdin)
 
     def node(self, config: Path, node_id: str) -> NodeProcess:
         """A node of this release, not started yet. It logs to `<id>.log` beside the file."""
