@@ -176,8 +176,6 @@ class AcceptorConfig:
     founders: Mapping[str, tuple[str, int]] | None = None
     """The founders' addresses, which peers are sent; None to send the members'."""
     origins: OriginCheck = field(default_factory=NoOriginCheck, repr=False)
-    deprecated_client_keys: tuple[str, ...] = field(default=(), repr=False, kw_only=True)
-    """Further keys that prove the role client."""
     compiled: bool | None = field(default=None, kw_only=True)
     """Whether this node runs compiled code, which peers report in their status."""
     profile: Profile | None = field(default=None, kw_only=True)
@@ -191,7 +189,7 @@ class AcceptorConfig:
         if role == PEER:
             keys = [self.secret, self.previous_secret]
         else:
-            keys = [self.client_secret, self.previous_client_secret, *self.deprecated_client_keys]
+            keys = [self.client_secret, self.previous_client_secret]
         return [key for key in keys if key]
 
 

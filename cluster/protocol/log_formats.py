@@ -1,9 +1,7 @@
-"""Tells peers which log format each member can read.
+"""Tells peers which log format each member can store.
 
-Deletion records, rewritten entries and gaps have log format 3, which release 0.2 cannot read. Labels
-have format 4, which 0.3 cannot read either, and archived erasures have format 5. In a handshake, each peer
-sends what it knows about every member, so that a node also learns about members that are down. A peer that
-sends nothing reads format 2.
+In a handshake, each peer sends what it knows about every member, so that a node also learns about members
+that are down. A peer that reports nothing about itself counts as storing only format 2.
 `node.bootstrap.member_formats` stores the reports.
 """
 
@@ -16,7 +14,7 @@ from allsource.cluster.protocol.incarnations import Start
 from allsource.storage.model.entry import FORMAT
 
 FORMAT_HEADER = "X-Allsource-Log-Format"
-"""The HTTP header with the format of a node that asks to join. 0.2 rejects unknown body fields."""
+"""The HTTP header with the format of a node that asks to join."""
 
 
 def format_in(headers: Mapping[str, str]) -> int:

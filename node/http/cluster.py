@@ -51,7 +51,7 @@ ACTIVITY_EFFORT = 32 << 10
 """The cost of a complete activity report in bytes parsed: two of them per loop iteration."""
 
 Change = Callable[[ClusterMap], ClusterMap]
-OldNodeCheck = Callable[[str, int], Awaitable[None]]
+NewcomerCheck = Callable[[str, int], Awaitable[None]]
 """Raises `UpgradeRequired` if this node, which reads up to this log format, must not join."""
 
 
@@ -201,7 +201,7 @@ class MembershipRoutes:
     secrets: Sequence[str]
     controller: Callable[[], Controller | None]
     audit: Audit
-    check_old_node: OldNodeCheck | None = None
+    check_newcomer: NewcomerCheck | None = None
     founding: PartialFounding | None = None
 
     @Operation(
@@ -361,8 +361,8 @@ class MembershipRoutes:
         asked, controller = body.decoded(kind), _joined(self.controller())
 
         async def change() -> ClusterMap:
-            if isinstance(asked, Newcomer) and self.check_old_node:
-                await self.check_old_node(asked.id, format_in(request.headers))
+            if isinstance(asked, Newcomer) and self.check_newcomer:
+                await self.check_newcomer(asked.id, format_in(request.headers))
             return await act(controller, asked)
 
         what = f"{name} {_subject(asked)}"

@@ -46,7 +46,6 @@ from allsource.storage.model.deletion.retention import (
     scope_warnings,
 )
 from allsource.storage.model.errors import (
-    AllsourceError,
     EventIdConflict,
     InvalidRequest,
     NoOwner,
@@ -142,9 +141,6 @@ _CHANGE_PARAMETERS = (
 
 class RetentionPreview(Protocol):
     """What a dry run needs from the store. `node.retention.service.Retention` describes the methods."""
-
-    @property
-    def refusal(self) -> Callable[[], AllsourceError | None]: ...
 
     async def preview(self, policies: Policies, under: tuple[str, ...]) -> dict[int, list[Effect]]: ...
 
@@ -255,8 +251,6 @@ class RetentionRoutes(ServiceRoutes):
             raise NoOwner("this node has not joined the cluster yet")
         if self.previewing.locked():
             raise Overloaded("another dry run is in progress on this node; try again when it has ended")
-        if refusal := node.refusal():
-            raise refusal
         under = tuple(prefixes)
         async with self.previewing:
             by_partition = await node.preview(new.policies, under)

@@ -49,7 +49,6 @@ from allsource.cluster.protocol.requests import (
 from allsource.node.reconcile.placement_watch import PlacementWatch
 from allsource.node.reconcile.reconciler import NEWEST, Reconciler, map_in
 from allsource.node.requests.internal import SubmitSystem, call
-from allsource.node.requests.upgrade_gate import UpgradeGate
 from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.errors import (
     AllsourceError,
@@ -103,7 +102,6 @@ class Controller:
         highest_generation: int = 0,
         *,
         read_bytes_per_s: int,
-        upgrades: UpgradeGate,
         watch: PlacementWatch,
         locate: Callable[[Member], Endpoint] = Endpoint.of,
     ) -> None:
@@ -113,7 +111,6 @@ class Controller:
         self.watch = watch
         self.departure = Departure()
         self._locate = locate
-        self._upgrades = upgrades
         self._highest_generation = highest_generation
         self._submit = submit
         self._reconciler = reconciler
@@ -147,9 +144,8 @@ class Controller:
         `make` may be called several times, and returns its argument if there is nothing to change.
         `expected` is the version that the change was planned for.
 
-        Raises `MapChanged` if that version is no longer the newest, `InvalidRequest` if the new addresses
-        would cut off a majority, and `UpgradeRequired` if a member's release does not allow the new
-        members. Errors of `make` and of the append propagate.
+        Raises `MapChanged` if that version is no longer the newest, and `InvalidRequest` if the new
+        addresses would cut off a majority. Errors of `make` and of the append propagate.
         """
         for _ in range(ATTEMPTS_MAX):
             newest = await self._newest()
@@ -167,8 +163,6 @@ class Controller:
             self._check_cordons(base, changed)
             self._check_rate(base, changed)
             self._check_pause(base, changed)
-            if _resizes(base, changed) and (refusal := self._upgrades.resize_refusal(changed.members)):
-                raise refusal
             with suppress(WrongExpectedVersion):
                 await self._append(changed, newest.version)
                 self._reconciler.apply_map(changed)
@@ -471,15 +465,3 @@ def _needs_release(change: str, release: str, outdated: list[str]) -> UpgradeReq
         f" {', '.join(outdated)}. Upgrade and start them. Nothing was changed",
         nodes=outdated,
     )
-
-
-def _resizes(before: ClusterMap, after: ClusterMap) -> bool:
-    """Whether a change adds or drains members, or lets more of them share a machine."""
-    leaving, now_leaving = (
-        {member.id for member in each.members if member.state is MemberState.LEAVING}
-        for each in (before, after)
-    )
-    shared, now_shared = (
-        {member.id for member in each.members if member.machine} for each in (before, after)
-    )
-    return len(after.members) > len(before.members) or not (now_shared <= shared and now_leaving <= leaving)

@@ -432,7 +432,6 @@ def _build_controller(
         read_bytes_per_s=context.settings.storage.catch_up_bytes_per_s,
         locate=context.map_store.locate,
         watch=watch,
-        upgrades=context.upgrades,
     )
 
 
@@ -444,7 +443,6 @@ def _build_retention(base: _Base) -> Retention:
         replica.core.groups,
         base.service.submit,
         background=base.background,
-        upgrades=context.upgrades,
         steady_us=context.clocks.steady,
         earliest_us=base.earliest_us,
         timestamp_us=base.timestamp_us,
@@ -529,7 +527,6 @@ def _build_scavenger(
         context.settings.scavenge,
         background=base.background,
         submit=base.service.submit,
-        upgrades=context.upgrades,
         preparations={
             "the retention policies were not applied": retention.apply_now,
             "stored errors of consumer groups were not removed": errors.remove_now,
@@ -553,10 +550,9 @@ def _start_history(storage: Storage, founding: ClusterMap, states: Mapping[int, 
 
 
 def _founding_history(context: ReplicaContext) -> int:
-    """The history of this cluster's new logs. There is none while a member runs release 0.2, which
-    would reject the tokens that name it."""
+    """The history of this cluster's new logs."""
     founded = context.storage.get_meta(FOUNDING_ID)
-    return history_id(founded) if founded and context.upgrades.deletion_refusal() is None else ORIGIN
+    return history_id(founded) if founded else ORIGIN
 
 
 def _build_core(

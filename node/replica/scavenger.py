@@ -15,8 +15,7 @@ Background rounds leave a user's deletions for the next backup (`model.cleanup.b
 A checkpoint stores what had been purged when it was taken (`Purged`). It may hold deleted data if any
 partition has a newer deletion record, including a partition that has since moved to another node.
 
-Nothing runs in a store that has never deleted, until an operator asks: the first rewrite raises the store's
-format, which older releases cannot open.
+Nothing runs in a store that has never deleted, until an operator asks.
 """
 
 from __future__ import annotations
@@ -36,7 +35,6 @@ from allsource.node.replica.driver import Driver
 from allsource.node.replica.last_backup import LastBackup
 from allsource.node.requests.background import Background
 from allsource.node.requests.internal import SubmitSystem, call
-from allsource.node.requests.upgrade_gate import UpgradeGate
 from allsource.storage.interface import INDEX_MAX, Storage
 from allsource.storage.model.appends.priority import Priority
 from allsource.storage.model.cleanup.scavenge import (
@@ -195,7 +193,6 @@ class Scavenger:
         *,
         background: Background,
         submit: SubmitSystem,
-        upgrades: UpgradeGate,
         preparations: Mapping[str, Callable[[], Awaitable[None]]],
         last_backup: LastBackup,
         sender: Sender | None,
@@ -213,7 +210,6 @@ class Scavenger:
         self.background = background
         self._submit = submit
         self._quarantine = driver.quarantine
-        self._refusal = upgrades.deletion_refusal
         self._preparations = preparations
         self.last_backup = last_backup
         self._sender = sender
@@ -268,8 +264,6 @@ class Scavenger:
 
     async def request(self) -> None:
         """Apply the retention policies, and start a complete scavenge. `report` shows its progress."""
-        if (refusal := self._refusal()) is not None:
-            raise refusal
         unapplied = []
         for problem, prepare in self._preparations.items():
             try:
@@ -365,8 +359,6 @@ class Scavenger:
 
     async def _background(self) -> float:
         """One round. Returns the pause until the next."""
-        if self._refusal() is not None:
-            return ROUND_S
         unfinished = await self._round(self._wall_us() - MOVES_KEPT_S * 1_000_000, is_requested=False)
         if self._requested > self._finished:
             return 0

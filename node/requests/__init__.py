@@ -8,7 +8,7 @@
     write/        the leader's write path: decide, batch, propose, respond
     read/         the read path: consistency, pages and long polls
     routing/      requests that this node cannot serve now: forwarded, queued or retried
-    upgrade_gate  which features must wait until every member is upgraded
+    upgrade_gate  which features must wait until every member can store their log format
     faults        handling of internal errors and of protocol violations by peers
     internal      requests that the node itself makes, for system streams
     background    the pace at which background work reads the store beside the requests

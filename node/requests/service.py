@@ -70,12 +70,11 @@ from allsource.node.requests.upgrade_gate import UpgradeGate
 from allsource.node.requests.write.batcher import Batcher
 from allsource.storage.model.appends.append import partition_of_append
 from allsource.storage.model.appends.append_fields import NO_OPTIONS, options_in, options_of
+from allsource.storage.model.entry import FORMAT_WITH_LABELS
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, Overloaded, QueueFull
 from allsource.storage.model.events import check_event_type
 from allsource.storage.model.labels import Match
 from allsource.storage.model.partition import (
-    DELETIONS,
-    POLICY_STREAM,
     SYSTEM_PREFIX,
     check_beginning,
     check_name,
@@ -208,12 +207,6 @@ class Service:
             else:
                 partition = partition_of_read(request, self._partition_count)
                 min_index = parse_token(request.token, partition) if request.token else 0
-                if (
-                    type(request) is ReadPartition
-                    and request.ordered
-                    and (old := self._upgrades.ordering_refusal())
-                ):
-                    raise old
             self._check_capacity(is_append)
         except AllsourceError as error:
             self._instruments.refused(error)
@@ -241,16 +234,13 @@ class Service:
         partition = partition_of_append(request, self._partition_count)
         if options_of(request) != NO_OPTIONS:
             for field in options_in(request):
-                if field.format_4 and (too_early := self._upgrades.format_4_refusal(field.format_4)):
+                name = field.format_4
+                if name and (too_early := self._upgrades.refusal(FORMAT_WITH_LABELS, f"storing {name}")):
                     raise too_early
         if request.firing is not None and not is_trusted:
             raise InvalidRequest("only a node can fire timers")
-        if stream := system_stream_of(request):
-            if partition == self._partition_count and not is_trusted:
-                check_own_stream(stream)
-            deletes = stream.startswith(DELETIONS) or stream == POLICY_STREAM
-            if deletes and (refusal := self._upgrades.deletion_refusal()) is not None:
-                raise refusal
+        if partition == self._partition_count and not is_trusted and (stream := system_stream_of(request)):
+            check_own_stream(stream)
         return partition
 
     def _check_capacity(self, is_append: bool) -> None:

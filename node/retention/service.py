@@ -36,7 +36,6 @@ from allsource.cluster.shell.replica import Replica
 from allsource.node.observe.log_backoff import LogBackoff
 from allsource.node.requests.background import Background
 from allsource.node.requests.internal import SubmitSystem, call, gather_all
-from allsource.node.requests.upgrade_gate import UpgradeGate
 from allsource.node.retention.policies import read_policies
 from allsource.storage.groups.group_records import apply_link, parked_event
 from allsource.storage.interface import Storage
@@ -244,7 +243,6 @@ class Retention:
         submit: SubmitSystem,
         *,
         background: Background,
-        upgrades: UpgradeGate,
         steady_us: Callable[[], int],
         earliest_us: Callable[[], int],
         timestamp_us: Callable[[], int],
@@ -258,7 +256,6 @@ class Retention:
         self._hosted = hosted
         self._submit = submit
         self._background = background
-        self.refusal = upgrades.deletion_refusal
         self._steady_us = steady_us
         self._earliest_us = earliest_us
         self._timestamp_us = timestamp_us
@@ -304,7 +301,7 @@ class Retention:
             self._failed(error)
             return
         is_running = self._task is not None and not self._task.done()
-        if is_due and not is_running and now >= self._next_start_us and self.refusal() is None:
+        if is_due and not is_running and now >= self._next_start_us:
             self._next_start_us, self._started_version = now + ROUND_INTERVAL_US, self.stored.version
             self._task = asyncio.get_running_loop().create_task(self._in_background(), name="retention")
 
@@ -315,8 +312,6 @@ class Retention:
 
     async def apply_now(self) -> None:
         """Apply the policies exactly to the partitions that this node leads, and wait for the commits."""
-        if self.refusal() is not None:
-            return
         self._is_awaited += 1
         try:
             async with self._lock:

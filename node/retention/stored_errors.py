@@ -49,6 +49,7 @@ from allsource.storage.model.deletion.stored_errors import (
     is_outdated,
 )
 from allsource.storage.model.deletion.views import DeletionView
+from allsource.storage.model.entry import FORMAT_WITH_ARCHIVES
 from allsource.storage.model.errors import AllsourceError, NotFound, Unavailable
 from allsource.storage.model.events import Event, new_event_id
 from allsource.storage.model.log import StreamHead, StreamSlice
@@ -87,7 +88,7 @@ class StoredErrors:
         self._hosted = hosted
         self._submit = submit
         self._background = background
-        self._refusal = upgrades.archive_refusal
+        self._refusal = partial(upgrades.refusal, FORMAT_WITH_ARCHIVES, "erasing a group's stored errors")
         self._steady_us = steady_us
         self._log = log
         self._failures = LogBackoff(steady_us)
@@ -106,7 +107,7 @@ class StoredErrors:
 
     @property
     def is_refused(self) -> bool:
-        """Whether the cluster cannot remove errors now, because a node may run release 0.4."""
+        """Whether the cluster cannot remove errors now, because a member cannot store log format 5."""
         return self._refusal() is not None
 
     def poll(self) -> None:
@@ -319,8 +320,6 @@ class StoredErrors:
 
     async def _erase(self, stream: str, versions: list[int]) -> None:
         for start in range(0, len(versions), RANGES_MAX):
-            if (refusal := self._refusal()) is not None:  # a leader of 0.4 would not know to refuse
-                raise refusal
             ranges = merged((version, version) for version in versions[start : start + RANGES_MAX])
             command, partitions = Deletion("erase", stream, versions=ranges), self._storage.partition_count
             await call(self._submit, deletion_request(command, new_event_id(), partitions), AppendResult)

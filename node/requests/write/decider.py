@@ -30,7 +30,6 @@ from allsource.storage.model.entry import NewAppend
 from allsource.storage.model.errors import (
     AllsourceError,
     InvalidRequest,
-    UpgradeRequired,
     WrongExpectedVersion,
 )
 from allsource.storage.model.lookups import STEP_WORK, LimitReached
@@ -150,10 +149,6 @@ class Decider:
         if new.append.marks:
             prepared = self._large.preparation_of(context)
             skipped = skipped_versions(request, view) if prepared is None else prepared.skipped(request)
-        if request.keeps_ids and (too_early := self._policy.upgrades.archive_refusal()) is not None:
-            # A replica of release 0.4 would remove them.
-            message = "ids can be kept only after every member is upgraded; nothing was written"
-            return ExpectationFailed(UpgradeRequired(message, **too_early.details), 0)
         for part in new.append.parts:
             if part.first_version == 1 and part.stream in DOT_SEGMENTS and not self._policy.allows_reserved:
                 return dot_segment_refused(part.stream)

@@ -22,7 +22,7 @@ from allsource.storage.model.appends.decision import (
 )
 from allsource.storage.model.appends.priority import Priority
 from allsource.storage.model.clock import AHEAD_MAX_US, too_far_ahead
-from allsource.storage.model.entry import NewAppend, archives
+from allsource.storage.model.entry import FORMAT_WITH_ARCHIVES, NewAppend, archives
 from allsource.storage.model.errors import (
     AllsourceError,
     DiskFull,
@@ -88,13 +88,11 @@ class Proposer:
     ) -> None:
         """Add an accepted append to its partition's batch, if the partition can take appends now."""
         replica, partition = self._replica, context.partition
-        if (
-            new.append.marks
-            and archives(new.append.marks)
-            and (too_early := self._upgrades.archive_refusal())
-        ):
-            self._responder.refuse(context, too_early)
-            return
+        if new.append.marks and archives(new.append.marks):
+            too_early = self._upgrades.refusal(FORMAT_WITH_ARCHIVES, "erasing errors or very many ranges")
+            if too_early is not None:
+                self._responder.refuse(context, too_early)
+                return
         size = size_in_record(new)
         refusal = None if self._pressure is None else _refusal_of(context, self._pressure)
         if refusal is None and partition in self._short:

@@ -8,6 +8,7 @@ import json
 import math
 import shutil
 import time
+from math import inf
 
 import aiohttp
 import pytest
@@ -603,9 +604,7 @@ async def apply_policies(nodes):
 @pytest.mark.parametrize("source", ["backup", "checkpoint"])
 async def test_policies_stay_suspended_until_they_are_resumed(site, source):
     policy, other = RetentionPolicy("s", max_count=1), RetentionPolicy("t", max_age="1d")
-    site.nodes.running["n1"].parts.participation.member.tasks.retention.refusal = lambda: Unavailable(
-        "not yet"
-    )
+    site.nodes.running["n1"].parts.participation.member.tasks.retention._next_start_us = inf  # no round
     await site.client.set_retention([policy])
     await site.fill(4, "s")
     if source == "backup":

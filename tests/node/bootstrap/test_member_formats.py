@@ -1,4 +1,4 @@
-"""`MemberFormats` allows deletion only when every member is known to read its records."""
+"""`MemberFormats` allows a feature only when every member is known to store its records."""
 
 from __future__ import annotations
 
@@ -27,9 +27,7 @@ MEMBERS = (
 class Node:
     """Node n1, whose metadata survives a restart."""
 
-    def __init__(self, awaited: int = 0) -> None:
-        more = [Member(f"a{n}", "127.0.0.2", n, n, state=MemberState.JOINING) for n in range(awaited)]
-        self.members = (*MEMBERS, *more)
+    def __init__(self) -> None:
         meta: dict[str, bytes] = {}
         identity = Identity("cluster", "n1", "r1", 1)
         self.store = SimpleNamespace(
@@ -45,7 +43,7 @@ class Node:
         self.restart()
 
     def restart(self) -> None:
-        founding = ClusterMap(0, "cluster", 1, 1, self.members, (("n1",), ("n1",)))
+        founding = ClusterMap(0, "cluster", 1, 1, MEMBERS, (("n1",), ("n1",)))
         self.bootstrap = Bootstrap(self.store, "n1", "r1", founding, incarnation=1, waits=True)
         self.formats = MemberFormats(self.bootstrap, self.store, structlog.get_logger())
 
@@ -55,8 +53,8 @@ class Node:
         self.bootstrap.remember(f"n{number}", start)
         self.formats.learn(start, reports)
 
-    def blocked_by(self) -> list[str]:
-        refusal = self.formats.deletion_refusal()
+    def blocked_by(self, log_format: int = 3) -> list[str]:
+        refusal = self.formats.refusal(log_format, "a feature")
         return [] if refusal is None else refusal.details["nodes"]
 
 
@@ -69,7 +67,7 @@ def test_a_peer_reports_a_member_that_is_down_and_a_restart_keeps_that() -> None
     assert node.formats.reports().keys() == {"r1", "r2", "r3"}
 
 
-def test_a_downgrade_blocks_deletion_whatever_older_reports_say() -> None:
+def test_a_downgrade_blocks_a_feature_whatever_older_reports_say() -> None:
     node = Node()
     node.meet(3, 5, r3=FormatReport(5, 3))
     node.meet(3, 6)
@@ -99,16 +97,14 @@ def test_the_first_deletion_excludes_an_old_peer() -> None:
     assert node.blocked_by() == []
 
 
-def test_labels_wait_for_every_member_and_then_exclude_release_0_3() -> None:
+def test_labels_wait_for_every_member_and_then_exclude_a_node_without_their_format() -> None:
     node, disconnected = Node(), []
     node.meet(2, 1, r2=FormatReport(1, 4))
     node.meet(3, 1, r3=FormatReport(1, 3))
     assert node.blocked_by() == []
-    assert node.formats.format_4_refusal("labels").details["nodes"] == ["n3"]
-    assert node.formats.ordering_refusal().details["nodes"] == ["n3"]
+    assert node.blocked_by(4) == ["n3"]
     node.meet(3, 2, r3=FormatReport(2, 4))
-    assert node.formats.format_4_refusal("labels") is None
-    assert node.formats.ordering_refusal() is None
+    assert node.blocked_by(4) == []
     node.meet(3, 3, r3=FormatReport(3, 3))  # downgraded just after the leader allowed a label
     for has_deletions, has_format_4 in ((True, False), (True, True), (True, True)):
         node.store.has_deletions, node.store.has_format_4 = has_deletions, has_format_4
@@ -135,59 +131,19 @@ async def test_a_newcomer_must_read_what_any_member_has_stored(
     await formats.check_newcomer("n5", oldest, peers)
 
 
-def test_growth_beyond_15_nodes_waits_for_every_member() -> None:
-    node = Node()
-    node.meet(2, 1, r2=FormatReport(1, 3))
-    node.meet(3, 1)
-    assert node.formats.resize_refusal(MEMBERS[:1] * 15) is None
-    assert node.formats.resize_refusal(MEMBERS[:1] * 16).details["nodes"] == ["n2", "n3"]
-    node.meet(2, 2, r2=FormatReport(2, 4), r3=FormatReport(2, 4))
-    assert node.formats.resize_refusal(MEMBERS[:1] * 64) is None
-
-
-def test_processes_wait_for_every_member_and_then_exclude_old_nodes() -> None:
-    node, members = Node(), (*MEMBERS, Member("n1-2", "127.0.0.1", 5, 5, machine="n1"))
-    node.meet(2, 1, r2=FormatReport(1, 3), r3=FormatReport(1, 4))
-    assert node.formats.resize_refusal(members).details["nodes"] == ["n2"]
-    node.meet(2, 2, r2=FormatReport(2, 5))
-    assert node.formats.resize_refusal(members).details["nodes"] == ["n3"], "0.4 ignores machines in a move"
-    assert node.formats.resize_refusal(MEMBERS) is None
-    node.meet(3, 2, r3=FormatReport(2, 5))
-    assert node.formats.resize_refusal(members) is None
-    node.members = members
-    node.restart()
-    assert node.formats.resize_refusal(members) is None, "although n1-2 has not been seen"
-    with pytest.raises(ProtocolError):
-        node.meet(2, 3, r2=FormatReport(3, 3))
-
-
-async def test_an_old_node_cannot_be_one_of_more_than_15() -> None:
-    peers = SimpleNamespace(request=lambda peer, request, timeout_ms, reply: reply(ClusterView({})))
-    full, larger = Node(awaited=11), Node(awaited=12)
-    full.meet(2, 1, r2=FormatReport(1, 3))
-    await full.formats.check_newcomer("awaited", 3, peers)
-    await full.formats.check_newcomer("n16", 4, peers)
-    with pytest.raises(UpgradeRequired):
-        await full.formats.check_newcomer("n16", 3, peers)
-    with pytest.raises(ProtocolError):
-        larger.meet(2, 1, r2=FormatReport(1, 3))
-    larger.meet(2, 2, r2=FormatReport(2, 4))
-
-
 def test_malformed_reports_are_ignored() -> None:
     assert read_reports([1]) == {}
     assert read_reports({"a": [1, 3, "later"], "b": [1], "c": "13", 4: [1, 3]}) == {"a": FormatReport(1, 3)}
 
 
 async def test_a_node_closes_its_connections_with_a_peer_that_was_downgraded(tmp_path, monkeypatch) -> None:
-    """The leader allowed the deletion just before it could learn that n3 reads only format 2."""
+    """The leader has deleted before it learns that n3 stores only format 2."""
     reports = MemberFormats.reports
 
     def none_from_n3(formats: MemberFormats):
         return {} if formats.format_of("n3") == 5 else reports(formats)
 
     monkeypatch.setattr(MemberFormats, "reports", none_from_n3)
-    monkeypatch.setattr(MemberFormats, "deletion_refusal", lambda formats: None)
     nodes = Nodes(settings_in(tmp_path, 3, partitions=1, durability="os"))
     await nodes.start()
     try:

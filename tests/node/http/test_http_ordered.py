@@ -11,9 +11,8 @@ import aiohttp
 import pytest
 
 from allsource import NewEvent
-from allsource.client import BlockingClient, UpgradeRequired
+from allsource.client import BlockingClient
 from allsource.config.schema import Limits
-from allsource.node.bootstrap.member_formats import MemberFormats
 from allsource.node.http import log
 from allsource.node.http.connection import HttpConnection
 from allsource.node.http.submission import ServiceRoutes
@@ -187,18 +186,6 @@ async def test_a_subscription_gives_up_its_pages_while_memory_is_short(http, cli
     monkeypatch.setattr(HttpConnection, "has_room_ahead", lambda _: not held[-1] or 0 in held[1:])
     async with http.get("/v1/subscribe", params={"prefix": prefix, "ordered": "true"}) as answer:
         assert await Follower(answer).events(14) == list(range(14))
-
-
-async def test_a_leader_refuses_ordered_reads_while_another_member_is_outdated(monkeypatch) -> None:
-    refusal = UpgradeRequired("n2 runs 0.3", nodes=["n2"])
-    monkeypatch.setattr(MemberFormats, "ordering_refusal", lambda _: refusal)
-    with MemoryNode(partitions=2) as node:
-        async with aiohttp.ClientSession(node.http) as http:
-            async with http.get("/v1/log") as answer:
-                assert (await answer.json())["error"] == "upgrade_required"
-            [end] = await messages(http, ordered="true")
-            assert (end.kind, end.data["error"]) == ("end", "upgrade_required")
-            assert numbers_in(await pages(http, direction="backward")) == []
 
 
 @pytest.mark.parametrize("route", ["/v1/log?direction=backward&prefix=", "/v1/events?label="])

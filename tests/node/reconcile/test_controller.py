@@ -30,7 +30,6 @@ from allsource.storage.model.errors import (
     NoOwner,
     NotFound,
     OutcomeUnknown,
-    UpgradeRequired,
     WrongExpectedVersion,
 )
 from allsource.storage.model.events import NewEvent
@@ -55,7 +54,6 @@ class Case:
         self.ownerless: set[int] = set()
         self.up = {"n1", "n2", "n3"}
         self.leads = True
-        self.members_max = 64
         self.settled = True
         self.newest_beats: dict[str, Any] = {}
         self.newest = self.map
@@ -71,12 +69,8 @@ class Case:
             structlog.wrap_logger(None, processors=[lambda *_: ""]),
             highest_generation,
             read_bytes_per_s=1 << 30,
-            upgrades=self,
             watch=Mock(due=lambda: None),
         )
-
-    def resize_refusal(self, members: Any) -> UpgradeRequired | None:
-        return UpgradeRequired("old") if len(members) > self.members_max else None
 
     def ask(self, request: AppendRequest | ReadRequest, *, reply: Any, is_system: bool, **_: Any) -> None:
         assert is_system
@@ -331,19 +325,6 @@ async def test_a_change_that_comes_before_that_step_has_the_offset_too() -> None
     case = Case(highest_generation=9)
     changed = await case.controller.change(lambda now: changes.join(now, NEWCOMER))
     assert min(filter(None, (changed.generation_at(p, "n4") for p in range(8)))) > 9
-
-
-async def test_a_resize_that_a_member_does_not_allow_changes_nothing_and_other_changes_go_on() -> None:
-    case = Case()
-    case.members_max = 2
-    with pytest.raises(UpgradeRequired):
-        await case.controller.change(lambda now: changes.join(now, NEWCOMER))
-    with pytest.raises(UpgradeRequired):
-        await case.controller.change(lambda now: changes.leave(now, "n3"))
-    assert case.versions == []
-    await case.controller.change(lambda now: changes.replace(now, "n3", {"n1", "n2"}))
-    case.members_max = 4
-    assert len((await case.controller.change(lambda now: changes.join(now, NEWCOMER))).members) == 4
 
 
 @pytest.mark.parametrize("version", [0, 1], ids=["at the founding", "after an upgrade"])

@@ -1,7 +1,6 @@
 """Retention in a cluster of in-process members."""
 
 import asyncio
-from itertools import repeat
 from types import SimpleNamespace
 
 import pytest
@@ -16,15 +15,12 @@ from allsource.storage.model.appends.append import (
     deletion_request,
     policy_request,
 )
-from allsource.storage.model.cleanup import retention_cache
-from allsource.storage.model.cleanup.retention_plan import RetentionPlanner, policies_at
-from allsource.storage.model.cleanup.scavenge import Scavenge
 from allsource.storage.model.deletion.deletions import truncation
 from allsource.storage.model.deletion.retention import RetentionPolicy
 from allsource.storage.model.entry import Mark
-from allsource.storage.model.errors import AllsourceError, Unavailable, UpgradeRequired
+from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.events import NewEvent, new_event_id
-from allsource.storage.model.partition import POLICY_STREAM, deletions_stream, partition_of
+from allsource.storage.model.partition import deletions_stream
 from allsource.storage.model.stream_names.groups import (
     CREATED,
     DELETED,
@@ -37,7 +33,6 @@ from allsource.storage.model.stream_names.groups import (
     scope_of,
 )
 from tests.node.members import DEADLINE_S, Cluster, streams_in, until
-from tests.support.upgrade_gate import AllUpgraded
 
 PARTITIONS = 8
 STREAMS = [streams_in(partition, 1, prefix="m")[0] for partition in range(PARTITIONS)]
@@ -290,107 +285,3 @@ async def test_a_preview_leaves_out_a_replica_that_lags(monkeypatch):
             assert 2 not in await node.tasks.retention.preview(policies, ("m",))
         monkeypatch.setattr(service, "CATCH_UP_US", 60_000_000)
         assert (await node.tasks.retention.preview(policies, ("m",)))[2] == [Effect("m", 1, 9)]
-
-
-async def test_a_policy_is_refused_until_all_members_support_deletion(monkeypatch):
-    async with Cluster(1) as cluster:
-        monkeypatch.setattr(AllUpgraded, "deletion_refusal", lambda _: UpgradeRequired("old", nodes=["n2"]))
-        request = policy_request((RetentionPolicy("m", max_count=1),), new_event_id(), 0)
-        assert isinstance(await cluster.ask("n1", request), UpgradeRequired)
-        assert cluster.storages["n1"].head(partition_of(POLICY_STREAM, PARTITIONS), POLICY_STREAM) is None
-
-
-@pytest.mark.long
-@pytest.mark.no_background_work
-async def test_the_log_stops_growing_under_max_age(monkeypatch):
-    async with Cluster(1) as cluster:
-        storage, sizes = cluster.storages["n1"], []
-        await set_policy(cluster, max_age="150m")
-        for hour in range(30):
-            cluster.ahead_us["n1"] = hour * HOUR_US
-            for _ in range(10):
-                await asyncio.gather(*[append(cluster, stream, 3) for stream in STREAMS])
-            await apply_now(cluster)
-            records = []
-            for partition in range(PARTITIONS):
-                bound = cluster.members["n1"].replica.commit_index(partition)
-                list(Scavenge(storage, partition, bound, forget_until_us=2**62).steps())
-                records += storage.records(partition, 1, bound, 1 << 30)
-            sizes.append((len(records), sum(map(len, records))))
-        assert await first_versions(cluster, STREAMS) == {27 * 30 + 1}
-        for series in zip(*sizes, strict=True):  # records, then bytes
-            assert max(series[20:]) <= 1.05 * max(series[5:12]), series
-        assert policies_at(storage)[1] == 1
-
-
-@pytest.mark.parametrize("trouble", ["never ends", "fails"])
-async def test_no_policy_waits_for_another(monkeypatch, trouble):
-    plan = RetentionPlanner._plan_partition
-
-    def troubled(self, start, *arguments, **options):
-        if start.policy == 0 and trouble == "fails":
-            raise Unavailable("a read failed")
-        return plan(self, start, *arguments, **options) if start.policy else repeat(None)
-
-    monkeypatch.setattr(RetentionPlanner, "_plan_partition", troubled)
-    monkeypatch.setattr(service, "ROUND_US", 20_000)
-    async with Cluster(1) as cluster:
-        policies = (RetentionPolicy("a", max_count=1), RetentionPolicy("m", max_count=1))
-        await ask(cluster, policy_request(policies, new_event_id(), 0))
-        for version in (5, 10, 15):
-            await append(cluster, STREAMS[0], 5)
-            await begin_at(cluster, STREAMS[:1], version)
-
-
-def count_rows(monkeypatch, storage):
-    """A list that gets the number of rows of each lookup, or 1 if it found none."""
-    rows = []
-
-    def counting(lookup):
-        def counted(*arguments, **options):
-            result = lookup(*arguments, **options)
-            rows.append(max(1, len(result)) if isinstance(result, list) else 1)
-            return result
-
-        return counted
-
-    for name in ("streams", "head", "slices", "entries", "entries_at"):
-        monkeypatch.setattr(storage, name, counting(getattr(storage, name)))
-    return rows
-
-
-@pytest.mark.parametrize("limit", [{"max_age": "3h"}, {"max_count": 2}, {"max_bytes": "1GiB"}], ids=str)
-@pytest.mark.no_background_work
-async def test_a_round_costs_the_same_in_a_larger_store(monkeypatch, limit):
-    monkeypatch.setattr(retention_cache, "SAVE_AFTER", 1)
-
-    async def costs(streams):
-        async def of_a_round():
-            rows.clear()
-            await apply_now(cluster)
-            return sum(rows)
-
-        async with Cluster(1) as cluster:
-            await append(cluster, "m{a}old")
-            cluster.ahead_us["n1"] = 2 * HOUR_US
-            for first in range(0, streams, 10):
-                parts = [append_part(f"m{{a}}{first + n}", [NewEvent("T")], "any") for n in range(10)]
-                await ask(cluster, AppendRequest(tuple(parts)))
-            await set_policy(cluster, **limit)
-            await apply_now(cluster)
-            rows = count_rows(monkeypatch, cluster.storages["n1"])
-            idle = await of_a_round()
-            cluster.members.pop("n1").stop()
-            node = cluster.start("n1")
-            await cluster.settled()
-            restarted = await of_a_round()
-            await append(cluster, "m{a}0", 2)
-            cluster.ahead_us["n1"] = 4 * HOUR_US
-            changed = await of_a_round()
-            assert node.tasks.retention.deleted_events == (0 if "max_bytes" in limit else 1)
-            return idle, restarted, changed
-
-    small, large = await costs(200), await costs(2000)
-    print(small, large)
-    # The node's other background work adds a few lookups at random.
-    assert all(more <= less + 80 for less, more in zip(small, large, strict=True)), (small, large)

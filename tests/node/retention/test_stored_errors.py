@@ -27,6 +27,7 @@ from allsource.storage.model.stream_names.groups import (
     parked_stream,
 )
 from tests.node.members import DEADLINE_S, Cluster, streams_in
+from tests.support.upgrade_gate import AllUpgraded
 
 PARTITIONS = 8
 FAILURES = failures_stream("g")
@@ -143,10 +144,10 @@ async def test_the_errors_go_in_the_background(monkeypatch):
             await asyncio.sleep(0.01)
 
 
-async def test_a_link_is_served_without_its_error_while_an_old_member_prevents_the_removal(monkeypatch):
+async def test_a_link_is_served_without_its_error_while_a_member_prevents_the_removal(monkeypatch):
+    monkeypatch.setattr(AllUpgraded, "refusal", lambda *_: UpgradeRequired("lacks it", nodes=["n2"]))
     async with Cluster(1) as cluster:
         sweeper = cluster.members["n1"].tasks.stored_errors
-        monkeypatch.setattr(sweeper, "_refusal", lambda: UpgradeRequired("too old", nodes=["n2"]))
         await append(cluster, STREAM, "T", 1, 2)
         await store_errors(cluster)
         for _ in range(3):  # the page is cached
