@@ -34,21 +34,10 @@ ACTION_WORDS = frozenset(
 """With `QUERY_WORDS`, what a user may guess to be a subcommand."""
 
 
-class RenamedOption(click.Option):
-    """An option whose help shows only its first name. The others are the spellings of earlier releases."""
-
-    def get_help_record(self, ctx: click.Context) -> tuple[str, str] | None:
-        every_name, self.opts = self.opts, self.opts[:1]
-        try:
-            return super().get_help_record(ctx)
-        finally:
-            self.opts = every_name
-
-
-def dry_run_option(shows: str, *old_names: str) -> Callable[[_Command], _Command]:
+def dry_run_option(shows: str) -> Callable[[_Command], _Command]:
     """`--dry-run`. `shows` is the object of "Show" in its help."""
     text = f"Show {shows}, and change nothing."
-    return click.option("--dry-run", *old_names, "dry_run", cls=RenamedOption, is_flag=True, help=text)
+    return click.option("--dry-run", is_flag=True, help=text)
 
 
 def json_option(text: str = "Print JSON instead of text.") -> Callable[[_Command], _Command]:

@@ -15,6 +15,7 @@ from typing import Any, Protocol
 
 import aiohttp
 import click
+import msgspec
 import yaml
 
 from allsource.cli.control.ports import LOOPBACK, free_ports
@@ -255,7 +256,7 @@ class ClusterProcess:
         if answer[0] != 200:
             self._refusals[node_id] = str(answer[1])
             return None
-        status = ClusterStatus.read(answer[1])
+        status = msgspec.convert(answer[1], ClusterStatus)  # a process of any version can be controlled
         if status.map_version > self._map_version:
             self._map_version = status.map_version
             self._replicas = tuple(part.wanted for part in status.partitions)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+import click
 import msgspec
 from msgspec.structs import replace
 
@@ -12,6 +13,11 @@ from allsource.cli.numbers import ranges
 from allsource.cli.output import to_type
 from allsource.cluster.membership.liveness import DOWN
 from allsource.cluster.membership.status import ClusterView, ClusterWarning, NodeView, PartitionView
+from allsource.config.version import is_too_old, too_old
+
+
+class NodeTooOld(click.ClickException):
+    """A node runs a version that the commands do not work with."""
 
 
 class ClusterStatus(ClusterView, frozen=True, kw_only=True):
@@ -19,7 +25,10 @@ class ClusterStatus(ClusterView, frozen=True, kw_only=True):
 
     @classmethod
     def read(cls, value: Mapping[str, Any]) -> ClusterStatus:
-        """Parse the JSON response. Raises `ValueError` if it is not a node's status."""
+        """Parse the JSON response. Raises `ValueError` if it is not a node's status, and
+        `NodeTooOld`."""
+        if "node" in value and "partitions" in value and is_too_old(version := value.get("version")):
+            raise NodeTooOld(too_old(value["node"], version))
         return msgspec.convert(value, cls)
 
     @property

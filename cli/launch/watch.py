@@ -16,14 +16,14 @@ from contextlib import aclosing, suppress
 from pathlib import Path
 
 from allsource.cli.admin import AdminClient, AdminError
-from allsource.cli.control.status import ClusterStatus, founding_conflict, merge_statuses
+from allsource.cli.control.status import ClusterStatus, NodeTooOld, founding_conflict, merge_statuses
 from allsource.cli.launch.lines import unlaunched
 from allsource.cli.launch.overview import ChildState, NodeSample
 from allsource.cli.launch.supervisor import Child, Display
 from allsource.cli.web import Web, web_of
 from allsource.cluster.membership.status import NodeView
 from allsource.config.load import ConfigFault, load_unfinished
-from allsource.storage.model.errors import AllsourceError
+from allsource.storage.model.errors import AllsourceError, UpgradeRequired
 
 _UNTIL_READY_S = 0.1
 _AFTERWARDS_S = 0.5
@@ -153,6 +153,8 @@ async def _ask(node_id: str, address: str, admin: AdminClient) -> tuple[bool, Cl
         status = ClusterStatus.read(await admin.request_json("GET", address, "/v1/cluster"))
     except AdminError as error:
         return False, None, error.code if error.status else ""
+    except NodeTooOld:  # the launcher must go on supervising the other nodes
+        return False, None, UpgradeRequired.code
     except (ValueError, KeyError, TypeError):  # not a node of ours
         return False, None, ""
     return (ready, status, "") if status.node == node_id else (False, None, "")

@@ -99,7 +99,7 @@ def _change_options(command: Callable[..., Any]) -> Callable[..., Any]:
         _no_wait_option,
         click.option("--force", is_flag=True, help="Accept copies that will wait for disk space."),
         yes_option,
-        dry_run_option("the plan", "--plan"),
+        dry_run_option("the plan"),
     ):
         command = option(command)
     return command

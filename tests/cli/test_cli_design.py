@@ -128,9 +128,7 @@ def test_a_star_is_passed_on_with_a_warning(line: str, warnings: int, capsys: py
 @pytest.mark.parametrize(
     ("earlier", "today"),
     [
-        ("cluster apply c.yaml --plan", "cluster apply --config c.yaml --dry-run"),
-        ("cluster remove n1 --config c.yaml --plan", "cluster remove n1 --config c.yaml --dry-run"),
-        ("cluster replace n1 --config c.yaml --plan", "cluster replace n1 --config c.yaml --dry-run"),
+        ("cluster apply c.yaml --dry-run", "cluster apply --config c.yaml --dry-run"),
         ("restore . --into c.yaml", "restore . --config c.yaml"),
         ("launch c.yaml", "launch --config c.yaml"),
         ("node c.yaml --id n1", "node --id n1 --config c.yaml"),

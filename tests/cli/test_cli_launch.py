@@ -36,6 +36,7 @@ from allsource.cli.web import PLAIN
 from allsource.cluster.membership.status import NodeView
 from allsource.config.load import load_settings
 from allsource.config.schema import AuthSettings, StorageSettings
+from allsource.config.version import VERSION
 from allsource.node.replica.exit import EXIT_LEFT, EXIT_SYNC_FAILED
 
 CONFIG = Path(__file__).parents[2] / DEFAULT_CONFIG
@@ -243,7 +244,8 @@ async def answering(node: str, pid: int, asked: list[str], founding_id: str = ""
         lists = dict.fromkeys(("partitions", "moves"), ())
         addresses = dict.fromkeys(("address", "http_address"), "127.0.0.1:1")
         one = {"id": node, "state": "up", "yields": False, "damaged": [], "incarnation": 1, **addresses}
-        return web.json_response({"node": node, "pid": pid, "nodes": [one], **named, **numbers, **lists})
+        own = {"node": node, "pid": pid, "version": VERSION}
+        return web.json_response({**own, "nodes": [one], **named, **numbers, **lists})
 
     app = web.Application()
     app.router.add_get("/health/ready", ready)
@@ -422,6 +424,7 @@ def test_suggested_member_commands_name_the_config_file() -> None:
     facts = dict.fromkeys(("node", "cluster", "storage", "durability", "durability_means"), "x")
     here.status = ClusterStatus.read(
         {**facts, "pid": 1, "nodes": [{**node, **addresses} for node in nodes], "partitions": []}
+        | {"version": VERSION}
     )
     assert unlaunched([here], file).endswith("cluster remove n4 --config 'my clusters/one.yaml'")
     (hint,) = [one for one in welcome(load_settings(CONFIG), file, 1.0, IDS) if " status " in one]

@@ -42,6 +42,7 @@ from allsource.cluster.membership.replica_names import node_of
 from allsource.cluster.protocol.requests import ClusterView
 from allsource.config.load import load_settings
 from allsource.config.schema import Limits
+from allsource.config.version import VERSION
 from allsource.node.http.app import Access, Administration, Health, make_app
 from allsource.node.http.cluster import Change
 from allsource.node.http.server import HttpServer
@@ -137,6 +138,7 @@ def describe(
     return {
         "node": node,
         "pid": 1,
+        "version": VERSION,
         "cluster": "demo",
         "storage": "rocksdb",
         "durability": "fsync",

@@ -483,9 +483,9 @@ COMMANDS = [
     Command("cluster found --config THREE --without third --yes", ADMIN),
     Command(_JOIN, ADMIN, before=_LEAVE),
     Command(_LEAVE, ADMIN, before=_JOIN),
-    Command("cluster cancel --config FILE --plan", EVERYBODY),
+    Command("cluster cancel --config FILE --dry-run", EVERYBODY),
     Command(
-        "cluster replace joins --config FILE --plan", EVERYBODY, before=_JOIN
+        "cluster replace joins --config FILE --dry-run", EVERYBODY, before=_JOIN
     ),  # `ROUTES` says who may apply the plan
 ]
 
