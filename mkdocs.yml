@@ -118,7 +118,7 @@ nav:
       - PostgreSQL: reference/postgresql.md
       - Nodes on PostgreSQL: reference/postgresql-nodes.md
       - Web console: reference/console.md
-      - Early releases: reference/early-releases.md
+      - Data from old releases: reference/old-data.md
       - Benchmarks: reference/benchmarks.md
       - Native protocol: source/cluster/protocol/PROTOCOL.md
   - Python API:

@@ -57,6 +57,9 @@ INTRODUCTION = """\
 This page has the usage and the options of every command. See also the [glossary](../concepts.md#glossary)
 and the [exit statuses](../operating/troubleshooting.md#exit-statuses).
 
+`backup`, `checkpoint`, `export` and `init` do not take a word that looks like a subcommand, such as `list` or `status`, as a name.
+To use such a name, write `checkpoint create NAME`, or `./NAME` for a path.
+
 ## Connection options
 
 These options select a cluster and the credentials for it. Each command below says which of them it takes.
