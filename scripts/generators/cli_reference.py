@@ -18,6 +18,8 @@ PAGE = Path(__file__).resolve().parents[2] / "docs" / "reference" / "cli.md"
 WIDTH = 100
 REPEATED_WORDS_MAX = 8
 """A longer description of an option is printed only for the first command that has it."""
+COMMON = {"--json": "Print JSON instead of text.", "--yes": "Do not ask for confirmation."}
+"""The options that many commands describe in these words. The introduction describes them once."""
 
 GUIDES = {
     "init": "configuration.md#create-the-file",
@@ -38,6 +40,9 @@ GUIDES = {
     "groups discard": "../guides/stuck-events.md#discard-a-parked-event",
     "groups reset-filter": "../operating/workers.md#roll-back-a-wider-filter",
     "groups wait": "read-models.md#waiting-for-a-group",
+    "cluster rate": "../operating/membership.md#watch-the-moves-and-set-their-rate",
+    "cluster pause": "../operating/membership.md#pause-the-moves",
+    "cluster cancel": "../operating/membership.md#cancel-a-change",
     "cluster replace": "../operating/membership.md#replace-a-lost-disk",
     "backup create": "../operating/backup-and-restore.md#take-a-backup",
     "backup prune": "../operating/backup-and-restore.md#remove-old-backups-and-erased-data",
@@ -46,6 +51,8 @@ GUIDES = {
     "undelete": "../operating/backup-and-restore.md#bring-deleted-streams-back",
     "extract": "../operating/backup-and-restore.md#bring-deleted-streams-back",
     "unsafe-recover": "../operating/lost-majority.md",
+    "drill lose-nodes": "../operating/drills.md#lose-nodes-for-good",
+    "drill fill-disks": "../operating/drills.md#fill-the-disks",
 }
 """The commands that another page describes. A link replaces their help after its first paragraph."""
 
@@ -56,6 +63,7 @@ INTRODUCTION = """\
 
 This page has the usage and the options of every command. See also the [glossary](../concepts.md#glossary)
 and the [exit statuses](../operating/troubleshooting.md#exit-statuses).
+Where a command takes them, `--json` prints JSON instead of text, and `--yes` skips the confirmation.
 
 `backup`, `checkpoint`, `export` and `init` do not take a word that looks like a subcommand, such as `list` or `status`, as a name.
 To use such a name, write `checkpoint create NAME`, or `./NAME` for a path.
@@ -96,9 +104,10 @@ def help_of(command: click.Command, context: click.Context, first_paths: dict[st
     """The command's help, with links in place of what this page or a guide already says."""
     records = [option.get_help_record(context) for option in CONNECTION.params]
     shared = [option for option in command.params if option.get_help_record(context) in records]
+    common = [option for option in command.params if option.get_help_record(context) in COMMON.items()]
     by_source: dict[str, list[click.Parameter]] = {}
     for option in command.params:
-        if option not in shared:
+        if option not in shared + common:
             by_source.setdefault(earlier_command(option, context, first_paths), []).append(option)
     shown = copy(command)
     if context.parent and isinstance(command, click.Group):  # its subcommands follow, so omit their list
@@ -110,6 +119,8 @@ def help_of(command: click.Command, context: click.Context, first_paths: dict[st
         f"{names_of(options)} as in [`{path.removeprefix('allsource ')}`](#{path.replace(' ', '-')})"
         for path, options in by_source.items()
     ]
+    if common:
+        taken.insert(0, names_of(common))
     if shared:
         names = "all connection options" if len(shared) == len(records) else names_of(shared)
         taken.append(f"[{names}](#connection-options)")
