@@ -1,4 +1,4 @@
-"""The probe before a stop and the undo of a deletion, in a cluster with a node of release 0.8."""
+"""The probe before a stop and the undo of a deletion, beside a node of the previous release."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from allsource.cli.control.cluster import ClusterProcess
 from allsource.client import Client, NewEvent
 from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters, ask, end, shell, wait_for
 from tests.node.members import streams_in
-from tests.releases.builds import RELEASE_0_8, build_of
+from tests.releases.builds import PREVIOUS, build_of
 
 pytestmark = pytest.mark.tooling
 
 
 async def start_mixed(clusters: Clusters) -> ClusterProcess:
-    """Three nodes, of which n3 runs 0.8."""
+    """Three nodes, of which n3 runs the previous release."""
     cluster = await clusters.adopt(clusters.config(3, partitions=3))
-    build_of(RELEASE_0_8).put_into(cluster, "n3")
+    build_of(PREVIOUS).put_into(cluster, "n3")
     await cluster.start_all()
     return cluster
 
@@ -28,7 +28,7 @@ async def allsource(cluster: ClusterProcess, words: str) -> str:
     return await shell(f"allsource {words} --config {cluster.config}", cluster.config.parent)
 
 
-async def test_a_nearly_full_node_of_0_8_counts_for_no_quorum(clusters: Clusters) -> None:
+async def test_a_nearly_full_node_of_the_previous_release_counts_for_no_quorum(clusters: Clusters) -> None:
     cluster = await start_mixed(clusters)
 
     async def answers(*expected: int) -> bool:
@@ -42,7 +42,7 @@ async def test_a_nearly_full_node_of_0_8_counts_for_no_quorum(clusters: Clusters
     full.write_text(
         cluster.config.read_text().replace("limits:", "limits:\n  disk_free_bytes_min: 1000GiB")
     )
-    cluster.nodes["n3"] = build_of(RELEASE_0_8).node(full, "n3")
+    cluster.nodes["n3"] = build_of(PREVIOUS).node(full, "n3")
     cluster.start("n3")
 
     async def waits_for_space() -> bool:
@@ -54,11 +54,13 @@ async def test_a_nearly_full_node_of_0_8_counts_for_no_quorum(clusters: Clusters
     assert [node["stop_waits_for"] and "n3" in node["stop_waits_for"][0] for node in nodes] == [
         True,
         True,
-        None,
+        [],
     ]
 
 
-async def test_a_replaced_node_keeps_what_0_8_has_truncated_under_a_policy(clusters: Clusters) -> None:
+async def test_a_replaced_node_keeps_what_users_have_truncated_through_either_release(
+    clusters: Clusters,
+) -> None:
     cluster = await start_mixed(clusters)
     await allsource(cluster, "backup backups")
     assert await end(cluster, "n2") == 0
@@ -83,9 +85,8 @@ async def test_a_replaced_node_keeps_what_0_8_has_truncated_under_a_policy(clust
 
         await wait_for(cluster, have_expired, "retention")
     waiting = json.loads(await allsource(cluster, "backup status --json"))["waiting"]
-    # A record of 0.8 does not say that retention has written it.
-    assert {each["stream"] for each in waiting["deletions"]} == {*by_user, by_policy["n3"]}
-    assert list(waiting["failures"]) == ["n3"]
+    assert {each["stream"] for each in waiting["deletions"]} == {*by_user}
+    assert not waiting["failures"]
 
     await allsource(cluster, "backup backups")
     stream, side = by_user[owners.index("n2")], clusters.config(1, "side", partitions=3)
@@ -93,4 +94,4 @@ async def test_a_replaced_node_keeps_what_0_8_has_truncated_under_a_policy(clust
     report = json.loads(await shell(words, cluster.config.parent))
     assert stream not in [each["stream"] for each in report["missing"]]
     status, page = await ask(cluster, "n3", f"/v1/streams/{by_policy['n2']}/events?consistency=local")
-    assert (status, len(page["events"])) == (200, 1), "0.8 reads the new records"
+    assert (status, len(page["events"])) == (200, 1), "the previous release reads the new records"

@@ -272,7 +272,7 @@ class NodeStatus:
             yield from member.monitors.moves.warnings()
             yield from member.placement.damage.corruptions.warnings(self._node_id)
             yield from member.tasks.scrub.warnings(self._node_id)
-            yield from (_cordon_warning(node, member.core.outdated_peers) for node in self._map().cordoned)
+            yield from map(_cordon_warning, self._map().cordoned)
         yield from self.ports.reloads.warnings()
         running = self._running()
         yield from differences({node: self.profiles[node] for node in running if node in self.profiles})
@@ -358,8 +358,8 @@ class NodeStatus:
         )
 
     def _wanted(self, newest: ClusterMap, partition: int) -> tuple[str, ...]:
-        """The target replicas. The commands of every release wait until the first one leads, so a node
-        that yields by rule 48 gives that place to its substitute."""
+        """The target replicas. The commands wait until the first one leads, so a node that yields by
+        rule 48 gives that place to its substitute."""
         row, member = newest.nodes_of(partition), self._member()
         if member is None or not (row[0] in newest.cordoned or self._readiness(row[0]) is Readiness.PAUSES):
             return row
@@ -612,13 +612,7 @@ class NodeStatus:
         return {**self._storage.properties(), **own}
 
 
-def _cordon_warning(node: str, outdated: set[str]) -> ClusterWarning:
-    if outdated:
-        return ClusterWarning(
-            kind="cordon",
-            message=f"The cordon of {node} has no effect beside nodes of 0.7 or older",
-            advice=f"Upgrade {', '.join(sorted(outdated))}.",
-        )
+def _cordon_warning(node: str) -> ClusterWarning:
     return ClusterWarning(
         kind="cordon",
         message=f"{node} is cordoned, and leads only where no other replica can",

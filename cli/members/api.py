@@ -51,8 +51,6 @@ class ClusterApi:
         self._addresses = {node.id: written_address(node.host, node.http_port) for node in settings.nodes}
         self._failures: dict[str, str] = {}
         """By address, why the latest query got no valid response."""
-        self._formats: dict[str, int] = {}
-        """By node, the newest log format that it reads, which tells its release."""
         self._is_silent = False
         """Whether no node responded to the latest query, not even with an error."""
         self._is_refused = False
@@ -90,10 +88,7 @@ class ClusterApi:
         """The map before the unfinished joins and departures. Call `map` first."""
         if bodies := await self._ask_all("/v1/cluster/map/before-change"):
             return max(map(ClusterMap.decode, bodies), key=lambda cluster_map: cluster_map.version)
-        raise click.ClickException(
-            f"{self.why_no_result()}. Nothing was changed. Cancelling needs a member of version 0.11 or"
-            " later; without one, apply the earlier config file"
-        )
+        raise click.ClickException(f"{self.why_no_result()}. Nothing was changed")
 
     async def statuses(self) -> list[ClusterStatus]:
         """The status from each node that responds. Raises `ClickException` if two clusters respond."""
@@ -109,28 +104,16 @@ class ClusterApi:
             (status.founding_id for status in statuses if status.founding_id),
             self.founding_id,
         )
-        self._formats = {
-            node.id: node.log_format or 0
-            for status in statuses
-            for node in status.nodes
-            if node.id == status.node
-        }
         failures = {node: self._failures.get(address, "") for node, address in self._addresses.items()}
         return [with_expired_members(status, failures) for status in statuses]
 
-    def _best_first(self) -> list[str]:
-        """The addresses to ask for a change: those that responded first, and of these the newest release,
-        which knows the most about what is unsafe."""
-        ranked = sorted(self._addresses, key=lambda node: -self._formats.get(node, 0))
-        return sorted((self._addresses[node] for node in ranked), key=self._failures.__contains__)
-
     async def change(self, name: str, request: Mapping[str, Any]) -> ClusterMap:
-        """Ask one node to change the map. Raises `ClickException` with the reason if it is rejected,
-        which may be `OutdatedPlan`."""
+        """Ask one node to change the map, preferably one that has responded. Raises `ClickException` with
+        the reason if it is rejected, which may be `OutdatedPlan`."""
         self._admin.founding_id = self.founding_id
         timeout = aiohttp.ClientTimeout(total=FIRST_RESPONSE_S + CHANGE_TIMEOUT_S, connect=FIRST_RESPONSE_S)
         rejection = None
-        for address in self._best_first():
+        for address in sorted(self._addresses.values(), key=self._failures.__contains__):
             try:
                 body = await self._admin.request("POST", address, f"/v1/cluster/{name}", request, timeout)
                 return ClusterMap.decode(body)
@@ -146,8 +129,6 @@ class ClusterApi:
                     raise OutdatedPlan(error.message) from None
                 elif error.status == HTTPStatus.SERVICE_UNAVAILABLE:  # another node may succeed
                     rejection = error
-                elif error.status == HTTPStatus.NOT_FOUND:  # another node may run a later release
-                    rejection = rejection or error
                 else:
                     raise
         raise rejection or click.ClickException(self.why_no_result())

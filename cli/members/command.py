@@ -6,13 +6,12 @@ import asyncio
 import sys
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
-from http import HTTPStatus
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import click
 
-from allsource.cli.admin import AdminError
 from allsource.cli.config_file import config_argument, config_option
 from allsource.cli.control.status import ClusterStatus, merge_statuses, stop_lines, warning_lines
 from allsource.cli.loop import run_loop
@@ -126,15 +125,14 @@ def apply(file: Path, **how: bool) -> int:
 
     def make(now: ClusterMap, statuses: Sequence[ClusterStatus]) -> ClusterMap:
         members = changes.members_of(settings, now)
-        return changes.apply(now, members, settings.replication_factor, inventory(statuses).for_plans())
+        return changes.apply(now, members, settings.replication_factor, inventory(statuses))
 
     return _run(_Change(file, "apply", {"replication_factor": settings.replication_factor}, make, **how))
 
 
 def _listed(member: Member) -> dict[str, Any]:
-    """A member in the body of `apply`. Older releases reject the field `machine`."""
-    names = ("id", "host", "port", "http_port", "zone", *(["machine"] if member.machine else []))
-    return {name: getattr(member, name) for name in names}
+    """A member in the body of `apply`."""
+    return {name: getattr(member, name) for name in ("id", "host", "port", "http_port", "zone", "machine")}
 
 
 @cluster.command()
@@ -149,7 +147,7 @@ def remove(node: str, config: Path, dead: bool, **how: bool) -> int:
     """
 
     def make(now: ClusterMap, statuses: Sequence[ClusterStatus]) -> ClusterMap:
-        known = inventory(statuses).for_plans()
+        known = inventory(statuses)
         if dead:
             return changes.take_out(now, node, living(statuses), voters(statuses), known)
         return changes.leave(now, node, known)
@@ -169,9 +167,7 @@ def replace(node: str, config: Path, **how: bool) -> int:
     """
 
     def make(now: ClusterMap, statuses: Sequence[ClusterStatus]) -> ClusterMap:
-        return changes.replace(
-            now, node, living(statuses), voters(statuses), inventory(statuses).for_plans()
-        )
+        return changes.replace(now, node, living(statuses), voters(statuses), inventory(statuses))
 
     return _run(_Change(config, "replace", {"node": node}, make, **how))
 
@@ -213,12 +209,10 @@ def rate(size: str | None, config: Path) -> int:
 async def _rate(settings: Settings, request: Mapping[str, Any] | None) -> None:
     name_store(settings)
     async with ClusterApi(settings) as api:
-        newest = await (_commit_unplanned(api, "rate", request, "0.11") if request else api.map())
+        newest = await (_commit_unplanned(api, "rate", request) if request else api.map())
         limits = rates(await api.statuses())
     if not limits:
-        raise click.ClickException(
-            "no node reports its rate: that needs version 0.11, and the role ops or admin"
-        )
+        raise click.ClickException("no node reports its rate: that needs the role ops or admin")
     source = "`allsource cluster rate`" if newest.catch_up_bytes_per_s else "storage.catch_up_bytes_per_s"
     say(f"replicas are copied at {rate_limit(limits.values())}, as set by {source}")
 
@@ -249,7 +243,7 @@ def resume(config: Path) -> int:
 async def _pause(settings: Settings, verb: str) -> None:
     name_store(settings)
     async with ClusterApi(settings) as api:
-        await _commit_unplanned(api, verb, {}, "0.12")
+        await _commit_unplanned(api, verb, {})
 
 
 @cluster.command()
@@ -280,7 +274,7 @@ async def _cordon(settings: Settings, verb: str, node: str, *, waits: bool) -> N
     name_store(settings)
     async with ClusterApi(settings) as api:
         changes.cordon(await api.map(), node, cordoned=True)  # an unknown node is a usage error
-        version = (await _commit_unplanned(api, verb, {"node": node}, "0.8")).version
+        version = (await _commit_unplanned(api, verb, {"node": node})).version
         say(f"{node} is {verb}ed")
         if waits:
             status = (await watch(api, version, until_done=True, or_blocked=True)).newest
@@ -289,21 +283,11 @@ async def _cordon(settings: Settings, verb: str, node: str, *, waits: bool) -> N
                 say(line)
 
 
-async def _commit_unplanned(
-    api: ClusterApi, verb: str, request: Mapping[str, Any], release: str
-) -> ClusterMap:
-    """Make a change that suits any version of the map. `release` is the first that has it."""
+async def _commit_unplanned(api: ClusterApi, verb: str, request: Mapping[str, Any]) -> ClusterMap:
+    """Make a change that suits any version of the map."""
     for _ in range(ATTEMPTS_MAX):
-        try:
+        with suppress(OutdatedPlan):
             return await api.change(verb, {"map_version": (await api.map()).version, **request})
-        except OutdatedPlan:
-            continue
-        except AdminError as error:
-            if error.status != HTTPStatus.NOT_FOUND:
-                raise
-            raise click.ClickException(
-                f"`{verb}` needs version {release} on every member; finish the upgrade. Nothing was changed"
-            ) from None
     raise OutdatedPlan("the cluster map keeps changing; nothing was changed, try again")
 
 
@@ -422,7 +406,7 @@ async def _plan(change: _Change) -> _Plan:
         after = (
             change.make(before, statuses)
             if change.make
-            else changes.cancel(before, earlier, inventory(statuses).for_plans())
+            else changes.cancel(before, earlier, inventory(statuses))
         )
     except InvalidRequest as refusal:
         if "node" in change.request and before.member(change.request["node"]) is None:

@@ -47,7 +47,7 @@ class Planned(NamedTuple):
     bytes: int
     seconds: float
     rates: Sequence[int]
-    """The rate limits of the nodes that send; empty if they do not report them."""
+    """The rate limits of the nodes that send."""
     file_rate: int
     """The limit in the command's config file."""
     without_zone: Sequence[str] = ()
@@ -70,11 +70,11 @@ class Planned(NamedTuple):
         known = inventory(statuses)
         sent, slowest = _bytes_by_sender(plan.moves, known), min(limits.values(), default=file_rate)
         seconds = max((sent[node] / limits.get(node, slowest) for node in sent), default=0.0)
-        used = [limits.get(node, slowest) for node in sent] if limits else []
+        used = [limits.get(node, slowest) for node in sent]
         zoned = {member.id for member in before.members if member.zone}
         without_zone = [member.id for member in after.members if member.id in zoned and not member.zone]
         down = _down_receivers(before, after, statuses)
-        spaces = space_changes(before, after, known) if known.for_plans().spaces else ()
+        spaces = space_changes(before, after, known) if known.spaces else ()
         lost = [node for node in after.lost if node not in before.lost]
         largest = max(known.sizes.values(), default=0)
         return cls(
@@ -133,7 +133,7 @@ class Planned(NamedTuple):
         if count and self.bytes:
             text += (
                 f", about {size(self.bytes)}: roughly {duration(max(1.0, self.seconds))} at"
-                f" {rate_limit(self.rates or [self.file_rate])}"
+                f" {rate_limit(self.rates)}"
             )
         if fewest < self.after.replication_factor:
             text += f"{'; ' if text else ''}each partition will have {pluralize(fewest, 'replica')}, not"
@@ -147,14 +147,11 @@ class Planned(NamedTuple):
         ]
 
     def rate_notes(self) -> list[str]:
-        """A sentence if the config file's rate is not known to be in force."""
-        setting = "the file's storage.catch_up_bytes_per_s"
+        """A sentence if the config file's rate is not in force."""
         if not self.bytes or {*self.rates} == {self.file_rate}:
             return []
-        if not self.rates:
-            return [f"the nodes do not report their rate, so the time assumes {setting}"]
         command = to_type("cluster", "rate", written_size(self.file_rate))
-        return [f"{setting} is not in force; to use it: {command}"]
+        return [f"the file's storage.catch_up_bytes_per_s is not in force; to use it: {command}"]
 
     @property
     def _fewest_replicas(self) -> int:

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from allsource.cli.control.status import ClusterStatus, merge_statuses
 from allsource.client.cluster_map import read_address
 from allsource.cluster.membership.addresses import Endpoint
-from allsource.cluster.membership.inventory import NOTHING_KNOWN, HeldReplica, Inventory, estimated_bytes
+from allsource.cluster.membership.inventory import NOTHING_KNOWN, HeldReplica, Inventory
 from allsource.cluster.membership.liveness import DOWN
 from allsource.cluster.membership.plan import Holders
 from allsource.cluster.membership.space import Space
@@ -164,13 +163,12 @@ def holders(statuses: Sequence[ClusterStatus]) -> Holders:
 
 
 def inventory(statuses: Sequence[ClusterStatus]) -> Inventory:
-    """The inventory from which the nodes compute a change. A cluster of 0.11 reports only its stores."""
-    if (newest := merge_statuses(statuses)) is None:
-        return NOTHING_KNOWN
+    """The inventory from which the nodes compute a change. Only the roles ops and admin can see it."""
+    newest = merge_statuses(statuses)
     reporting = [status for status in statuses if status.space is not None]
     best = max(reporting, key=lambda each: (each.map_version, len(living([each]))), default=None)
-    if best is None or best.space is None:
-        return _estimated(statuses)
+    if newest is None or best is None or best.space is None:
+        return NOTHING_KNOWN
     space, ownerless = best.space, newest.ownerless()
     voters = {p: tuple(nodes) for p, nodes in holders(statuses).items() if p not in ownerless}
     return Inventory(
@@ -194,21 +192,11 @@ def inventory(statuses: Sequence[ClusterStatus]) -> Inventory:
         },
         down=space.down,
         overdue=space.overdue,
-        outdated=space.outdated,
     )
 
 
-def _estimated(statuses: Sequence[ClusterStatus]) -> Inventory:
-    replicas = defaultdict[int, dict[str, HeldReplica]](dict)
-    for status in statuses:
-        events = {part.partition: part.last_position for part in status.partitions}
-        for partition, size in estimated_bytes(status.stored_bytes, events).items():
-            replicas[partition][status.node] = HeldReplica(size, is_estimate=True)
-    return Inventory(dict(replicas), outdated=[status.node for status in statuses])
-
-
 def rates(statuses: Sequence[ClusterStatus]) -> dict[str, int]:
-    """The most that each running member copies per second. A cluster of release 0.10 reports none."""
+    """The most that each running member copies per second. Empty without the role ops or admin."""
     return {
         node.id: node.catch_up_bytes_per_s
         for status in sorted(statuses, key=lambda status: status.map_version)

@@ -118,7 +118,7 @@ def member_rows(now: ChangeProgress) -> list[list[str]]:
 
 
 def move_rows(now: ChangeProgress) -> list[list[str]]:
-    """A row for each partition whose replicas are moving. A cluster of release 0.10 reports no progress."""
+    """A row for each partition whose replicas are moving. The progress needs the role ops or admin."""
     led, rebalance = {move.partition: move for move in now.newest.moves}, now.newest.rebalance
     rows = {
         p: [" ".join(move.voters), " ".join(move.wanted), _missing(move), "-", "-"]
@@ -170,9 +170,8 @@ def waiting_moves(now: ChangeProgress) -> list[str]:
     """A line for each reason why some moves are blocked."""
     if (rebalance := now.newest.rebalance) is not None:
         reasons = {move.partition: move.blocked_by for move in rebalance.moves}
-    else:  # release 0.10 also gives a reason while it only copies
-        able = {node.id for node in now.newest.nodes if node.state != DOWN and not node.full}
-        reasons = {move.partition: move.waiting for move in now.newest.moves if {*move.wanted} - able}
+    else:  # a user without the role ops or admin sees only the leaders' reports
+        reasons = {move.partition: move.waiting for move in now.newest.moves}
     waiting: dict[str, list[int]] = {}
     for partition, reason in reasons.items():
         if reason:

@@ -165,8 +165,7 @@ def _show_database(target: Target, *, as_json: bool, check: bool) -> None:
 def _show_status(status: ClusterStatus, view: dict[str, Any], groups: list[GroupState] | None) -> None:  # noqa: C901
     say(
         f"cluster {status.cluster!r} as {status.node} sees it; storage {status.storage}, durability"
-        f" {status.durability}; version {view.get('version', '0.3 or older')}; kernels"
-        f" {status.kernels or 'Python'}"
+        f" {status.durability}; version {status.version}; kernels {status.kernels}"
     )
     if status.durability != "fsync" or _in_server(status.storage):
         say(f"{status.durability}: {status.durability_means}")
@@ -284,7 +283,7 @@ def _security_of(answer: MemberView) -> NodeSecurity:
             return NodeSecurity(node, tls, auth, calls)
         case {"tls_mode": str(tls), "auth_mode": str(auth)}:
             return NodeSecurity(node, tls, auth, error="its callers are shown only with the role ops")
-    return NodeSecurity(node, error="its version has no transitional modes; upgrade it first")
+    return NodeSecurity(node, error="its response is not a node's status")
 
 
 def next_steps(nodes: Sequence[NodeSecurity]) -> list[str]:

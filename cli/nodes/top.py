@@ -94,8 +94,7 @@ async def _ask(admin: AdminClient, addresses: deque[str], path: str) -> dict[str
         except AdminError as error:
             if error.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
                 raise
-            is_old = error.status == HTTPStatus.NOT_FOUND
-            reasons.append(f"{address}: {'it runs a release before 0.10' if is_old else error.message}")
+            reasons.append(f"{address}: {error.message}")
         addresses.rotate(-1)
     raise _NoReport(f"no node reports the load ({'; '.join(reasons)})")
 

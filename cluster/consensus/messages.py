@@ -18,7 +18,7 @@ from msgspec import Meta, field
 
 from allsource.cluster.membership.absence import RepairReport
 from allsource.cluster.membership.registry import Readiness
-from allsource.cluster.membership.space import Shortage, SpaceReport
+from allsource.cluster.membership.space import NOT_MEASURED, Shortage, SpaceReport
 from allsource.storage.model.entry import Entry
 from allsource.storage.model.log import PartitionWrite
 from allsource.storage.model.packing import Natural, Partition
@@ -195,8 +195,7 @@ class Heartbeat(NativeStruct):
     """The sender's disk is nearly full (rule 24). As with `leaving`, other replicas take over its
     leaderships where they can, and it continues to vote and to store entries."""
     hears: tuple[str, ...] = ()
-    """The receiver's id, if the sender considers it alive. Releases 0.2 and 0.3 list all such peers, but
-    every receiver looks only for itself."""
+    """The receiver's id, if the sender considers it alive."""
     damaged: tuple[Natural, ...] = ()
     """The partitions that the sender does not serve because its replica is corrupt (rule 17)."""
     wall_us: Natural = 0
@@ -207,13 +206,12 @@ class Heartbeat(NativeStruct):
     sample: _Sample = ()
     """The sender's recent traffic (`node.activity.traffic`). The shell fills this in, and consensus ignores
     it."""
-    pausing: bool | None = None
-    """The sender yields because it pauses repeatedly. None from a release that does not know rule 48."""
+    pausing: bool = False
+    """The sender yields because it pauses repeatedly (rule 48)."""
     users_digest: Natural = 0
     """Identifies the sender's users; 0 without a users file. The shell fills this in."""
-    unreached: tuple[str, ...] | None = None
-    """The voters of its groups with which the sender does not exchange both heartbeats and messages. None
-    from a release before 0.9, which knows none of the fields from here on."""
+    unreached: tuple[str, ...] = ()
+    """The voters of its groups with which the sender does not exchange both heartbeats and messages."""
     cannot_store: bool = False
     """The sender yields, and cannot be relied on to store entries either."""
     stuck: bool = False
@@ -223,24 +221,23 @@ class Heartbeat(NativeStruct):
     """The time of the cluster's newest backup (rule 118), or 0. The shell fills this in."""
     outage: bool = False
     """The sender yields because it has lost its database server, and not for lack of space."""
-    sync_wait_us: Natural | None = None
+    sync_wait_us: Natural = 0
     """If not 0, this is only a notice that the sender has waited so long for a sync, and consensus never
-    sees it (`node.replica.hung_disks`). None from a release before 0.10. The shell fills this in."""
-    voters: tuple[tuple[Natural, tuple[str, ...]], ...] | None = None
+    sees it (`node.replica.hung_disks`)."""
+    voters: tuple[tuple[Natural, tuple[str, ...]], ...] = ()
     """Each partition that the sender leads and that is not `settled`, with its voting replicas. A new
-    replica learns from this that a quorum may need it (rule 54). None from a release before 0.11."""
+    replica learns from this that a quorum may need it (rule 54)."""
     repair: RepairReport | None = None
-    """See rule 52. None from a release before 0.11."""
+    """See rule 52. None until the sender has made its first report."""
     copies: tuple[tuple[Natural, Natural], ...] | None = None
     """Each partition that the sender is to receive as tables, with its progress in entries plus events
-    (rule 53). None if its release or its backend can neither send nor receive tables."""
+    (rule 53). None if its backend can neither send nor receive tables."""
     events: tuple[Natural, ...] = ()
-    """The number of events in the log of each of `groups`. Only the status uses this. Empty from a release
-    before 0.11."""
+    """The number of events in the log of each of `groups`. Only the status uses this."""
     shortage: Shortage | None = None
     """The sender's copies that wait for disk space (rule 54). Their leaders send them no entries."""
-    space: SpaceReport | None = None
-    """The sender's replicas and disk, in bytes (rule 55). None from a release before 0.12."""
+    space: SpaceReport = NOT_MEASURED
+    """The sender's replicas and disk, in bytes (rule 55)."""
     serves_http: bool = False
     """Since its start, the sender has had a load balancer's probe or an application's HTTP request, so its
     removal needs a notice (`membership.departure`). The shell fills this in."""

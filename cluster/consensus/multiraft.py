@@ -56,7 +56,7 @@ from allsource.cluster.membership.liveness import DOWN, UP, FailureDetector
 from allsource.cluster.membership.pauses import Pauses
 from allsource.cluster.membership.registry import NodeRegistry, Readiness
 from allsource.cluster.membership.replica_names import node_of, replica_name
-from allsource.cluster.membership.space import CopySpace, SpaceReport
+from allsource.cluster.membership.space import NOT_MEASURED, CopySpace, SpaceReport
 from allsource.storage.model.entry import CONFIG, Configuration, Entry, NewAppend, make_entry
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.history import Lineage
@@ -123,9 +123,6 @@ class MultiRaft(Environment):
             now=now,
         )
         self.pauses = Pauses(config.suspicion_us, config.pause_memory_us, now)
-        self.outdated_peers: set[str] = set()
-        """The peers whose latest heartbeat came from a release that does not know rule 48."""
-        self._cordoned: tuple[str, ...] = ()
         self._is_full = False
         self._expects_pause = False
         self.cannot_store = False
@@ -137,7 +134,7 @@ class MultiRaft(Environment):
         self.copies: tuple[tuple[int, int], ...] | None = None
         """See `Heartbeat.copies`. The node sets it."""
         self.copy_space = CopySpace()
-        self._space: SpaceReport | None = None
+        self._space = NOT_MEASURED
         self._random = random.Random(seed)
         self._now = now
         self._deadline = now
@@ -381,9 +378,6 @@ class MultiRaft(Environment):
     def _on_beat(self, sender: str, beat: Heartbeat, now: int) -> None:
         self.detector.record_contact(sender, now)
         self.registry.set_node_readiness(sender, beat.readiness)
-        if (beat.pausing is None) != (sender in self.outdated_peers):
-            self.outdated_peers ^= {sender}
-            self._update_readiness()
         self.damaged[sender] = beat.damaged
         if (beat.cannot_store and not beat.outage) != (sender in self._short_peers):
             self._short_peers ^= {sender}
@@ -619,8 +613,7 @@ class MultiRaft(Environment):
 
     def cordon(self, nodes: tuple[str, ...]) -> None:
         """Let exactly these nodes, which the cluster map lists, lead only where no other can (rule 48)."""
-        self._cordoned = nodes
-        self._update_readiness()
+        self.registry.set_cordoned(nodes)
 
     def limit_catch_up(self, bytes_per_s: int) -> None:
         """Use the cluster map's rate of catching up (rule 23), or this node's own for 0."""
@@ -634,18 +627,16 @@ class MultiRaft(Environment):
         """Let this decide whether new replicas may store entries (rule 54)."""
         self.copy_space = space
 
-    def announce_space(self, report: SpaceReport | None) -> None:
+    def announce_space(self, report: SpaceReport) -> None:
         """Send this in the next heartbeats."""
         self._space = report
 
     def _update_readiness(self) -> None:
-        # An outdated peer would compute other preferred leaders, and a transfer needs consent (rule 36).
-        self.registry.set_cordoned(() if self.outdated_peers else self._cordoned)
         if self._readiness is Readiness.LEAVES:
             return
         if self._is_full:
             self._set_readiness(Readiness.YIELDS)
-        elif (self.pauses.should_yield or self._expects_pause) and not self.outdated_peers:
+        elif self.pauses.should_yield or self._expects_pause:
             self._set_readiness(Readiness.PAUSES)
         else:
             self._set_readiness(Readiness.WILLING)
@@ -753,7 +744,6 @@ class MultiRaft(Environment):
         self.newest_beats.pop(peer, None)
         self.stuck_peers.pop(peer, None)
         self._short_peers.discard(peer)
-        self.outdated_peers.discard(peer)
         self.damaged.pop(peer, None)
         self._out.pop(peer, None)
         for group in self.groups.values():
@@ -1050,23 +1040,19 @@ class MultiRaft(Environment):
         return is_mutual and self._links.is_proven(peer)
 
     def stuck_beats(self) -> dict[str, Heartbeat]:
-        """What to send instead of heartbeats while the log cannot be written. A release before 0.9 gets
-        nothing, because it would take them for signs of life."""
+        """What to send instead of heartbeats while the log cannot be written."""
         self._beat_sequence += 1
         return {
             peer: Heartbeat(
                 self._beat_sequence,
                 [],
                 yields=True,
-                unreached=(),
                 stuck=True,
                 outage=self.outage,
-                voters=(),
                 repair=self.repair_report,
                 space=self._space,
             )
-            for peer, beat in self.newest_beats.items()
-            if beat.unreached is not None
+            for peer in self.newest_beats
         }
 
     def _statuses(self) -> list[GroupStatus]:

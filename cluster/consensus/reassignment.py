@@ -177,8 +177,8 @@ class _Report(NamedTuple):
     map_version: int
     terms: dict[int, int]
     """The sender's term for each partition that it leads and that matches this version of the map."""
-    voters: dict[int, tuple[str, ...]] | None
-    """The voters of the others that it leads; None from a release before 0.11."""
+    voters: dict[int, tuple[str, ...]]
+    """The voters of the others that it leads."""
     lacks_space_for: tuple[int, ...]
     """The partitions whose copies to the sender wait (rule 54)."""
 
@@ -274,7 +274,7 @@ class Reassignments:
             voters = group.log.configuration.members()
         else:
             report = self._reports.get(leader or "")
-            voters = (report.voters or {}).get(partition, ()) if report else ()
+            voters = report.voters.get(partition, ()) if report else ()
         coming = set(self.target(partition)).difference(voters)
         return bool(voters) and node in map(node_of, coming)
 
@@ -329,9 +329,8 @@ class Reassignments:
     def record_heartbeat(self, peer: str, beat: Heartbeat) -> None:
         """Record which of the groups that the peer leads are settled, according to its heartbeat."""
         terms = {line.partition: line.term for line in beat.groups if line.settled}
-        voters = None if beat.voters is None else dict(beat.voters)
         waiting = beat.shortage.partitions if beat.shortage else ()
-        self._reports[peer] = _Report(beat.map_version, terms, voters, waiting)
+        self._reports[peer] = _Report(beat.map_version, terms, dict(beat.voters), waiting)
 
     def forget(self, peer: str) -> None:
         """The peer is no longer a member."""
@@ -418,11 +417,11 @@ class Reassignments:
         it a voter may be among those that it lacks, so the leader's heartbeat decides. The cluster map is
         never a copy: it is small, and its changes can end a shortage."""
         partition, report = group.partition, self._reports.get(leader)
-        if partition == self._control or (report is not None and report.voters is None):
+        if partition == self._control:
             return False
         if self._wants(group) and self.is_settled_by(leader, partition, group.term):
             return False
-        return report is None or group.replica not in (report.voters or {}).get(partition, ())
+        return report is None or group.replica not in report.voters.get(partition, ())
 
     def is_over(self, group: Group) -> bool:
         """Whether this node should drop its replica.

@@ -137,13 +137,11 @@ class _Peers:
                 yield one, other
 
     def _misses(self, replica: str, other: str) -> bool:
-        return node_of(other) in (self._beats[node_of(replica)].unreached or ())
+        return node_of(other) in self._beats[node_of(replica)].unreached
 
     def _yields(self, replica: str) -> bool:
         """Whether its node rejects appends as a leader (rule 24)."""
         return self._core.registry.readiness(node_of(replica)) is Readiness.YIELDS
 
     def _lacks_space(self, replica: str) -> bool:
-        """Release 0.8 does not say how full its disk is, so a nearly full one does not count."""
-        beat = self._beats[node_of(replica)]
-        return beat.yields if beat.unreached is None else beat.cannot_store
+        return self._beats[node_of(replica)].cannot_store

@@ -4,9 +4,8 @@ A heartbeat is served like a linearizable read, just after this node is confirme
 partition with the group's stream. So no two nodes coordinate a group at once. A new term resets the group's
 state, because another node may have coordinated it in between.
 
-The type of the newest event in a group's stream says whether the group is paused. A member of release 0.3
-or earlier does not read the group's definition, so it gets no partitions of a group that is ordered or has
-several prefixes.
+The type of the newest event in a group's stream says whether the group is paused. A member gets no
+partitions of a group that is ordered or has several prefixes, unless its heartbeat says the same.
 
 A node coordinates at most `GROUPS_MAX` groups. At that limit, the user with the most groups loses one to a
 user with fewer, so no user can lock others out by inventing names. A group that was evicted or silent

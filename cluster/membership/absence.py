@@ -15,16 +15,6 @@ from allsource.cluster.membership.cluster_map import Member
 from allsource.storage.model.packing import Natural
 
 
-class LedPartition(NamedTuple):
-    """A partition as its leader sees it."""
-
-    partition: Natural
-    size: Natural
-    """The estimated bytes of one replica."""
-    voters: tuple[str, ...]
-    """The nodes that vote."""
-
-
 class RepairReport(NamedTuple):
     """What a member's heartbeats contribute to the decisions about lost nodes."""
 
@@ -32,10 +22,6 @@ class RepairReport(NamedTuple):
     """The sender's setting; 0 for `never`."""
     unheard: tuple[tuple[str, Natural], ...] = ()
     """Each member that the sender does not hear, with its count in microseconds: 0 if a peer hears it."""
-    free_bytes: Natural | None = None
-    """The free space that copies to the sender may use; None if it is unknown. Only sent with `led`."""
-    led: tuple[LedPartition, ...] | None = None
-    """The partitions that the sender leads, if a decision may be near. Only release 0.11 needs them."""
 
 
 class Absences:

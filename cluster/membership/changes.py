@@ -299,7 +299,7 @@ def reassign(now: ClusterMap, inventory: Inventory = NOTHING_KNOWN) -> ClusterMa
 
 def spread_control(now: ClusterMap) -> ClusterMap:
     """Reduce the voters of the map's own partition if one zone holds their quorum, and need not. A founding
-    map can be like that, and so can a map that release 0.4 made."""
+    map can be like that, and so can a stored map whose voters were chosen without zones."""
     staying = [member for member in now.members if member.state is not MemberState.LEAVING]
     *rows, control = map(now.nodes_of, range(len(now.replicas)))
     staying = [member for member in staying if member.id in control or member.id not in now.lost]

@@ -36,8 +36,7 @@ class Obstacle(StrEnum):
 
     DISABLED = "a running member has `reassign_after: never`"
     PAUSED = "the cluster is paused"
-    OUTDATED = "not every running member is known to run 0.11 or later"
-    UNMEASURED = "not every running member is known to run 0.12 or later"
+    UNREPORTED = "a running member has not reported its `reassign_after` yet"
     CORDONED = "it is cordoned"
     STILL_CORDONED = "it is still cordoned"
     CORDONED_RECEIVERS = "only a cordoned member could take them"
@@ -74,7 +73,7 @@ class Observations:
     silent_us: Mapping[str, int]
     """The `absence.silences` of those reports."""
     settings_us: Collection[int | None]
-    """The `reassign_after` of each running member; None if it has reported none, as 0.10 does."""
+    """The `reassign_after` of each running member; None if no report of it has arrived yet."""
     full: Collection[str] = ()
     """The members that reject appends."""
     up_us: Mapping[str, int] = field(default_factory=dict)
@@ -97,7 +96,7 @@ class Observations:
         if not self.reassign_after_us:
             return Obstacle.DISABLED
         if None in self.settings_us:
-            return Obstacle.OUTDATED
+            return Obstacle.UNREPORTED
         if now.paused:
             return Obstacle.PAUSED
         return None if {*nodes}.isdisjoint(now.cordoned) else Obstacle.CORDONED
@@ -112,15 +111,12 @@ class Observations:
         return [node for node in staying if node in reports and node not in unfit]
 
     def receivers(self, now: ClusterMap) -> list[str]:
-        """The members to which a decision may give replicas that fit. Release 0.11 reports its space only
-        when a repair is near."""
+        """The members to which a decision may give replicas that fit."""
         machines = now.machines()
         return [
             node
             for node in self.available(now)
-            if node not in now.cordoned
-            and machines[node] not in self.backing_off
-            and not (node in self.inventory.outdated and self.reports[node].led is None)
+            if node not in now.cordoned and machines[node] not in self.backing_off
         ]
 
 

@@ -122,8 +122,8 @@ def founding_terms(founding: ClusterMap, restored: str) -> dict[str, str]:
 def disagreement(node: str, ours: Mapping[str, str], peer: str, theirs: Mapping[str, str]) -> str:
     """Why two nodes cannot found a cluster together, and what to do; empty if there is no such reason.
 
-    A node that does not intend to found, or runs 0.2, has no terms. Two different lists of nodes are
-    not judged here: one of the two may be joining the other's cluster.
+    A node that does not intend to found has no terms. Two different lists of nodes are not judged here:
+    one of the two may be joining the other's cluster.
     """
     if not ours or (theirs and theirs.get("nodes") != ours["nodes"]):
         return ""
@@ -137,7 +137,7 @@ def disagreement(node: str, ours: Mapping[str, str], peer: str, theirs: Mapping[
     if theirs.get("restored", "") == ours["restored"]:
         return ""
     if not theirs:
-        cause = f"{node} was restored, and {peer} runs an older version or was told to join"
+        cause = f"{node} was restored, and {peer} was told to join"
     elif ours["restored"] and theirs.get("restored"):
         cause = f"{node} and {peer} were restored from different checkpoints or into different files"
     else:

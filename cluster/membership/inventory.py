@@ -30,8 +30,7 @@ class HeldReplica(NamedTuple):
     commit: int = 0
     last: int = 0
     generation: int = 0
-    events: int | None = None
-    """None from release 0.10."""
+    events: int = 0
     copied: int | None = None
     """While it arrives as tables, the progress in entries plus events."""
 
@@ -50,8 +49,6 @@ class Inventory:
     """The members that have joined, and are not running."""
     overdue: Collection[str] = ()
     """Those of them whose replicas the repair moves as soon as another node can take them."""
-    outdated: Collection[str] = ()
-    """The running members of release 0.11 or older."""
     shortages: Mapping[str, Shortage] = field(default_factory=dict)
     """By running member whose copies wait for disk space."""
     senders: Collection[str] = ()
@@ -103,10 +100,6 @@ class Inventory:
         """The inventory for a change after which this node will be running."""
         down, overdue = ([other for other in each if other != node] for each in (self.down, self.overdue))
         return replace(self, down=down, overdue=overdue)
-
-    def for_plans(self) -> Inventory:
-        """What an operator's change may use. An earlier release would compute another result."""
-        return NOTHING_KNOWN if self.outdated else self
 
 
 NOTHING_KNOWN = Inventory()

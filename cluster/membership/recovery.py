@@ -61,7 +61,7 @@ def without_replica(now: ClusterMap, gone: Collection[str]) -> list[int]:
 
 def above_logs(now: ClusterMap, highest: int) -> ClusterMap:
     """The same version with an offset, if it has none and would assign a number up to `highest`, which a
-    log contains. Release 0.2 leaves such maps: it restores without an offset, and drops the field."""
+    log contains. A stored map may lack the offset although its cluster was restored."""
     if now.copy_offset or highest <= now.version:
         return now
     named = (generation_of(name) for row in now.replicas for name in row)

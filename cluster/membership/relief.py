@@ -86,8 +86,6 @@ class _Machine:
         if not self._is_tight and self._final().is_roomy:
             return Relief()
         obstacle = self._seen.obstacle(self._map, self._nodes)
-        if obstacle is Obstacle.OUTDATED or self._inventory.outdated:
-            obstacle = Obstacle.UNMEASURED
         if obstacle is None and (rows := self._without_copies()):
             return Relief(Decision(Action.GIVE_UP, self._machine, rows))
         named = [(p, node) for p in self._partitions for node in self._running if self._is_named(p, node)]

@@ -115,13 +115,13 @@ class _Repair:
             return Outlook(wait_us, decision=Decision(Action.KEEP, node, rows))
         if node in now.cordoned:
             return Outlook(stays={Obstacle.STILL_CORDONED: ()})
-        if wait_us or (node in self._inventory.outdated and seen.reports[node].led is None):
+        if wait_us:
             return Outlook(wait_us)
         return Outlook(0, decision=Decision(Action.READMIT, node, {}, with_overdue(now, seen)))
 
     def _obstacle_to_return(self, node: str) -> Obstacle | None:
         if None in self._seen.settings_us:
-            return Obstacle.OUTDATED
+            return Obstacle.UNREPORTED
         if self._map.paused:
             return Obstacle.PAUSED
         space = self._inventory.spaces.get(self._map.machines()[node])

@@ -57,8 +57,6 @@ def _obstacle(
         return Obstacle.LEAVING
     if (obstacle := seen.obstacle(now, [node])) is not None:
         return obstacle
-    if inventory.outdated:
-        return Obstacle.UNMEASURED
     if disk.can_join is False:  # the member would be left without any directory that works
         return Obstacle.CANNOT_JOIN
     if not _fits(now, inventory, node):

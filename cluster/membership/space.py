@@ -1,7 +1,7 @@
 """Disk space: how full a machine is (rule 55), and whether the next part of a copy fits (rule 54).
 
 A *copy* fills a new replica, as tables or by Raft. The receiver measures its disk before each part, so the
-decision depends on no estimate of a partition's size, and not on the sender's release.
+decision depends on no estimate of a partition's size.
 """
 
 from __future__ import annotations
@@ -42,6 +42,9 @@ class SpaceReport(NamedTuple):
     replica_bytes: tuple[tuple[Natural, Natural], ...] | None = None
     """Each partition of which it holds anything, with the bytes."""
     disk: DiskReport | None = None
+
+
+NOT_MEASURED = SpaceReport()
 
 
 class Space(NamedTuple):

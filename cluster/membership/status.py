@@ -215,8 +215,8 @@ class SpaceView(Status, frozen=True, kw_only=True):
     partitions: tuple[PartitionSize, ...]
     outdated: Annotated[
         tuple[str, ...],
-        Meta(description="The running members of release 0.11 or older, beside which plans ignore space."),
-    ]
+        Meta(description="Always empty. The commands of release 0.12 require the field."),
+    ] = ()
     down: Annotated[
         tuple[str, ...], Meta(description="The members that have joined and are not running.")
     ] = ()

@@ -330,7 +330,6 @@ class Replica:
             beat.users_digest = self.users_digest
             beat.backup_us = self.backup_us
             beat.serves_http = self.serves_http
-            beat.sync_wait_us = 0
             self.sent_groups = beat.groups
             self._links.send_beat(peer, beat)
 

@@ -30,7 +30,7 @@ class Unsettled(NamedTuple):
 
     leader: str | None
     voters: Sequence[str] | None
-    """The names of the voting replicas. None if unknown, as with a leader of release 0.10."""
+    """The names of the voting replicas. None if no leader has reported them, and this node has no vote."""
     lags: Mapping[str, int]
 
 
@@ -119,15 +119,14 @@ class Observation:
         part, hosted = self.unsettled[partition], self._hosted(partition)
         size = 0 if partition == self.map.control else self.inventory.sizes.get(partition, 0)
         committed = max((each.commit for each in hosted.values()), default=0)
-        counts = _events(hosted)
-        events = max(counts.values(), default=0)
+        events = max((each.events for each in hosted.values()), default=0)
         held = self.inventory.replicas.get(partition, {}).get(node, HeldReplica())
         if held.copied is not None:
             return _Copy(node, held.copied, max(1, committed + events - held.copied), size)
         if not held.is_hosted:
             return _Copy(part.leader, 0, committed + events, size)
         lag = part.lags.get(node, max(0, committed - held.last))
-        return _Copy(part.leader, held.last + counts[node], lag + events - counts[node] if lag else 0, size)
+        return _Copy(part.leader, held.last + held.events, lag + events - held.events if lag else 0, size)
 
     def fault(self, node: str, partition: int) -> str:
         """Why the node cannot store the partition's entries; empty if it can."""
@@ -294,13 +293,3 @@ def _amounts(copies: Collection[_Copy]) -> tuple[float, int, int]:
     total = missing + sum(copy.work_of(copy.copied) for copy in copies)
     left = sum(copy.bytes_of(copy.missing) for copy in copies)
     return 1 - missing / total if total else 1.0, sum(copy.size for copy in copies), round(left)
-
-
-def _events(replicas: Mapping[str, HeldReplica]) -> dict[str, int]:
-    """By node. Release 0.10 reports none, so its entries are assumed to hold as many as the others'."""
-    known = [held for held in replicas.values() if held.events is not None]
-    events, entries = sum(held.events or 0 for held in known), sum(held.last for held in known) or 1
-    return {
-        node: held.last * events // entries if held.events is None else held.events
-        for node, held in replicas.items()
-    }

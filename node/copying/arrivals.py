@@ -171,7 +171,7 @@ class Arrivals:
     def _recover(self, partition: int) -> None:
         new = self._arrivals[partition] = _Arrival(partition, self._now_us())
         stored = self._storage.get_meta(_sender_key(partition)) or b""
-        new.sender = stored.decode().partition(" ")[0]  # release 0.11 appends the checkpoint
+        new.sender = stored.decode().partition(" ")[0]  # the stored value may also name the checkpoint
         if progress := saved_progress(self._folder(new)):
             new.record(progress.offer, progress.share)
             if progress.is_verified:

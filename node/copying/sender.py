@@ -112,7 +112,7 @@ class Sender:
     ) -> None:
         """A worker holds one of the `cores` while it handles a page. `space` is that of this machine."""
         self.folder = storage.path.absolute() / f".outgoing-{storage.identity.incarnation}{UNFINISHED}"
-        """Holds the checkpoints. Every release removes a folder of such a name when it starts."""
+        """Holds the checkpoints. A node removes a folder of such a name when it starts."""
         self.checkpointing = asyncio.Lock()
         """An operator's checkpoint waits for this lock, because the store rejects concurrent ones."""
         self._storage = storage

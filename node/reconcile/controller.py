@@ -56,7 +56,6 @@ from allsource.storage.model.errors import (
     MapChanged,
     NotFound,
     Overloaded,
-    UpgradeRequired,
     WrongExpectedVersion,
 )
 from allsource.storage.model.events import NewEvent
@@ -134,7 +133,7 @@ class Controller:
 
     def inventory(self) -> Inventory:
         """What a change of the members should consider."""
-        return self.watch.inventory().for_plans()
+        return self.watch.inventory()
 
     # -- changes
 
@@ -160,9 +159,6 @@ class Controller:
             if changed == base:
                 return newest
             self._check_addresses(base, changed)
-            self._check_cordons(base, changed)
-            self._check_rate(base, changed)
-            self._check_pause(base, changed)
             with suppress(WrongExpectedVersion):
                 await self._append(changed, newest.version)
                 self._reconciler.apply_map(changed)
@@ -189,29 +185,6 @@ class Controller:
             member.id: self._locate(member).address for member in before.members if member.id in living
         }
         check_reachable(before, after, listening, self._groups.voting_nodes())
-
-    def _check_cordons(self, before: ClusterMap, after: ClusterMap) -> None:
-        """An earlier release ignores a cordon, and drops it when it changes the map."""
-        if {*after.cordoned} - {*before.cordoned} and (outdated := sorted(self._groups.outdated_peers)):
-            raise _needs_release("a cordon", "0.8", outdated)
-
-    def _check_rate(self, before: ClusterMap, after: ClusterMap) -> None:
-        """An earlier release ignores the map's rate, and drops it when it changes the map."""
-        if after.catch_up_bytes_per_s in (0, before.catch_up_bytes_per_s):
-            return
-        if outdated := sorted(
-            peer for peer, beat in self._groups.newest_beats.items() if beat.voters is None
-        ):
-            raise _needs_release("setting the rate", "0.11", outdated)
-
-    def _check_pause(self, before: ClusterMap, after: ClusterMap) -> None:
-        """An earlier release ignores a pause, and drops it when it changes the map."""
-        if before.paused or not after.paused:
-            return
-        if outdated := sorted(
-            peer for peer, beat in self._groups.newest_beats.items() if beat.space is None
-        ):
-            raise _needs_release("a pause", "0.12", outdated)
 
     async def before_change(self) -> ClusterMap:
         """The map before the unfinished joins and departures; the newest if there are none."""
@@ -457,11 +430,3 @@ class Eraser:
             number, last = page.next_from, newest if last is None else last
             bytes_per_s = self._reconciler.map.catch_up_bytes_per_s or self._bytes_per_s
             await asyncio.sleep(sum(len(piece.chunk.data) for piece in page.slices) / bytes_per_s)
-
-
-def _needs_release(change: str, release: str, outdated: list[str]) -> UpgradeRequired:
-    return UpgradeRequired(
-        f"{change} needs version {release} on every member, and these were last seen running an older one:"
-        f" {', '.join(outdated)}. Upgrade and start them. Nothing was changed",
-        nodes=outdated,
-    )

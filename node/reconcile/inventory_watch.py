@@ -72,7 +72,6 @@ def inventory_of(present: ClusterMap, beats: Mapping[str, Heartbeat], down: Coll
         _voters(present, running, replicas),
         _spaces(running, machines, stored),
         down=[member.id for member in present.members if member.id in down and not is_awaited(member)],
-        outdated=[node for node, beat in running.items() if beat.space is None],
         shortages={node: beat.shortage for node, beat in running.items() if beat.shortage},
         senders={node for node, beat in running.items() if beat.copies is not None and not beat.yields},
     )
@@ -80,12 +79,12 @@ def inventory_of(present: ClusterMap, beats: Mapping[str, Heartbeat], down: Coll
 
 def _replicas_of(node: str, beat: Heartbeat) -> dict[int, HeldReplica]:
     events = {line.partition: count for line, count in zip(beat.groups, beat.events, strict=False)}
-    measured = beat.space.replica_bytes if beat.space else None
+    measured = beat.space.replica_bytes
     if measured is not None:
         sizes = dict(measured)
     else:
         stored = beat.sample[_STORED_BYTES] if len(beat.sample) > _STORED_BYTES else 0
-        sizes = estimated_bytes(stored, events or {line.partition: line.last for line in beat.groups})
+        sizes = estimated_bytes(stored, events)
     held = {partition: HeldReplica(size) for partition, size in sizes.items()}
     for partition, copied in beat.copies or ():
         held[partition] = HeldReplica(sizes.get(partition, 0), copied=copied)
@@ -99,7 +98,7 @@ def _replicas_of(node: str, beat: Heartbeat) -> dict[int, HeldReplica]:
             commit=commit,
             last=last,
             generation=generation,
-            events=events.get(partition),
+            events=events.get(partition, 0),
         )
     return held
 
@@ -117,7 +116,7 @@ def _voters(
             continue
         if line.settled and beat.map_version == present.version:
             voters[partition] = present.nodes_of(partition)
-        elif names := next((names for p, names in beat.voters or () if p == partition), None):
+        elif names := next((names for p, names in beat.voters if p == partition), None):
             held = {node_of(name): name for name in present.replicas[partition]}
             for node, each in replicas[partition].items():
                 if each.is_hosted:
@@ -131,16 +130,11 @@ def _voters(
 def _spaces(
     running: Mapping[str, Heartbeat], machines: Mapping[str, str], stored: Mapping[str, int]
 ) -> dict[str, Space]:
-    """The processes of a machine share its disk. Release 0.11 reports its free space only before a repair,
-    and is assumed to have the others' reserve."""
+    """The processes of a machine share its disk."""
     disks = defaultdict[str, list[DiskReport]](list)
-    measured = {node: beat.space.disk for node, beat in running.items() if beat.space and beat.space.disk}
-    reserve = max((disk.reserve_bytes for disk in measured.values()), default=0)
     for node, beat in running.items():
-        if node in measured:
-            disks[machines[node]].append(measured[node])
-        elif beat.repair is not None and beat.repair.free_bytes is not None:
-            disks[machines[node]].append(DiskReport(beat.repair.free_bytes, 0, reserve))
+        if beat.space.disk is not None:
+            disks[machines[node]].append(beat.space.disk)
     return {
         machine: Space.of(reports, stored[machine]) for machine in stored if (reports := disks[machine])
     }

@@ -17,7 +17,7 @@ from allsource.storage.model.printable import pluralize
 _ADVICE = {
     Obstacle.DISABLED: "Start it, or run `allsource cluster remove {node} --dead`.",
     Obstacle.PAUSED: "Run `allsource cluster resume`.",
-    Obstacle.OUTDATED: "Finish the upgrade, and check that all members reach each other.",
+    Obstacle.UNREPORTED: "Check that all members reach each other.",
     Obstacle.CORDONED: "Start it, or run `allsource cluster uncordon {node}`.",
     Obstacle.STILL_CORDONED: "After its maintenance, run `allsource cluster uncordon {node}`.",
     Obstacle.NO_RECEIVER: "Start it, replace it, or add a machine in its zone.",
@@ -31,7 +31,7 @@ _NEEDED_ADVICE = "Start it: some partitions have no leader."
 _TIGHT_ADVICE = {
     Obstacle.DISABLED: "Free space, enlarge its disk, or give `reassign_after` a time.",
     Obstacle.PAUSED: _ADVICE[Obstacle.PAUSED],
-    Obstacle.UNMEASURED: _ADVICE[Obstacle.OUTDATED],
+    Obstacle.UNREPORTED: _ADVICE[Obstacle.UNREPORTED],
     Obstacle.CORDONED: "Free space, enlarge its disk, or run `allsource cluster uncordon`.",
     Obstacle.CHECKPOINTED: "List them with `allsource checkpoint`, and remove all of them.",
     Obstacle.INCOMPLETE: "Free space, or start the nodes that are down.",

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from structlog.typing import FilteringBoundLogger
 
 from allsource.cluster.consensus.multiraft import MultiRaft
-from allsource.cluster.membership.absence import Absences, LedPartition, RepairReport, silences
+from allsource.cluster.membership.absence import Absences, RepairReport, silences
 from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
 from allsource.cluster.membership.decisions import Action, Decision, EmptyDisk, Observations
 from allsource.cluster.membership.inventory import Inventory
@@ -102,8 +102,6 @@ class PlacementWatch:
             if core.reaches(node) and (node in self._up_us or self._hears(node, now))
         }
         self._report = RepairReport(self._report.reassign_after_us, counts)
-        if (unheard or present.lost) and any(beat.space is None for beat in core.newest_beats.values()):
-            self._report = self._report._replace(free_bytes=core.copy_space.spare_bytes(), led=self._led())
         core.repair_report = self._report
 
     def _is_in_touch(self) -> bool:
@@ -141,15 +139,6 @@ class PlacementWatch:
             backing_off=self._back_off.machines(now),
             given_up=self._given_up,
             empty_disks=self._empty_disks(),
-        )
-
-    def _led(self) -> tuple[LedPartition, ...]:
-        """For a leader of the map that runs release 0.11."""
-        inventory = self._inventory()
-        return tuple(
-            LedPartition(partition, inventory.sizes.get(partition, 0), voters)
-            for partition, voters in inventory.voters.items()
-            if self._core.is_leader(partition)
         )
 
     # -- decisions

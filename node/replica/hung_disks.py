@@ -97,9 +97,8 @@ class HungDisks:
 
     def _send_notices(self) -> None:
         notice = Heartbeat(0, [], sync_wait_us=max(1, self._waited_us))
-        for peer, beat in self._core.newest_beats.items():
-            if beat.sync_wait_us is not None:  # an older release would take it for a sign of life
-                self._send_beat(peer, notice)
+        for peer in self._core.newest_beats:
+            self._send_beat(peer, notice)
 
     def _forget(self, peer: str) -> None:
         del self.waiting_peers[peer], self._noticed_at[peer]

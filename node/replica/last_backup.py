@@ -1,7 +1,7 @@
 """What a node knows about the newest backup (rule 118), and which deletions wait for the next one.
 
 `allsource backup` tells the nodes that run. Each node repeats the time in its heartbeats, so a node that
-was down, or joins later, learns it before it receives a deletion. Release 0.8 neither sends nor reads it.
+was down, or joins later, learns it before it receives a deletion.
 """
 
 from __future__ import annotations
@@ -45,8 +45,8 @@ def note_backup(storage: Storage, at_us: int, now_us: int, key: str = LAST_BACKU
 class LastBackup:
     """Exchanges the time of the newest backup with the peers. The cluster's clock (`timestamp_us`) dates
     deletions. `passed_us` dates backups: a time that has passed even if one clock is wrong, or 0 if the
-    node knows none. Release 0.8 dated them by the node's clock (`wall_us`), so a stored time counts as
-    older while that clock is ahead."""
+    node knows none. A stored time may be from the node's own clock (`wall_us`), so it counts as older
+    while that clock is ahead."""
 
     def __init__(
         self,

@@ -80,9 +80,8 @@ class MoveWatch:
             )
 
     def rate_of(self, node: str, profiles: Mapping[str, Profile]) -> int | None:
-        """The most that a member copies per second, if known. Release 0.10 ignores the map's rate."""
-        beat, of_map = self._core.newest_beats.get(node), self._map().catch_up_bytes_per_s
-        if of_map and (beat is None or beat.voters is not None):
+        """The most that a member copies per second, if known."""
+        if of_map := self._map().catch_up_bytes_per_s:
             return of_map
         try:
             return _parsed_rate(profiles[node].settings["storage.catch_up_bytes_per_s"])
@@ -100,7 +99,7 @@ class MoveWatch:
             if group.votes or group.leadership or (partition == newest.control and group.commit)
         }
         for peer, beat in core.newest_beats.items():
-            voters |= {p: names for p, names in beat.voters or () if p in unsettled and leaders[p] == peer}
+            voters |= {p: names for p, names in beat.voters if p in unsettled and leaders[p] == peer}
         lags = self._activity.lags(leaders)
         return {p: Unsettled(leaders[p], voters.get(p), lags[p]) for p in unsettled}
 

@@ -87,7 +87,7 @@ class _DurableState(NamedTuple):
     cleared: tuple[tuple[int, int, int], ...] = ()
     """What that purge covered: the partition, the replica's number and its last cleared record."""
     clean_since_s: int = 0
-    """When it ended. Only release 0.3 reads this."""
+    """When it ended. Nothing uses this, but the stored array has it."""
 
 
 class _Absent(NamedTuple):

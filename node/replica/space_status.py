@@ -31,7 +31,6 @@ def space_view(inventory: Inventory, partitions: int) -> SpaceView:
             )
             for partition in range(partitions)
         ),
-        outdated=tuple(inventory.outdated),
         down=tuple(inventory.down),
         overdue=tuple(inventory.overdue),
     )

@@ -24,7 +24,7 @@ from allsource.cli.control.status import ClusterStatus
 from allsource.cli.members import command as members_command
 from allsource.cli.members.api import ClusterApi
 from allsource.cli.members.planned import Planned
-from allsource.cli.members.progress import inventory, is_empty, living, progress
+from allsource.cli.members.progress import is_empty, living, progress
 from allsource.cli.members.report import (
     head,
     missing_replicas,
@@ -77,7 +77,7 @@ class ToyCluster:
         self.races: list[Change] = []
         """Each is applied to the map just before the next request to change it."""
         self.free: dict[str, int] = {}
-        """By machine. If empty, the cluster describes itself like release 0.11."""
+        """By machine. If empty, the status has no `space`."""
         self.freed: dict[str, int] = {}
         """The free space by the time of a change."""
 
@@ -144,7 +144,6 @@ def describe(
         "durability": "fsync",
         "durability_means": "on disks",
         "map_version": newest.version,
-        "stored_bytes": 32 << 20,
         "nodes": [
             {
                 "id": member.id,
@@ -155,6 +154,7 @@ def describe(
                 "yields": False,
                 "damaged": [],
                 "incarnation": 1,
+                "catch_up_bytes_per_s": 32 << 20,
                 "address": f"{member.host}:{member.port}",
                 "http_address": f"{member.host}:{member.http_port}",
             }
@@ -239,24 +239,15 @@ def grown(file: Path, *nodes: int) -> str:
     return str(path)
 
 
-def test_the_plan_assumes_the_files_rate_for_nodes_of_0_10(
-    toy: ToyCluster, file: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    five = Path(grown(file, 1, 2, 3, 4, 5))
-    five.write_text(five.read_text() + "\nstorage: {catch_up_bytes_per_s: 1MiB}\n")
-    assert run(["cluster", "apply", str(five), "--dry-run"]) == 0
-    assert re.search(r"roughly 1\ds at up to 1(\.0)?M/s from each node", capsys.readouterr().out)
-
-
 def test_apply_shows_the_plan_confirms_and_waits_for_all_moves(
     toy: ToyCluster, file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    five = grown(file, 1, 2, 3, 4, 5)
+    five, toy.free = grown(file, 1, 2, 3, 4, 5), dict.fromkeys(("n1", "n2", "n3"), 1 << 40)
     assert run(["cluster", "apply", five, "--dry-run"]) == 0
     plan = capsys.readouterr().out
     assert plan.startswith("cluster 'demo', version 0 of the map\n")
     assert re.search("^n4 +joins +- +0 -> 19 +0 -> [67]$", plan, re.MULTILINE)
-    assert "38 replicas to create, about 38M: roughly 1s at up to 32M/s from each node" in plan
+    assert "38 replicas to create, about 3.7G: roughly 40s at up to 32M/s from each node" in plan
     assert toy.map.version == 0
 
     assert run(["cluster", "apply", five]) == 2
@@ -600,7 +591,7 @@ def test_status_shows_the_space_that_any_node_reports(
     disk = {"machine": "n2", "level": "tight", "total_bytes": 4 << 30, "free_bytes": 1 << 30}
     disk |= {"reclaimable_bytes": 0, "reserve_bytes": 0, "stored_bytes": 3 << 30, "seconds_left": 7200}
     sizes = [{"partition": p, "bytes": (p + 1) << 20, "replicas": {}} for p in range(32)]
-    space = {"machines": [disk], "partitions": sizes, "outdated": ["n1"], "overdue": []}
+    space = {"machines": [disk], "partitions": sizes, "outdated": [], "down": [], "overdue": []}
     views = describe(three, node="n1"), {**describe(three, node="n2"), "space": space}
     now = progress(list(map(ClusterStatus.read, views)))
     members_command.show(now)
@@ -682,9 +673,6 @@ def test_status_says_why_moves_wait(three: ClusterMap) -> None:
     assert found is not None
     assert waiting_moves(found) == ["2 partitions (0-1) cannot move yet: n4 must be up and have caught up"]
     assert [move["waiting"] for move in status_json(found)["moves"]] == reasons
-
-    copying = [{**move, "wanted": ["n2"]} for move in moves]  # as release 0.10 reports it
-    assert waiting_moves(progress([ClusterStatus.read({**describe(three), "moves": copying})])) == []
 
 
 def test_an_outage_is_reported_first(three: ClusterMap) -> None:
@@ -824,14 +812,6 @@ def test_the_plan_that_the_cluster_has_committed_is_the_one_that_is_printed(
     moves = {(move["partition"], move["to"]) for move in json.loads(capsys.readouterr().out)["moves"]}
     assert moves == {(p, n) for p in range(32) for n in {*toy.map.nodes_of(p)} - {*before.nodes_of(p)}}
     assert "n1" not in {node for _, node in moves}
-
-
-def test_a_partition_of_0_11_is_as_large_as_its_share_of_the_events(three: ClusterMap) -> None:
-    value = describe(three)
-    value["partitions"][0]["last_position"] = 330
-    sizes = inventory([ClusterStatus.read(value)]).sizes
-    assert sizes[0] == (32 << 20) * 330 // 640
-    assert sizes[1] == (32 << 20) * 10 // 640
 
 
 @pytest.mark.parametrize("command", [["replace", "n2"], ["remove", "n2", "--dead"]])

@@ -9,10 +9,8 @@ import aiohttp
 import pytest
 
 from allsource import BINARY, NewEvent
-from allsource.cli.admin import AdminError
 from allsource.cli.members import command
 from allsource.cluster.consensus.progress import SendBudget
-from allsource.cluster.transport.peers import PeerLinks
 from allsource.storage.model.partition import AUDIT_STREAM
 from tests.node.members import streams_in
 from tests.support.nodes import Nodes, _quiet, running, settings_in
@@ -139,41 +137,6 @@ async def test_the_reports_during_a_repair_do_not_count_on_the_lost_node(tmp_pat
         assert "warning" not in await cluster_command(file, "replace n3 --dry-run")
     finally:
         await nodes.stop()
-
-
-async def test_a_rate_is_refused_beside_a_node_of_0_10(tmp_path, monkeypatch, cluster_command):
-    send = PeerLinks.send_beat
-
-    def as_0_10(links, peer, beat):
-        beat.voters = None
-        send(links, peer, beat)
-
-    monkeypatch.setattr(PeerLinks, "send_beat", as_0_10)
-    async with running(tmp_path, 2) as nodes:
-        with pytest.raises(AdminError) as refusal:
-            await cluster_command(nodes.settings, "rate 8MiB")
-        assert refusal.value.code == "upgrade_required"
-        assert "32M/s" in await cluster_command(nodes.settings, "rate")
-
-
-async def test_a_pause_is_refused_beside_a_node_of_0_11_but_not_its_end(
-    tmp_path, monkeypatch, cluster_command
-):
-    send = PeerLinks.send_beat
-
-    def as_0_11(links, peer, beat):
-        beat.space = None
-        send(links, peer, beat)
-
-    async with running(tmp_path, 2) as nodes:
-        await cluster_command(nodes.settings, "pause")
-        monkeypatch.setattr(PeerLinks, "send_beat", as_0_11)
-        for node in nodes.running:
-            await nodes.shows(node, lambda view: view["space"]["outdated"])
-        await cluster_command(nodes.settings, "resume")
-        with pytest.raises(AdminError) as refusal:
-            await cluster_command(nodes.settings, "pause")
-        assert refusal.value.code == "upgrade_required"
 
 
 async def test_a_pause_holds_a_removal_across_a_restart_and_a_cordon_still_ends(tmp_path, cluster_command):

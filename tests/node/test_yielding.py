@@ -9,7 +9,6 @@ import structlog
 from click import ClickException
 from structlog.testing import LogCapture
 
-from allsource.cli.admin import AdminError
 from allsource.cli.control.status import ClusterStatus, node_rows
 from allsource.cli.drill.rounds import choose_victims
 from allsource.cli.members.command import _cordon
@@ -17,10 +16,8 @@ from allsource.cli.members.progress import progress
 from allsource.cli.members.report import check_health, status_json
 from allsource.cluster.membership import changes
 from allsource.cluster.membership.pauses import MEMORY_US, Pauses
-from allsource.cluster.transport.peers import PeerLinks
 from allsource.node.observe.pause_watch import PauseWatch
 from allsource.storage.model.errors import InvalidRequest
-from tests import waiting
 from tests.node.members import Cluster, settings_for, until
 from tests.support.nodes import _quiet, running
 
@@ -46,22 +43,6 @@ async def test_a_cordon_is_shown_and_survives_a_restart(tmp_path, capsys):
 
         await _cordon(nodes.settings, "uncordon", "n3", waits=True)
         assert "n3 leads 2 partitions" in capsys.readouterr().out
-
-
-async def test_a_cordon_is_refused_beside_a_node_of_0_7(tmp_path, monkeypatch):
-    send = PeerLinks.send_beat
-
-    def as_0_7(links, peer, beat):
-        beat.pausing = None
-        send(links, peer, beat)
-
-    monkeypatch.setattr(PeerLinks, "send_beat", as_0_7)
-    async with running(tmp_path, 2) as nodes:
-        members = [node.parts.participation.member for node in nodes.running.values()]
-        await waiting.until(lambda: all(member.core.outdated_peers for member in members))
-        with pytest.raises(AdminError) as refusal:
-            await _cordon(nodes.settings, "cordon", "n1", waits=False)
-        assert refusal.value.code == "upgrade_required"
 
 
 def test_a_cordon_lasts_as_long_as_the_membership():

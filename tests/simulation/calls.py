@@ -170,7 +170,7 @@ class Calls:
             return
         else:
             self._clock.learn_from(outcome)
-            # After `UNKNOWN` it goes on until the deadline, as a client of release 0.4 does.
+            # After `UNKNOWN` it goes on until the deadline.
             if judge(call, outcome, node) is RetryAction.SETTLE:
                 call.future.set_exception(outcome)
                 return

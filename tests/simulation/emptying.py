@@ -20,7 +20,7 @@ from allsource.cluster.membership import changes, replacement
 from allsource.cluster.membership.cluster_map import ClusterMap, Member, MemberState
 from allsource.cluster.membership.decisions import Action, Decision, EmptyDisk, Observations
 from allsource.cluster.membership.replica_names import node_of
-from allsource.cluster.membership.space import DiskSpace, SpaceReport
+from allsource.cluster.membership.space import DiskSpace
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.incarnations import IDENTITY_CHANGED
 from allsource.cluster.protocol.origin import EmptyPeer
@@ -68,8 +68,6 @@ class Emptying(Losses):
         """The replacements of this episode, in order."""
         self._lagging: list[SimNode] = []
         """The nodes that apply no map after the next replacement."""
-        self._unmeasured = ""
-        """The node that behaves like release 0.11."""
         self._client_numbers = count(4000)
         simulation.network.rejects = self._rejects
         simulation.network.dialled = self._dialled
@@ -142,9 +140,6 @@ class Emptying(Losses):
         self._obstacles = {key: self._obstacles.get(key, now) for key in found}
         super().start()
 
-    def _space_of(self, node: SimNode) -> SpaceReport | None:
-        return None if node.name == self._unmeasured else super()._space_of(node)
-
     # -- the contract
 
     def _check(self, by: SimNode, decision: Decision, before: ClusterMap) -> None:
@@ -173,8 +168,8 @@ class Emptying(Losses):
             return
         if not self._has_quorums():
             yield "a partition has no quorum"
-        if self._outdated or self._unmeasured or self._settings_us:
-            yield "a member has an old release or `never`"
+        if self._unreported or self._settings_us:
+            yield "a member has reported no setting, or `never`"
         for other in dict.fromkeys(self._replaced_nodes):
             if other != node.name and self._is_refilling(self._nodes[other]):
                 yield f"{other} goes first"
@@ -363,16 +358,14 @@ class Emptying(Losses):
 
         self._while(victim, configure)
 
-    def _beside_a_release(self, victim: SimNode) -> None:
+    def _lacks_a_report(self, victim: SimNode) -> None:
         other = self._world.random.choice([node for node in self._running() if node is not victim])
-        is_0_10 = self._world.random.random() < 0.3
 
-        def install(is_on: bool) -> None:
-            self._unmeasured = other.name if is_on else ""
-            self._outdated = self._unmeasured if is_0_10 else ""
+        def withhold(is_on: bool) -> None:
+            self._unreported = other.name if is_on else ""
             self._restart(other)
 
-        self._while(victim, install)
+        self._while(victim, withhold)
 
     def _is_leaving(self, victim: SimNode) -> None:
         """The node is removed instead, also if the copies of its replicas wait for long."""
@@ -478,7 +471,7 @@ EPISODES: dict[str, Callable[[Emptying, SimNode], None]] = {
     "cordoned": Emptying._is_cordoned,
     "paused": Emptying._is_paused,
     "beside_never": Emptying._beside_never,
-    "beside_an_old_release": Emptying._beside_a_release,
+    "without_a_report": Emptying._lacks_a_report,
     "leaving": Emptying._is_leaving,
     "too_small": Emptying._too_small,
 }
@@ -527,9 +520,9 @@ EMPTY_DISK_MUTANTS: dict[str, tuple[str, _Broken]] = {
         "A node is replaced beside a member with `never`",
         _seeing(lambda seen: replace(seen, settings_us=[us for us in seen.settings_us if us != 0])),
     ),
-    "rule-58-ignores-releases": (
-        "A node is replaced beside a member of 0.11",
-        _seeing(lambda seen: replace(seen, inventory=replace(seen.inventory, outdated=()))),
+    "rule-58-ignores-missing-reports": (
+        "A node is replaced although a running member's setting is unknown",
+        _seeing(lambda seen: replace(seen, settings_us=[us for us in seen.settings_us if us is not None])),
     ),
     "rule-58-ignores-space": (
         "Replicas go to a disk that is too small",

@@ -138,7 +138,7 @@ class Filling(Losses):
         ]
         if not able:
             return False
-        seen = self._inventory_of(self._world.random.choice(able)).for_plans()
+        seen = self._inventory_of(self._world.random.choice(able))
         self._operator.change(change(before, seen))
         self._simulation.invariants.counts["commands"] += 1
         self._decided_at_us = self._world.now

@@ -51,8 +51,8 @@ class Losses:
         """By node and incarnation."""
         self._inventories: dict[tuple[str, int], InventoryWatch] = {}
         self._disk: DiskSpace | None = None
-        self._outdated = ""
-        """The node that behaves like release 0.10."""
+        self._unreported = ""
+        """The node whose heartbeats have no `RepairReport` yet."""
         self._settings_us: dict[str, int] = {}
         """The `reassign_after` of the nodes that differ from the plan."""
         self._decisions: list[Decision] = []
@@ -89,7 +89,7 @@ class Losses:
         may_append = (
             node.core.is_leader(present.control) and node.hosting.map is present and not node.no_room
         )
-        if node.name == self._outdated:
+        if node.name == self._unreported:
             node.core.repair_report = None
         elif may_append and self.is_automatic and (decision := self._watches[key].due()) is not None:
             self._world.tell(f"-- {node.name} decides {decision}")
@@ -234,11 +234,11 @@ class Losses:
         self._operator.change(changes.cordon(self._operator.map, victim.name, cordoned=False))
         self._demand_repair()
 
-    def _beside_an_old_release(self, victim: SimNode) -> None:
+    def _without_a_report(self, victim: SimNode) -> None:
         victim.crash()
-        self._outdated = self._world.random.choice(self._running()).name
+        self._unreported = self._world.random.choice(self._running()).name
         self._expect_nothing(2 * self._after_us)
-        self._outdated = ""
+        self._unreported = ""
         self._demand_repair()
 
     def _without_space(self, victim: SimNode) -> None:
@@ -350,7 +350,7 @@ EPISODES: dict[str, Callable[[Losses, SimNode], None]] = {
     "flapping": Losses._flapping,
     "network_outage": Losses._network_outage,
     "cordoned": Losses._cordoned,
-    "beside_an_old_release": Losses._beside_an_old_release,
+    "without_a_report": Losses._without_a_report,
     "without_space": Losses._without_space,
 }
 
@@ -383,8 +383,8 @@ LOSS_MUTANTS: dict[str, tuple[str, _Broken]] = {
         "A cordoned node loses its replicas",
         _misled(lambda now, seen: (replace(now, cordoned=()), seen)),
     ),
-    "rule-52-ignores-releases": (
-        "Replicas move beside a member of 0.10",
+    "rule-52-ignores-missing-reports": (
+        "Replicas move although a running member's setting is unknown",
         _misled(lambda now, seen: (now, replace(seen, settings_us=list(filter(None, seen.settings_us))))),
     ),
     "rule-52-ignores-space": (

@@ -18,7 +18,6 @@ from tests.simulation.draw import draw_plan
 from tests.simulation.history import OK, REFUSED
 from tests.simulation.invariants import Violation
 from tests.simulation.network import DATA
-from tests.simulation.node import SimNode
 from tests.simulation.plan import Fault
 from tests.simulation.simulation import Simulation
 
@@ -330,24 +329,6 @@ def test_a_cordoned_node_votes_and_replicates_and_leads_only_if_no_other_can() -
     cluster.nodes["n1"].start()
     cluster.cordon()
     assert cluster.shares() == BALANCED
-
-
-def test_no_node_yields_until_the_last_one_is_upgraded(monkeypatch) -> None:
-    cluster = Cluster(3, partitions=6)
-    take_beat = SimNode._take_beat
-
-    def with_n1_on_0_7(node, sender, beat):
-        if sender == "n1":
-            beat.pausing = None
-        take_beat(node, sender, beat)
-
-    with monkeypatch.context() as patch:
-        patch.setattr(SimNode, "_take_beat", with_n1_on_0_7)
-        for _ in range(3):
-            cluster.pause("n3")
-        assert cluster.shares() == BALANCED
-    cluster.pass_time(3 * SECOND)
-    assert cluster.shares() == WITHOUT_N3
 
 
 def test_all_checkers_hold_under_random_pauses_and_cordons() -> None:

@@ -78,13 +78,13 @@ async def test_no_credential_is_sent_in_plaintext_unless_the_user_asks(nodes, mo
 
 async def test_the_check_fails_if_only_other_members_report_a_warning(nodes, monkeypatch, capsys):
     first, *others = views(nodes)
-    old_view = {key: value for key, value in first.describe().items() if key != "warnings"}
+    own_view = {**first.describe(), "warnings": []}
     for view in others:
         monkeypatch.setattr(view, "warnings", lambda: [STUCK])
 
-    async def of_release_0_6(*_):
-        return old_view, None
+    async def without_warnings(*_):
+        return own_view, None
 
-    monkeypatch.setattr(command, "_status", of_release_0_6)
+    monkeypatch.setattr(command, "_status", without_warnings)
     assert await check(nodes) == 3
     assert capsys.readouterr().out.count("REPLICATION: n1 cannot catch up") == 1

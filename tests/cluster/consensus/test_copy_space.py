@@ -63,7 +63,7 @@ def moved(cluster):
     return [p for p in range(cluster.map.partitions) if "d@1" in cluster.voters(p)]
 
 
-@pytest.mark.parametrize("leader_knows", [True, False], ids=["0.12", "leader of 0.11"])
+@pytest.mark.parametrize("leader_knows", [True, False], ids=["the leader stops", "the receiver drops"])
 def test_copies_wait_above_twice_the_reserve_and_continue_when_space_is_freed(monkeypatch, leader_knows):
     if not leader_knows:
         monkeypatch.setattr(Reassignments, "_lacks_space", lambda *_: False)

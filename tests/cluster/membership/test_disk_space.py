@@ -249,7 +249,7 @@ def test_5_space_that_one_process_frees_counts_once_whenever_the_others_measure(
         (founded(5, "abbcc"), [], {}, Obstacle.NO_RECEIVER),
         (founded(6, machines=["", "n1", "", "n3", "", "n5"]), [], {}, Obstacle.NO_RECEIVER),
         (founded(5), [], {"settings_us": [AFTER, 0]}, Obstacle.DISABLED),
-        (founded(5), [], {"settings_us": [AFTER, None]}, Obstacle.UNMEASURED),
+        (founded(5), [], {"settings_us": [AFTER, None]}, Obstacle.UNREPORTED),
         (founded(5), [], {"backing_off": ["n2", "n3", "n4", "n5"]}, Obstacle.NO_SPACE),
         (replace(founded(5), paused=True), [], {}, Obstacle.PAUSED),
         (replace(founded(5), cordoned=("n1",)), [], {}, Obstacle.CORDONED),
@@ -267,13 +267,6 @@ def test_5_only_a_machine_that_stays_roomy_takes_a_replica():
     assert relief_of(now, "n1", free=free) == Relief(obstacle=Obstacle.NO_SPACE)
     free["n4"] += 1
     assert gains(now, relief_of(now, "n1", free=free).decision(now)) == {"n4": 1}
-
-
-def test_5_nothing_moves_beside_a_member_of_0_11():
-    now = founded(5)
-    seen = observed(now, free=spaces(now, n1=0))
-    beside = replace(seen, inventory=replace(seen.inventory, outdated=["n5"]))
-    assert reliefs(now, beside) == {"n1": Relief(obstacle=Obstacle.UNMEASURED)}
 
 
 @pytest.mark.parametrize("fitting", [0, 5, 18])

@@ -59,9 +59,9 @@ def test_1_replicas_and_the_vote_move_after_30_minutes_and_nothing_else_does():
 
 
 @pytest.mark.parametrize(
-    ("setting", "stays"), [(0, [Obstacle.DISABLED]), (None, [Obstacle.OUTDATED]), (2 * AFTER, [])]
+    ("setting", "stays"), [(0, [Obstacle.DISABLED]), (None, [Obstacle.UNREPORTED]), (2 * AFTER, [])]
 )
-def test_1_one_member_with_never_an_old_release_or_a_longer_time_prevents_it(setting, stays):
+def test_1_one_member_with_never_no_report_or_a_longer_time_prevents_it(setting, stays):
     found = outlook(founded(5), "n2", "n2", settings_us=[AFTER, setting])
     assert (found.decision, list(found.stays)) == (None, stays)
 

@@ -90,23 +90,16 @@ def test_2_a_leader_that_has_yet_to_step_down_is_no_quorum():
         (changes.pause(founded(3), paused=True), {}, Obstacle.PAUSED),
         (changes.leave(founded(4), "n3"), {}, Obstacle.LEAVING),
         (founded(3), {"settings_us": [AFTER, 0]}, Obstacle.DISABLED),
-        (founded(3), {"settings_us": [AFTER, None]}, Obstacle.OUTDATED),
+        (founded(3), {"settings_us": [AFTER, None]}, Obstacle.UNREPORTED),
     ],
 )
-def test_2_an_operator_or_an_old_release_prevents_it(now, others, obstacle):
+def test_2_an_operator_or_a_missing_report_prevents_it(now, others, obstacle):
     assert fate(now, "n3", **others) == Replacement(obstacle=obstacle)
 
 
 def test_2_the_node_must_know_that_it_can_join():
     assert fate(founded(3), "n3", can_join=False) == Replacement(obstacle=Obstacle.CANNOT_JOIN)
     assert fate(founded(3), "n3", can_join=None) == Replacement(wait_us=1)
-
-
-def test_2_nothing_is_replaced_beside_0_11():
-    now = founded(3)
-    seen = seeing(now, "n3")
-    seen = replace(seen, inventory=replace(seen.inventory, outdated=["n1"]))
-    assert replacements(now, seen)["n3"] == Replacement(obstacle=Obstacle.UNMEASURED)
 
 
 def test_2_its_replicas_must_fit_whatever_its_old_directory_held():

@@ -21,6 +21,7 @@ from allsource.cluster.consensus.messages import (
     Message,
     ReadRoundReply,
 )
+from allsource.cluster.membership.absence import RepairReport
 from allsource.cluster.protocol import message_codec
 from allsource.cluster.protocol.codec import (
     Op,
@@ -80,6 +81,7 @@ from tests.cluster.protocol.wire_samples import (
     entry,
 )
 from tests.memory import at_most
+from tests.releases.builds import PREVIOUS, build_of
 from tests.structs import replace
 
 
@@ -443,27 +445,51 @@ def test_peer_messages_may_have_more_fields_in_a_later_version() -> None:
     assert decode_beat([*listed, "new"]) == beat
 
 
-def test_a_heartbeat_of_0_7_says_nothing_about_pauses_and_users() -> None:
-    beat = replace(BEAT, pausing=False, users_digest=1 << 48)
-    listed = unpack(encode_beat(beat))
-    assert decode_beat(listed) == beat
-    assert decode_beat(listed[:10]) == replace(BEAT, pausing=None, users_digest=0)
+def test_a_heartbeat_survives_with_every_field_set() -> None:
+    beat = replace(
+        BEAT,
+        pausing=True,
+        users_digest=1 << 48,
+        unreached=("n2",),
+        cannot_store=True,
+        stuck=True,
+        backup_us=1 << 52,
+        outage=True,
+    )
+    assert decode_beat(unpack(encode_beat(beat))) == beat
 
 
-def test_a_heartbeat_of_0_8_says_nothing_about_links_space_and_backups() -> None:
-    beat = replace(BEAT, unreached=("n2",), cannot_store=True, stuck=True, backup_us=1 << 52, outage=True)
-    listed = unpack(encode_beat(beat))
-    assert decode_beat(listed) == beat
-    assert decode_beat(listed[:12]) == BEAT
+def test_a_shorter_heartbeat_is_from_a_node_that_is_too_old() -> None:
+    listed = unpack(encode_beat(BEAT))
+    for length in range(1, len(listed)):
+        assert refusal(decode_beat, msgpack.packb(listed[:length])).code == "version"
+
+
+def test_the_previous_release_and_this_one_read_each_others_heartbeats() -> None:
+    script = """
+import sys
+from allsource.cluster.consensus.messages import Heartbeat
+from allsource.cluster.membership.absence import LedPartition, RepairReport
+from allsource.cluster.protocol.message_codec import decode_beat, encode_beat
+from allsource.cluster.protocol.payload import unpack
+
+ours = decode_beat(unpack(bytes.fromhex(sys.argv[1])))
+assert ours.repair == RepairReport(5, (("n3", 7),))
+assert None not in (ours.pausing, ours.unreached, ours.sync_wait_us, ours.voters, ours.space)
+report = ours.repair._replace(free_bytes=9, led=(LedPartition(0, 1, ("n1",)),))
+print(encode_beat(Heartbeat(1, [], repair=report)).hex())
+"""
+    beat = Heartbeat(1, [], repair=RepairReport(5, (("n3", 7),)))
+    with_nils = build_of(PREVIOUS).run("-c", script, encode_beat(beat).hex())
+    assert decode_beat(unpack(bytes.fromhex(with_nils))) == beat
 
 
 def test_a_heartbeat_may_have_a_sample() -> None:
     beat = replace(BEAT, sample=(1, 2_000_000, 7))
     listed = unpack(encode_beat(beat))
     assert decode_beat(listed) == beat
-    assert decode_beat(listed[:9]) == BEAT, "as release 103af6a sends it"
     for sample in (None, [-1], [1.5], [True], [[1]], [0] * 65):
-        assert refusal(decode_beat, msgpack.packb([*listed[:9], sample])).code == "malformed"
+        assert refusal(decode_beat, msgpack.packb([*listed[:9], sample, *listed[10:]])).code == "malformed"
 
 
 @pytest.mark.parametrize("message", MESSAGES)
@@ -485,7 +511,6 @@ def test_a_row_of_groups_needs_all_its_fields_and_may_have_more() -> None:
 @pytest.mark.parametrize(
     "frame",
     [
-        [Kind.BEAT, 1, [], False],
         [Kind.BEAT, 1, [], False, 0, [], [], 0],
         [Kind.BEAT, -1, [], False, False, [], [], 0],
         [Kind.BEAT, 1, [[1, 2, "", 3, 4]], False, False, [], [], 0],
@@ -500,7 +525,8 @@ def test_a_row_of_groups_needs_all_its_fields_and_may_have_more() -> None:
     ],
 )
 def test_a_malformed_heartbeat_is_rejected(frame: list[object]) -> None:
-    assert refusal(decode_beat, msgpack.packb(frame)).code == "malformed"
+    rest = unpack(encode_beat(BEAT))[len(frame) :]
+    assert refusal(decode_beat, msgpack.packb([*frame, *rest])).code == "malformed"
 
 
 @pytest.mark.parametrize("frame", [[32], [32, [], []], [32, {}], [32, 5]])
@@ -772,7 +798,7 @@ def try_all(payload: bytes) -> None:
         try:
             decode(unpack(payload))  # type: ignore[operator]
         except ProtocolError as error:
-            assert error.code in ("malformed", "corrupt_entry")  # noqa: PT017 (both endings are right)
+            assert error.code in ("malformed", "corrupt_entry", "version")  # noqa: PT017 (all are right)
 
 
 @given(st.binary(max_size=200))

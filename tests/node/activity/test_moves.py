@@ -32,7 +32,7 @@ def states(view):
     return [move.state for move in view.moves]
 
 
-@pytest.mark.parametrize("voters", [OLD, None], ids=["0.11", "0.10"])
+@pytest.mark.parametrize("voters", [OLD, None], ids=["known voters", "unknown voters"])
 def test_the_totals_follow_the_copies_and_the_slowest_leader_sets_the_time(voters):
     history = MoveHistory()
     view = history.observe(seen(0, 0, voters=voters), 0)
@@ -145,12 +145,6 @@ def test_each_move_has_the_size_of_its_own_partition_if_that_is_known(sizes, pro
 
 def test_a_large_partition_outweighs_a_small_one_with_as_many_entries():
     assert MoveHistory().observe(seen(0, 1000, sizes=(900, 100)), 0).progress == pytest.approx(0.1)
-
-
-def test_a_holder_that_reports_no_events_is_assumed_to_have_as_many_per_entry():
-    held = dict.fromkeys(OLD, hosted(100, 8000)) | {"n4": hosted(25, generation=1, events=25_000)}
-    view = MoveHistory().observe(replace(seen(0), inventory=Inventory({0: held})), 0)
-    assert (view.progress, view.bytes_left) == (0.25, 6000)
 
 
 def test_a_waiting_copy_names_what_its_node_lacks_for_all_copies():

@@ -95,11 +95,11 @@ async def test_each_request_counts_once_and_only_an_admin_sees_its_stream(
     assert "ledger" not in redacted + await ask(nodes, "ops", "/metrics")
 
 
-async def test_a_stuck_an_old_and_a_dead_node_are_listed_with_the_reason(
+async def test_a_stuck_a_refusing_and_a_dead_node_are_listed_with_the_reason(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def send(_: PeerRequests, node: str, *request: object) -> object:
-        return (SimpleNamespace(status=404), b"") if node == "n2" else await asyncio.Future()
+        return (SimpleNamespace(status=500), b"") if node == "n2" else await asyncio.Future()
 
     async def errors(limit: str) -> list[Any]:
         load = json.loads(await ask(nodes, "ops", f"/v1/cluster/top?timeout={limit}"))
@@ -107,8 +107,8 @@ async def test_a_stuck_an_old_and_a_dead_node_are_listed_with_the_reason(
 
     with monkeypatch.context() as patch:
         patch.setattr(PeerRequests, "send", send)
-        own, old, stuck = await errors("100ms")
-    assert (own, "0.10" in old, bool(stuck)) == (None, True, True)
+        own, refusing, stuck = await errors("100ms")
+    assert (own, "500" in refusing, bool(stuck)) == (None, True, True)
     await nodes.stop("n3")
     assert list(map(bool, await errors("60s"))) == [False, False, True]
 

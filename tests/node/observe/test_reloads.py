@@ -40,7 +40,7 @@ def test_different_users_fail_the_check_only_if_they_last():
         reloads.compare_users(digests)
         return [warning.fails_check for warning in reloads.warnings()]
 
-    assert fails(n1=7, of_0_7=0) == []
+    assert fails(n1=7, unheard=0) == []
     assert fails(n1=7, n2=8) == [False]
     now += ROLLOUT_S
     assert fails(n1=7, n2=8) == [True]

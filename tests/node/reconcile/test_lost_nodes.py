@@ -17,7 +17,6 @@ from allsource.cluster.consensus.messages import Heartbeat
 from allsource.cluster.membership import changes
 from allsource.config.fields import all_settings
 from allsource.storage.model.events import NewEvent
-from allsource.storage.rocksdb.storage import RocksStorage
 from tests.node.members import Cluster, streams_in, until
 from tests.support.nodes import Nodes, _quiet, settings_in
 
@@ -72,22 +71,6 @@ async def test_a_removed_node_that_hears_no_member_predicts_nothing():
         watch._map, watch._hears, watch._peer_reports = lambda: without, lambda *_: False, lambda _: {}
         watch.poll()
         assert (watch.outlooks(), list(watch.warnings())) == ({}, [])
-
-
-async def test_a_leader_of_0_11_is_offered_only_the_space_above_twice_the_reserve(tmp_path, monkeypatch):
-    nodes = Nodes(settings_in(tmp_path, 3, reassign_after_ms=1000))
-    free = 2 * nodes.settings.limits.disk_free_bytes_min + 1000
-    monkeypatch.setattr(RocksStorage, "disk_space", lambda _: (free, 100))
-    try:
-        await nodes.start()
-        await nodes.ready()
-        await nodes.stop("n3")
-        core = nodes.running["n1"].parts.participation.member.core
-        core.newest_beats["n3"].space = None
-        await until(lambda: core.repair_report.led is not None)
-        assert core.repair_report.free_bytes == 900
-    finally:
-        await nodes.stop()
 
 
 async def test_no_warning_advises_removing_a_node_that_a_quorum_needs():

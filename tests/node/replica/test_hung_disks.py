@@ -128,20 +128,3 @@ async def test_a_pause_of_the_process_is_not_a_hung_disk(monkeypatch: pytest.Mon
         monkeypatch.setattr(member.replica, "_clock", lambda: resumed)
         member.monitors.hung_disks.poll()
         assert cluster.views["n1"].is_ready
-
-
-async def test_a_peer_of_0_9_gets_no_notice(monkeypatch: pytest.MonkeyPatch) -> None:
-    send, notified = Link.send_beat, set()
-
-    def send_beat(link, peer, beat) -> None:
-        if link.node_id == "n1":
-            beat.sync_wait_us = None
-        elif beat.sync_wait_us:
-            notified.add(peer)
-        send(link, peer, beat)
-
-    monkeypatch.setattr(Link, "send_beat", send_beat)
-    async with Cluster(3) as cluster:
-        HungSync(cluster.members["n3"])
-        await until(lambda: notified)
-        assert notified == {"n2"}

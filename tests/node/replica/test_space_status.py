@@ -66,7 +66,7 @@ def test_the_commands_show_each_disk_and_each_size_in_few_lines():
     assert (len(lines), " ".join(lines).count("M")) == (32, 256)
 
 
-@pytest.mark.parametrize("space", [None, space_view(Inventory(), 4)], ids=["0.11", "PostgreSQL"])
+@pytest.mark.parametrize("space", [None, space_view(Inventory(), 4)], ids=["redacted", "PostgreSQL"])
 def test_the_commands_show_nothing_that_is_not_measured(space):
     assert disk_rows(space) == size_lines(space) == tight_lines(space) == []
 
