@@ -175,4 +175,4 @@ class Aggregate(Generic[S, V]):
 
 
 Snapshots = Aggregate
-"""The old name of `Aggregate`."""
+"""A synonym of `Aggregate`."""

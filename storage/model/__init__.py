@@ -24,7 +24,6 @@ Modules
     printable      escapes untrusted text for terminals
     chunks         packed, optionally compressed events, as they are sent and stored
     batches        `EventBatch`: events as columns, for bulk appends and scans
-    blobs          deprecated predecessors of the functions in `chunks`
     labels         labels, queries by label and type, and the conditions of appends
     timers         events that are appended when they are due
     answers        the result types of public calls
@@ -45,5 +44,5 @@ Modules
 
 Constraints
     No asyncio, threads, sockets, files, clocks or randomness. Callers pass in times and ids; the exception
-    is `events.new_event_id`. From the rest of allsource, this package imports only `config.compat`.
+    is `events.new_event_id`. From the rest of allsource, this package imports only `storage.kernels`.
 """

@@ -24,8 +24,6 @@ PARTITION_COUNT = 32
 STREAM_ID_BYTES_MAX = 128
 SYSTEM_PREFIX = "$"
 """The prefix of system stream names."""
-OWN = SYSTEM_PREFIX
-"""The name that earlier releases had for `SYSTEM_PREFIX`."""
 GROUPS = "$group/"
 """What the names of consumer groups' streams begin with. Clients append to them
 (`model.stream_names.groups`)."""

@@ -308,8 +308,6 @@ class Subscription:
         if not self.is_closed:
             self._tasks = [asyncio.create_task(self._pull(source)) for source in self._cursor]
 
-    rest, go_on = pause, resume  # the released names
-
     async def _stop(self) -> None:
         for task in self._tasks:
             task.cancel()
@@ -386,15 +384,13 @@ class Subscription:
         for partition, following in delivery.ends.items():
             self._cursor[self._sources[partition]] = following
 
-    # These two were released with the parameter name `track`.
-
-    def history_of(self, track: EventSource) -> int:
+    def history_of(self, source: EventSource) -> int:
         """The history in which the source continues, as far as the subscription has learned."""
-        return current_history(self._lineages.get(track, ()))
+        return current_history(self._lineages.get(source, ()))
 
-    def passed(self, track: EventSource, following: int) -> None:
+    def passed(self, source: EventSource, following: int) -> None:
         """Record that everything before the number `following` was delivered."""
-        self._cursor[track] = following
+        self._cursor[source] = following
 
     async def next_unless_closed(self) -> tuple[EventSource, Span] | None:
         """Like `next_unpassed`, but return None once the subscription is closed."""

@@ -4,22 +4,21 @@ Inside `with allsource.context(metadata={"actor": "ada"})`, each appended event 
 runs in a context that names the handled event as the cause (`caused_by`).
 
 A retry can run in another context, and so get other metadata and labels. The append therefore sets
-`compares_data`, and the leader ignores those differences. If a node is too old for that option, the retry
-copies the metadata and labels of the stored events instead (`as_stored`).
+`compares_data`, and the leader ignores those differences.
 
 A `PackedEvent` is the tuple `(id, type, data, metadata, encoding)`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
 import msgspec
 
 from allsource.storage.model.appends.append import AppendRequest
-from allsource.storage.model.chunks import Chunk, PackedEvent, pack_chunks, unpack_chunks
+from allsource.storage.model.chunks import Chunk, pack_chunks, unpack_chunks
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import JSON, Event
 from allsource.storage.model.json_text import json_of
@@ -113,13 +112,17 @@ def with_context(request: AppendRequest, context: AppendContext, *, compress: bo
         if any(event[2:] == (b"", b"", JSON) for event in events):  # an erased event
             return chunks, labels
         if context.metadata:
-            chunks = _repacked(events, lambda _, metadata: _merged(metadata, context.metadata), compress)
+            merged = [
+                (event_id, event_type, data, _merged(metadata, context.metadata), encoding)
+                for event_id, event_type, data, metadata, encoding in events
+            ]
+            chunks = pack_chunks(merged, compress=compress)
         return chunks, _joined(labels, context.labels)
 
     if context == NO_CONTEXT or any(part.stream.startswith(SYSTEM_PREFIX) for part in request.parts):
         return request
     parts, all_labels, timers = [], [], []
-    for part, part_labels in zip(request.parts, _labels_by_part(request), strict=True):
+    for part, part_labels in zip(request.parts, request.labels or [()] * len(request.parts), strict=True):
         chunks, labels = add_context(part.chunks, part_labels)
         parts.append(part._replace(chunks=chunks))
         all_labels.append(labels)
@@ -131,34 +134,6 @@ def with_context(request: AppendRequest, context: AppendContext, *, compress: bo
     )
 
 
-def without_context(request: AppendRequest) -> AppendRequest:
-    """The request with events that have neither metadata nor labels. It replaces `as_stored` for a user
-    who may not read the stored events."""
-    parts = [
-        part._replace(chunks=_repacked(unpack_chunks(part.chunks), lambda *_: b"", compress=False))
-        for part in request.parts
-    ]
-    return request._replace(parts=tuple(parts), labels=())
-
-
-def as_stored(request: AppendRequest, stored: Iterable[Event]) -> AppendRequest:
-    """The request with the metadata and labels of those of its events that are `stored`."""
-    found = {each.id: each for each in stored if not each.erased}
-
-    def stored_metadata(event_id: bytes, metadata: bytes) -> bytes:
-        return found[event_id].metadata if event_id in found else metadata
-
-    parts, all_labels = [], []
-    for part, labels in zip(request.parts, _labels_by_part(request), strict=True):
-        events = unpack_chunks(part.chunks)
-        if repeated := [found[event_id] for event_id, *_ in events if event_id in found]:
-            labels = repeated[0].labels
-            part = part._replace(chunks=_repacked(events, stored_metadata, compress=False))
-        parts.append(part)
-        all_labels.append(labels)
-    return request._replace(parts=tuple(parts), labels=tuple(all_labels) if any(all_labels) else ())
-
-
 def _merged(metadata: bytes, added: Mapping[str, bytes]) -> bytes:
     """Add the missing keys to the metadata, without encoding it again. Only a JSON object gets keys."""
     if (members := members_of(metadata)) is None:
@@ -168,20 +143,6 @@ def _merged(metadata: bytes, added: Mapping[str, bytes]) -> bytes:
         return metadata
     start = metadata.rstrip().removesuffix(b"}") + b"," if members else b"{"
     return start + b",".join(new) + b"}"
-
-
-def _repacked(
-    events: list[PackedEvent], new_metadata: Callable[[bytes, bytes], bytes], compress: bool
-) -> tuple[Chunk, ...]:
-    changed = [
-        (event_id, event_type, data, new_metadata(event_id, metadata), encoding)
-        for event_id, event_type, data, metadata, encoding in events
-    ]
-    return pack_chunks(changed, compress=compress)
-
-
-def _labels_by_part(request: AppendRequest) -> Iterable[tuple[str, ...]]:
-    return request.labels or [()] * len(request.parts)
 
 
 def _joined(labels: tuple[str, ...], added: tuple[str, ...]) -> tuple[str, ...]:

@@ -63,8 +63,6 @@ class Field(NamedTuple):
     """Whether it makes the outcome depend on what is stored."""
     format_4: str = ""
     """If it needs log format 4, the name of that feature, such as "labels"."""
-    protocol_3: str = ""
-    """If it needs protocol 3, what an older node cannot do, such as "store labels"."""
 
 
 def _of_parts(parts: Sequence[AppendPart]) -> Cost:
@@ -134,17 +132,8 @@ def _tags(request: AppendRequest) -> Iterable[str]:
 
 
 def _timer_field(field: str, cost: Callable[[Any], Cost]) -> Field:
-    return Field(
-        cost,
-        Grant.APPEND_TO_STREAM,
-        _names_in(field),
-        is_conditional=True,
-        format_4="timers",
-        protocol_3="keep timers",
-    )
+    return Field(cost, Grant.APPEND_TO_STREAM, _names_in(field), is_conditional=True, format_4="timers")
 
-
-_CHECKING = "check conditions, or streams that an append does not write"
 
 FIELDS = {
     # Authorization checks the parts itself, because those of system streams need other grants.
@@ -154,33 +143,27 @@ FIELDS = {
     "partition": Field(None, None, is_plain=True),
     "timestamp_us": Field(None, Grant.ADMINISTER, _unless_undated),
     "after_us": Field(None, None, is_plain=True),
-    "labels": Field(_of_names, None, format_4="labels", protocol_3="store labels"),
+    "labels": Field(_of_names, None, format_4="labels"),
     # The outcome of a condition or a check reveals what a read would.
-    "condition": Field(_of_condition, Grant.READ_TAG, _tags, is_conditional=True, protocol_3=_CHECKING),
-    "checks": Field(
-        _of_marks_or_checks,
-        Grant.READ_STREAM,
-        _names_in("checks"),
-        is_conditional=True,
-        protocol_3=_CHECKING,
-    ),
+    "condition": Field(_of_condition, Grant.READ_TAG, _tags, is_conditional=True),
+    "checks": Field(_of_marks_or_checks, Grant.READ_STREAM, _names_in("checks"), is_conditional=True),
     "timers": _timer_field("timers", _of_timers),
     "cancelled_timers": _timer_field("cancelled_timers", _of_cancellations),
     # The service takes a firing only from a node.
-    "firing": Field(None, None, is_conditional=True, protocol_3="keep timers"),
-    "condition_history": Field(None, None, is_conditional=True, protocol_3=_CHECKING),
+    "firing": Field(None, None, is_conditional=True),
+    "condition_history": Field(None, None, is_conditional=True),
     "fired_timers": _timer_field("fired_timers", _of_fired)._replace(names=AppendRequest.timer_streams),
     # These only describe the changes of timers.
-    "repeated_timers": Field(_of_names, None, protocol_3="recognize a repeated batch"),
-    "cause": Field(_of_cause, None, protocol_3="recognize a repeated batch"),
+    "repeated_timers": Field(_of_names, None),
+    "cause": Field(_of_cause, None),
     # It needs no grant of its own: it takes effect only with a deletion that skips versions, or with a
     # `timestamp_us`, and both need grants.
-    "remembered": Field(_of_remembered, None, protocol_3="import the ids of deleted events"),
-    "receipt": Field(None, None, is_conditional=True, protocol_3="recognize a rejected request"),
-    "marks_history": Field(None, None, is_conditional=True, protocol_3="check the history of marks"),
-    "keeps_ids": Field(None, None, is_conditional=True, protocol_3="keep the ids of deleted events"),
-    "compares_data": Field(None, None, is_plain=True, protocol_3="compare a retry by its data"),
-    "own_key": Field(None, None, protocol_3="recognize a retry in another context"),
+    "remembered": Field(_of_remembered, None),
+    "receipt": Field(None, None, is_conditional=True),
+    "marks_history": Field(None, None, is_conditional=True),
+    "keeps_ids": Field(None, None, is_conditional=True),
+    "compares_data": Field(None, None, is_plain=True),
+    "own_key": Field(None, None),
 }
 assert tuple(FIELDS) == AppendRequest._fields, "each field of an append needs a row, in the same order"
 

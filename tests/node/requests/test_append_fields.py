@@ -25,7 +25,6 @@ from allsource.storage.model.appends.append_fields import (
     cost_of,
     held_bytes,
     is_plain,
-    options_in,
     wire_bytes,
 )
 from allsource.storage.model.appends.receipts import ReceiptKey
@@ -150,4 +149,4 @@ def test_fast_paths_serve_only_the_fields_that_they_know() -> None:
 @pytest.mark.parametrize("name", FIELDS)
 def test_the_decision_sees_each_field_that_concerns_timers(name: str) -> None:
     request = with_field(name)
-    assert may_change_timers(request) == any("timers" in field.protocol_3 for field in options_in(request))
+    assert may_change_timers(request) == (name in ("timers", "cancelled_timers", "fired_timers", "firing"))
