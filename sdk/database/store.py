@@ -32,6 +32,7 @@ from allsource.storage.model.appends.append import (
     check_append,
     may_change_timers,
     policy_request,
+    without_creating_reserved,
 )
 from allsource.storage.model.chunks import CheckedEvents
 from allsource.storage.model.deletion.retention import SUSPENDED, StoredPolicies
@@ -43,7 +44,7 @@ from allsource.storage.model.errors import (
     WrongExpectedVersion,
 )
 from allsource.storage.model.events import Event, new_event_id
-from allsource.storage.model.partition import DELETIONS, POLICY_STREAM
+from allsource.storage.model.partition import DELETIONS, POLICY_STREAM, reserved_refused
 from allsource.storage.model.queries import StreamsRead
 from allsource.storage.model.reads.finding import Found, Search
 from allsource.storage.model.reads.subscriptions import EventSource
@@ -279,7 +280,9 @@ class Store(PostgresEventStreamRepository):
 
     async def appended(self, request: AppendRequest, partition: int) -> AppendResult:
         """Validate an append as a node does, and store it."""
-        checked = check_append(request, self._request_limits)
+        if partition == self.partition_count:  # only a cluster has the control partition
+            raise reserved_refused(request.parts[0].stream)
+        checked = check_append(without_creating_reserved(request), self._request_limits)
         if any(part.stream.startswith(DELETIONS) or part.stream == POLICY_STREAM for part in request.parts):
             return await self._append_own(request)
         return await self._append_and_notify(partition, request, checked)

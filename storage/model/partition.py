@@ -102,10 +102,15 @@ def check_own_stream(stream: str, expected: int = ANY) -> None:
     append that expects the stream to exist is allowed.
     """
     if may_create_reserved(stream, expected):
-        raise InvalidRequest(
-            f"stream {stream!r}: names that begin with {SYSTEM_PREFIX} are reserved; choose another"
-            ' name. To append to such a stream of log format 1, expect its version or "exists"'
-        )
+        raise reserved_refused(stream, '. If the stream exists, expect its version or "exists"')
+
+
+def reserved_refused(stream: str, advice: str = "") -> InvalidRequest:
+    """The error for an append that may not write to a reserved stream, or create it."""
+    return InvalidRequest(
+        f"stream {stream!r}: names that begin with {SYSTEM_PREFIX} are reserved; choose another"
+        f" name{advice}"
+    )
 
 
 def dot_segment_refused(stream: str) -> InvalidRequest:

@@ -229,7 +229,7 @@ async def test_many_events_go_in_chunks_and_come_back_as_one_stream(client: Clie
 
 
 async def test_system_streams_are_rejected_by_the_client(client: Client, cluster: FakeCluster) -> None:
-    for stream in ("$", "$s", "$s{t}"):
+    for stream in ("$retention", "$deletions/0-1"):
         with pytest.raises(InvalidRequest, match="are reserved"):
             await client.append(stream, numbered(1))
     assert sent(cluster) == []

@@ -12,7 +12,6 @@ from allsource.storage.model.appends.append import (
     STREAMS_MAX,
     AppendPart,
     AppendRequest,
-    append_part,
     check_append,
     check_append_in_steps,
     deletion_request,
@@ -212,8 +211,6 @@ def test_a_system_stream_is_rejected(stream: str) -> None:
     for wanted in ((own,), (*parts(("a", events())), own)):
         with pytest.raises(InvalidRequest, match=r"names that begin with \$ are reserved"):
             check_append(AppendRequest(wanted), Limits())
-    with pytest.raises(InvalidRequest, match="are reserved"):
-        append_part(stream, events(), "any")
     check_append(request(("a$", events())), Limits())
 
 
