@@ -11,14 +11,12 @@ from itertools import count
 from random import Random
 from uuid import UUID
 
-import pytest
-
 from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.control.processes import NodeProcess, until
-from allsource.client import Client, Context, Event, NewEvent, UpgradeRequired
-from integration.harness import CLIENT_SECRET, DEADLINE_S, PATIENCE_S, Clusters, end, shell
+from allsource.client import Client, Context, Event, NewEvent
+from integration.harness import CLIENT_SECRET, DEADLINE_S, PATIENCE_S, Clusters, shell
 from tests.lifecycle.machines import Clocks
-from tests.releases.builds import FORMAT_3, ROOT, build_of
+from tests.releases.builds import ROOT
 from tests.support.samples import amount
 
 PARTITIONS, WRITERS, STREAMS = 6, 3, 24
@@ -150,27 +148,3 @@ async def test_no_effect_precedes_its_cause_while_each_node_is_killed(clusters: 
         assert reactions.early_in([event.id async for event in client.scan(prefix="s-")]) > 0
     lines = await shell(f"allsource read --prefix s- --json --config {cluster.config}", tmp_path)
     assert reactions.early_in(UUID(json.loads(line)["id"]).bytes for line in lines.splitlines()) == 0
-
-
-@pytest.mark.tooling
-async def test_appends_continue_in_a_rolling_upgrade_and_are_ordered_after_it(
-    clusters: Clusters, tmp_path
-) -> None:
-    """The clocks agree until the last node is upgraded, because 0.3 carries no timestamps."""
-    cluster = await clusters.adopt(clusters.config(3, partitions=PARTITIONS))
-    build_of(FORMAT_3).put_into(cluster)
-    await cluster.start_all()
-    clocks, reactions = Clocks(tmp_path / "clocks"), Reactions(cluster)
-    async with AsyncExitStack() as readers, reactions.running():
-        for node_id in cluster.ids:
-            async with client_of(cluster) as client:
-                with pytest.raises(UpgradeRequired):
-                    await anext(client.scan(ordered=True))
-            assert await end(cluster, node_id) == 0
-            on_own_clock(cluster, clocks, node_id)
-            cluster.start(node_id)
-            await cluster.settled()
-            await reactions.progress()
-        await readers.enter_async_context(following(cluster, reactions))
-        skew(clocks)
-        await reactions.progress()

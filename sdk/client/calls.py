@@ -194,34 +194,14 @@ def judge(call: Call, error: AllsourceError, node_id: str) -> RetryAction:
             return RetryAction.LATER if call.may_have_happened else RetryAction.SETTLE
         case Unavailable():
             return RetryAction.LATER
-        case UpgradeRequired() if call.may_have_happened:
-            return _after_older_node(call)
         case AccessDenied() if call.may_have_happened and error.details.get("limit") == "tag_bytes":
             return RetryAction.UNKNOWN  # only an operator can raise the quota
-        case AccessDenied() if call.may_have_happened:
-            return RetryAction.LATER  # a grant was revoked: that proves nothing
+        case AccessDenied() | UpgradeRequired() if call.may_have_happened:
+            return RetryAction.LATER  # both precede the check for a retry, so they prove nothing
         case WrongExpectedVersion() | WrongExpectedTag() | ConditionFailed() | MarkRefused():
             return _after_conflict(call, error)
         case _:
             return RetryAction.SETTLE
-
-
-def _after_older_node(call: Call) -> RetryAction:
-    """An older node leads now, and its rejection proves nothing about the earlier attempt."""
-    request = call.request
-    if isinstance(request, AppendRequest) and (request.compares_data or request.own_key is not None):
-        # The attempts have the same events and timers, so that node recognizes the earlier one.
-        call.request = request._replace(compares_data=False, own_key=None)
-        return RetryAction.LATER
-    return RetryAction.UNKNOWN if _has_older_form(call.request) else RetryAction.LATER
-
-
-def _has_older_form(request: object) -> bool:
-    """Whether the caller can repeat this request without the field that release 0.4 lacks. Waiting for a
-    newer leader would only delay that."""
-    if not isinstance(request, AppendRequest):
-        return False
-    return request.marks_history is not None or request.keeps_ids
 
 
 def _after_conflict(call: Call, error: AllsourceError) -> RetryAction:

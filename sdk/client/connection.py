@@ -49,8 +49,8 @@ class ConnectionObserver(Protocol):
         """Responses arrived, each with the id of its call."""
         ...
 
-    def refused(self, connection: NodeConnection, call: Call, error: AllsourceError) -> None:
-        """A call was not sent: it exceeds a limit of this node, or needs a newer one."""
+    def refused(self, call: Call, error: AllsourceError) -> None:
+        """A call was not sent: it exceeds a limit of this node, or cannot be encoded."""
         ...
 
     def lost(self, connection: NodeConnection, why: Exception) -> None:
@@ -255,7 +255,7 @@ class NodeConnection(Connection[DiallerEvent]):
                 call.sent_at = now
             except Exception as error:  # one invalid call must not stop the others
                 self.take(call.id)
-                self._listener.refused(self, call, _refusal(error))
+                self._listener.refused(call, _refusal(error))
 
 
 def _refusal(error: Exception) -> AllsourceError:

@@ -26,7 +26,7 @@ from allsource.cluster.protocol.requests import ClusterView, Request, Result
 from allsource.storage.kernels.twins import UNREADABLE
 from allsource.storage.model.appends.append_results import unknown_because
 from allsource.storage.model.clock import GIVEN_UP, HybridClock, newest_timestamp
-from allsource.storage.model.errors import AllsourceError, NotOwner, UpgradeRequired
+from allsource.storage.model.errors import AllsourceError, NotOwner
 from allsource.storage.model.reads.pages import PackedStreamPage, StreamPage
 
 WATCHED_S = 0.25
@@ -190,12 +190,9 @@ class Dispatcher(CallTracker):
             name = type(call.request).__name__
             raise ProtocolError("malformed", f"unexpected response {type(outcome).__name__} to {name}")
 
-    def refused(self, connection: NodeConnection, call: Call, error: AllsourceError) -> None:
-        if isinstance(error, UpgradeRequired):  # a newer node may have received an earlier attempt
-            self._failed(call, error, connection)
-        else:
-            call.connection = None
-            self._settle(call, error)
+    def refused(self, call: Call, error: AllsourceError) -> None:
+        call.connection = None
+        self._settle(call, error)
 
     def lost(self, connection: NodeConnection, why: Exception) -> None:
         routes, node_id = self.routes, connection.node_id

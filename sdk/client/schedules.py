@@ -33,7 +33,6 @@ from allsource.storage.model.errors import (
     NotFound,
     OutcomeUnknown,
     Unavailable,
-    UpgradeRequired,
     WrongExpectedVersion,
 )
 from allsource.storage.model.events import NewEvent
@@ -233,10 +232,7 @@ class Series:
         return expected
 
     async def _now_us(self) -> int:
-        try:
-            pong = await self._client._fetch(Ping(wants_time=True), Pong)
-        except UpgradeRequired:  # the next attempt asks another node
-            raise Unavailable("a schedule needs a node of release 0.10 or later") from None
+        pong = await self._client._fetch(Ping(wants_time=True), Pong)
         if not pong.time_us:
             raise Unavailable("the node hears from no other machine, so it cannot check its clock")
         return pong.time_us

@@ -66,7 +66,7 @@ class TagEvents:
 
     After a read with a query or without a limit, `last_number` is the number up to which `events` is
     complete, so a condition on it never passes over an event that the caller has not seen. Pass
-    `history` to the condition too. It is None if the node runs a release before 0.5.0.
+    `history` to the condition too.
     """
 
     tag: str

@@ -1,8 +1,8 @@
 """Tells the readers of all processes when to poll. A lost hint only leaves the events to the next poll.
 
 A commit with NOTIFY holds a lock of the whole server until it is on disk. So the notification follows the
-append as a statement of its own, which waits for no disk. Repositories and release 0.7 send none, and a
-reader behind a pooler gets none.
+append as a statement of its own, which waits for no disk. Repositories send none, and a reader behind a
+pooler gets none.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class PollSchedule:
         if self._hinted_at <= began_at:  # this poll or an earlier one has found all announced events
             self._unannounced = max(0.0, self._unannounced)
 
-    def hinted(self, now: float, count: float) -> None:
+    def hinted(self, now: float, count: int) -> None:
         """Note a hint for `count` events."""
         self._hinted_at = now
         self._add(now, -count)
@@ -68,7 +68,7 @@ class PollSchedule:
 class Hints:
     """Calls `on_hint` with the number of events, after appends of this client or of another one."""
 
-    def __init__(self, store: Store, tasks: Tasks, on_hint: Callable[[float], None]) -> None:
+    def __init__(self, store: Store, tasks: Tasks, on_hint: Callable[[int], None]) -> None:
         self._store, self._tasks, self._on_hint = store, tasks, on_hint
         self._channel = f"allsource_{crc32(store.target.schema.encode()):08x}"
         self._sender = os.urandom(8).hex()
@@ -96,8 +96,8 @@ class Hints:
 
     def _receive(self, payload: str) -> None:
         sender, _, count = payload.partition(" ")
-        if sender != self._sender:
-            self._on_hint(int(count) if count.isdecimal() else inf)  # release 0.8 sends no count
+        if sender != self._sender and count.isdecimal():  # anyone can notify the channel
+            self._on_hint(int(count))
 
     def _appended(self, count: int) -> None:
         self._on_hint(count)

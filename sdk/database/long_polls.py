@@ -119,7 +119,7 @@ class LongPolls:
         self._ends = [end for (end,) in await self._store.fetch(_ENDS, len(self._ends))]
         return [self._ends[partition] for partition in partitions]
 
-    def _hinted(self, count: float) -> None:
+    def _hinted(self, count: int) -> None:
         self._is_due.set()
         if self._schedule is not None:
             self._schedule.hinted(asyncio.get_running_loop().time(), count)

@@ -297,7 +297,7 @@ class Store(PostgresEventStreamRepository):
         self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
     ) -> AppendResult:
         async with self._writing():
-            # An earlier release may have stored a time in the future, which must stay in its partition.
+            # A stored event may have a time in the future, which must stay in its partition.
             after_us = await self._server_clock.verify(
                 request.after_us, "an event that this client has seen"
             )

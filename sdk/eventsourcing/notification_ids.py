@@ -7,7 +7,7 @@ event's tag number until the first restore. After each restore, ids continue in 
 
 The library only requires that ids ascend. A tracking id is valid if its range is one of this store's, and
 reaches its number. A new store starts at 1, as the library expects, so its founding has no range. Nor has a
-fork that release 0.3 wrote, because followers already track the plain numbers after it.
+fork without a recorded cause, because followers already track the plain numbers after it.
 """
 
 from __future__ import annotations

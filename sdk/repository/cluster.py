@@ -281,7 +281,7 @@ class ClusterRepository(EventStreamRepository):
                 yield event
 
     def _partition_spans(self, read: ReadPartition) -> Read:
-        """Without `ordered`, a scan also works with older nodes and local reads, and it times out."""
+        """Without `ordered`, a scan also works with local reads, and it times out."""
 
         async def read_span(wanted: Fetch) -> list[Span]:
             partition, first, limit = wanted

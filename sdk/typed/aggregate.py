@@ -161,8 +161,8 @@ class Aggregate(Generic[S, V]):
         return result
 
     async def discard(self, stream: str) -> None:
-        """Delete the stream's snapshots, of every class and schema version. Of those from release 0.6 or
-        earlier, it finds only this class's.
+        """Delete the stream's snapshots, of every class and schema version. Of those whose stream names
+        have no common prefix, it finds only this class's.
 
         It skips those that the user may not read. Raises `AccessDenied` for one that it may only read.
         """

@@ -66,11 +66,12 @@ async def append(
     fail_if: Condition | None = None,
 ) -> AppendResult:
     """Append to one or more streams atomically."""
-    options: dict[str, Any] = {} if fail_if is None else {"fail_if": fail_if}  # a subclass may lack it
     if len(parts) == 1:  # so that `telemetry` sees the stream
-        options.update(vars(parts[0]))
-        return await base.append(*parts[0], expected_tag=expected_tag, marks=marks, **options)
-    return await base.append_many(parts, expected_tag=expected_tag, marks=marks, **options)
+        (part,) = parts
+        return await base.append(
+            *part, expected_tag=expected_tag, marks=marks, fail_if=fail_if, **vars(part)
+        )
+    return await base.append_many(parts, expected_tag=expected_tag, marks=marks, fail_if=fail_if)
 
 
 async def read_page(base: Base, stream: str, *, limit: int, **options: Any) -> Page:

@@ -17,14 +17,12 @@ from typing import TypeVar
 import msgspec
 
 from allsource.storage.model.answers import AppendedStream, AppendResult
-from allsource.storage.model.appends.append import STREAMS_MAX
 from allsource.storage.model.appends.append_context import members_of
 from allsource.storage.model.appends.stored_ids import StoredPart
 from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.errors import (
     ConditionFailed,
     EventIdConflict,
-    EventsDeleted,
     InvalidRequest,
     NotFound,
     OutcomeUnknown,
@@ -35,7 +33,7 @@ from allsource.storage.model.errors import (
     WrongExpectedVersion,
 )
 from allsource.storage.model.events import Event, NewEvent
-from allsource.typed.bases import Base, pages, read_page
+from allsource.typed.bases import Base, read_page
 
 R = TypeVar("R")
 
@@ -76,25 +74,10 @@ class KeyedCommand:
 
     async def earlier_result(self) -> AppendResult | None:
         """The result of the call that has used the key, if any. Raises `KeyReused`."""
-        if (stored := await self._look_up()) is None:
+        if (stored := (await self._base.lookup(self._stream, [self._id])).get(self._id)) is None:
             return None
         await self._check_fingerprint(stored.first_version)
-        if not stored.result.index and (later := await self._ids_stored_with(stored)):
-            # A node of release 0.6 describes only those events of a batch handler whose ids it gets.
-            stored = await self._look_up(*later) or stored
         return _own_result(self._stream, stored)
-
-    async def _look_up(self, *other_ids: bytes) -> StoredPart | None:
-        look_up = partial(self._base.lookup, self._stream, [self._id, *other_ids])
-        return (await resolving(look_up, self._attempts)).get(self._id)
-
-    async def _ids_stored_with(self, stored: StoredPart) -> list[bytes]:
-        """The ids of the next events that may belong to the same append, because they have its time."""
-        ids: list[bytes] = []
-        with suppress(EventsDeleted, NotFound, StreamDeleted):
-            async for page in pages(self._base, self._stream, stored.last_version + 1, False, STREAMS_MAX):
-                ids += [event.id for event in page if event.timestamp_us == stored.result.timestamp_us]
-        return ids
 
     async def store(
         self, events: list[NewEvent], append: Callable[..., Awaitable[AppendResult]]

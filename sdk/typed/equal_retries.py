@@ -19,7 +19,6 @@ from allsource.storage.model.appends.append_context import members_of
 from allsource.storage.model.deletion.deletions import merged
 from allsource.storage.model.errors import (
     AccessDenied,
-    EventIdConflict,
     EventsDeleted,
     NotFound,
     StreamDeleted,
@@ -47,8 +46,7 @@ async def as_stored(
 async def _stored(base: Base, stream: str, events: list[NewEvent]) -> dict[bytes, Event]:
     """By id, what the user may read of the appends that have begun with these events."""
     stored: dict[bytes, Event] = {}
-    # A node before release 0.5 responds to a lookup with the conflict.
-    with suppress(AccessDenied, EventIdConflict, EventsDeleted, NotFound, StreamDeleted):
+    with suppress(AccessDenied, EventsDeleted, NotFound, StreamDeleted):
         found = await base.lookup(stream, [event.id for event in events])
         for first, last in merged((each.first_version, each.last_version) for each in found.values()):
             async for page in pages(base, stream, first, False, last + 1 - first):

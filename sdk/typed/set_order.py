@@ -5,7 +5,7 @@ crash would send other bytes, and get a conflict. The libraries can sort sets on
 dicts, whose order an event must keep.
 
 A set whose members are made of numbers, UUIDs and times with a zone keeps its order. That does not depend
-on the process, and a retry must still match what an earlier release has stored.
+on the process, and a retry must still match the bytes that are already stored.
 """
 
 from __future__ import annotations

@@ -6,8 +6,7 @@ class, shape and schema version (`model.stream_names.snapshots`). So a program n
 was written for other fields, and an old and a new program do not replace each other's. If the user's grants
 do not cover that stream, one with a scoped name is used.
 
-Old snapshots are left to a retention policy. Deleting them here would need the role `delete`, and would
-stop a worker of release 0.6 that has `on_deleted="raise"`.
+Old snapshots are left to a retention policy. Deleting them here would need the role `delete`.
 """
 
 from __future__ import annotations
@@ -54,8 +53,7 @@ class Origin(msgspec.Struct, omit_defaults=True):
     unset: tuple[int, ...] = ()
     """See `states.Encoded`."""
     converted: tuple[str, Conversions] | None = None
-    """The event's id and the conversions, if the state needs any. `event_id` is then stored empty, so that
-    release 0.7, which would not apply them, ignores the snapshot."""
+    """The event's id and the conversions, if the state needs any. `event_id` is then stored empty."""
 
 
 class Newest(NamedTuple):
@@ -149,7 +147,7 @@ class SnapshotStore(Generic[S]):
             with suppress(AccessDenied):
                 prefix = snapshots_prefix(stream, is_scoped=is_scoped)
                 names += [each.stream for each in await self._base.list_streams(prefix=prefix, limit=None)]
-        for version in range(1, self._schema_version + 1):  # release 0.6 has no common prefix
+        for version in range(1, self._schema_version + 1):  # these names have no common prefix
             for naming in (snapshot_stream, scoped_snapshot_stream):
                 with suppress(NotFound, StreamDeleted, AccessDenied):
                     name = naming(f"{self.codec.name}.{version}", stream)

@@ -12,7 +12,7 @@ from allsource.storage.appending.contexts import context
 from allsource.storage.model.answers import AppendResult, StreamAppend
 from allsource.storage.model.arguments import whole_number
 from allsource.storage.model.entry import Mark
-from allsource.storage.model.errors import EventIdConflict, InvalidRequest, UpgradeRequired
+from allsource.storage.model.errors import EventIdConflict, InvalidRequest
 from allsource.storage.model.events import Event, NewEvent
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.labels import Condition, Match, labels_of, query_of
@@ -277,7 +277,7 @@ class Typed(Generic[V]):
             return values, Condition(items, found.last_number, history=found.history)
 
         def store(decision: Decision[V], condition: Condition) -> Awaitable[AppendResult]:
-            return self._store(stream, decision, command, partial(self._append_unless, condition, stream))
+            return self._store(stream, decision, command, partial(self.append, stream, fail_if=condition))
 
         distinct = list(dict.fromkeys(items)) or [Match()]  # an empty query selects every event too
         return await update(
@@ -291,12 +291,6 @@ class Typed(Generic[V]):
             query=distinct,
             matched_by=partial(self._matched_by, distinct),
         )
-
-    async def _append_unless(self, condition: Condition, stream: str, **arguments: Any) -> AppendResult:
-        try:
-            return await self.append(stream, **arguments, fail_if=condition)
-        except UpgradeRequired:  # in a rolling upgrade, the leader may now run release 0.4
-            return await self.append(stream, **arguments, fail_if=condition._replace(history=None))
 
     def _command(self, stream: str, key: object, fingerprint: object, attempts: int) -> KeyedCommand | None:
         """None for a call without a key. Raises `InvalidRequest`."""

@@ -10,7 +10,7 @@ from time import monotonic
 
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.appends.append import AppendRequest
-from allsource.storage.model.errors import InvalidRequest, NotFound, UpgradeRequired
+from allsource.storage.model.errors import InvalidRequest, NotFound
 from allsource.storage.model.events import Event
 from allsource.storage.model.timer_rules.timer_changes import BATCH_OVERLAPS
 from allsource.storage.model.timer_state.timer_causes import ALL_PARTITIONS, consumer_of
@@ -162,15 +162,14 @@ async def with_cause(
         is_partial = _event_count(some) < count
         was_stored |= is_partial
         if some.timers or some.cancelled_timers:
-            with suppress(UpgradeRequired):  # release 0.4 keeps no causes
-                return await send(some._replace(cause=cause._replace(is_partial=is_partial)))
+            some = some._replace(cause=cause._replace(is_partial=is_partial))
         return await send(some)
 
     try:
         result = await append(send_with_cause)
         if request.parts and (was_stored or result.duplicate):
             changes = AppendRequest((), timers=request.timers, cancelled_timers=request.cancelled_timers)
-            with suppress(NotFound, UpgradeRequired):
+            with suppress(NotFound):
                 await send(changes._replace(cause=cause._replace(is_stored=True)))
     except InvalidRequest as error:
         call.must_divide |= error.details.get("reason") == BATCH_OVERLAPS

@@ -34,7 +34,6 @@ from allsource.storage.model.errors import (
     OutcomeUnknown,
     Rejected,
     StreamDeleted,
-    UpgradeRequired,
     WrongExpectedVersion,
 )
 from allsource.storage.model.expected import ANY, NEVER_MET
@@ -194,8 +193,7 @@ async def send_repeating_timers(
 ) -> AppendResult:
     """Send a request whose timers, except the `owed` ones, may have been set by an earlier delivery."""
     if repeated := tuple(each[:2] for each in request.timers if each[:2] not in owed):
-        with suppress(UpgradeRequired):  # release 0.4 cannot tell
-            return await send(request._replace(repeated_timers=repeated))
+        request = request._replace(repeated_timers=repeated)
     return await send(request)
 
 
@@ -226,7 +224,7 @@ def _stored_in(conflict: EventIdConflict, request: AppendRequest) -> dict[int, A
             (AppendedStream(request.parts[number].stream, version, version),),
             duplicate=True,
             tag_number=tag_number,
-            timestamp_us=details.get("timestamp_us", 0),
+            timestamp_us=details["timestamp_us"],
         )
         for number, version, position, tag_number in details.get("stored", ())
     }

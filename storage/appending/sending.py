@@ -27,6 +27,6 @@ def append_in_context(
         elif request is not own and (key := request_key(own)) != request_key(request):
             request = request._replace(own_key=key)
         if current != NO_CONTEXT and not request.parts and is_in_handler():
-            # Release 0.6 has stored no `own_key` for an earlier delivery.
+            # The stored record of an earlier delivery may lack an `own_key`.
             send = partial(send_repeating_timers, owed=(), send=send)
     return append_output(request, send, compress=compress) if is_output(request) else send(request)

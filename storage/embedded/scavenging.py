@@ -202,7 +202,7 @@ class LogScavenging:
         """Raises `StorageFault` if the repository is closed meanwhile."""
         storage = self._host.storage()
         expired = await self._expire(storage, run) if run.policies else 0
-        if not storage.has_deletions:  # pruning marks would lock out the previous release
+        if not storage.has_deletions:  # pruning marks would raise the store's log format (rule 110)
             return ScavengeResult(0, 0)
         removed = cleared = 0
         for partition in range(storage.partition_count):

@@ -147,8 +147,7 @@ class GroupPartition(_PartitionFields):
     """The number of parked events."""
     oldest_unhandled_age_s: float | None = 0.0
     """The age of the oldest event that `lag` counts; 0 if there is none. None if it is unknown, because the
-    user may not read the events, a long list of groups has only estimated the lag, or a node runs release
-    0.4 or earlier."""
+    user may not read the events, or a long list of groups has only estimated the lag."""
 
     @property
     def lag(self) -> int:

@@ -13,9 +13,6 @@ from typing import Protocol
 
 from allsource.storage.model.backoff import backoff_s
 
-OLDER_NODE_US = 2_500_000
-"""A node of release 0.11 or earlier shows only who holds partitions, which a long call prolongs. Its
-members get the time for two heartbeats."""
 _POLL_FIRST_S, _POLL_MOST_S = 0.01, 0.1
 
 
@@ -73,10 +70,7 @@ class PauseWait:
         if not share.paused:  # somebody has resumed the group
             self._deadlines.clear()
             return True
-        if share.waits_us is None:
-            waits_us = {member: OLDER_NODE_US for _, member in share.holders}
-        else:
-            waits_us = dict(share.waits_us)
+        waits_us = dict(share.waits_us or ())
         for member, wait_us in waits_us.items():
             if wait_us:
                 self._deadlines.setdefault(member, asked_at + wait_us / 1e6)

@@ -1,8 +1,7 @@
 """Finds the stored errors whose failures are resolved, so that scavenging can remove their text.
 
 An error can quote anything that the handler has looked up, so the removal of its own event is not enough.
-The decision uses only the group's records and marks. It therefore also covers deleted groups, and the
-records of earlier releases.
+The decision uses only the group's records and marks. It therefore also covers deleted groups.
 """
 
 from __future__ import annotations

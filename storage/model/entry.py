@@ -43,7 +43,7 @@ Format 4 adds labels and timer records (`timer_records`), and is used only for r
 them. A hollow part has no labels. Timer records need scavenging, so they set the flag, as deletions do.
 
 Format 5 has the layout of format 4. It marks a record that archives erased versions (`erasure_archive`).
-An earlier release must reject that record, or it would serve the erased events again.
+A reader of format 4 must reject that record, or it would serve the erased events again.
 
 The same bytes go to disk, to the followers and (the chunks) to readers: an entry is encoded once, by the
 leader. A follower decodes the heads, which its indexes need, never the events.
@@ -99,7 +99,7 @@ _KINDS = frozenset((EVENTS, NOOP, CONFIG))  # those that format 2 allows
 
 FORMAT = 2
 FORMAT_WITH_DELETIONS = 3
-"""Only the records that need it have this format, so older releases can read a log without deletions."""
+"""Only the records that need it have this format, so a log without deletions stays in format 2."""
 FORMAT_WITH_LABELS = 4
 """The format of the records with labels or timer records."""
 FORMAT_WITH_ARCHIVES = 5
@@ -328,12 +328,12 @@ class Entry(NativeStruct, eq=False, gc=False):
 
     @property
     def has_format_4(self) -> bool:
-        """Whether it may have labels or timer records, so that no release before format 4 can read it."""
+        """Whether it may have labels or timer records, which need format 4."""
         return self.record[_FORMAT_AT] >= FORMAT_WITH_LABELS
 
     @property
     def has_format_5(self) -> bool:
-        """Whether it archives erased versions, so that only a release with format 5 can read it."""
+        """Whether it archives erased versions, which need format 5."""
         return self.record[_FORMAT_AT] == FORMAT_WITH_ARCHIVES
 
     @property

@@ -3,8 +3,8 @@
 A restore and `unsafe-recover` continue a log from a point before its real end, so later events reuse the
 indexes, positions and versions of events that were lost. Each such continuation starts a new *history*: the
 Raft configuration entry that starts it carries a random id. A new cluster or store reuses all numbers
-of the one that it replaces, so it starts a history too, before its first event. The stores that release 0.3
-or earlier has created all begin in the history `ORIGIN`.
+of the one that it replaces, so it starts a history too, before its first event. A store that was created
+without such an id begins in the history `ORIGIN`.
 
 A history id is used by one log only, and a log is linear within a history. So two logs that have the same
 history at some number are equal up to that number, as Raft's logs are with terms. Cursors, consistency
@@ -37,7 +37,7 @@ class Fork(NamedTuple):
     history: int
     cause: str = ""
     """`FOUNDED`, `CONTINUED`, or empty if it was not recorded. It is serialized apart from the other two
-    fields, because release 0.3 reads a fork as a pair (`pairs_of`)."""
+    fields, which form a pair (`pairs_of`)."""
 
 
 Lineage = Sequence[Fork]
@@ -46,7 +46,7 @@ Lineage = Sequence[Fork]
 
 def history_id(entropy: bytes) -> int:
     """A history id that depends on these bytes alone. It is at least 2: 0 is `ORIGIN`, and 1 is taken by
-    logs that release 0.3 has restored."""
+    logs that were restored without a random id."""
     return zlib.crc32(entropy) % (HISTORY_MAX - 1) + 2
 
 
@@ -75,8 +75,8 @@ def lineage_in(details: Mapping[str, Any]) -> Lineage:
 def founding_of(lineage: Lineage) -> Lineage:
     """The lineage before any restore or recovery.
 
-    A position that was saved without a history is assumed to belong to this lineage. Clients of release 0.2
-    know no histories, and their positions must be valid in a newly founded cluster too.
+    A position that was saved without a history is assumed to belong to this lineage. It may have been
+    saved in a cluster that has a founding history.
     """
     return tuple([fork for fork in lineage[:1] if fork.cause == FOUNDED])
 
@@ -123,8 +123,8 @@ def common_end(seen: Lineage, number: int, lineage: Lineage) -> int | None:
 
 
 def stamped(index: int, history: int) -> int:
-    """A log index and its history as one number, which is the index itself in `ORIGIN`. Clients of every
-    release copy that number into their consistency tokens without interpreting it."""
+    """A log index and its history as one number, which is the index itself in `ORIGIN`. Clients copy that
+    number into their consistency tokens without interpreting it."""
     return history << INDEX_BITS | index
 
 

@@ -33,14 +33,12 @@ from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
     AccessDenied,
     AllsourceError,
-    InvalidRequest,
     MarkRefused,
     NotFound,
     OutcomeUnknown,
     StorageFault,
     TooLarge,
     Unavailable,
-    UpgradeRequired,
     WrongExpectedVersion,
 )
 from allsource.storage.model.events import Event
@@ -113,8 +111,8 @@ class LabelErasure:
     `streams` has the number of events for each stream. `is_restricted` means that the user may not read
     all streams. The other streams were not searched, and may still have such events. `timers` is the
     number of pending timers with the labels, which are cancelled. `skips_ended_timers` means that the data
-    of ended timers does not count as erased, because the user lacks the role `delete` or a node runs 0.4.
-    Repeat the erasure when that has changed.
+    of ended timers does not count as erased, because the user lacks the role `delete`. Repeat the
+    erasure as a user who has it.
 
     `remaining_timers` has, for each affected stream, the number of pending timers that lack the labels.
     They will fire, so cancel those that hold the erased data. The erasure logs a warning about them.
@@ -231,8 +229,8 @@ async def erase_by_label(
             for command in erasures(stream, await _ranges_of(versions[stream])):
                 await removals.send(command)
                 erased[stream] += sum(high - low + 1 for low, high in command.versions)
-        except (TooLarge, UpgradeRequired) as error:  # a repeated call would never reach the others
-            refusals.append(type(error)(f"stream {stream!r}: {error.message}", **error.details))
+        except TooLarge as error:  # a repeated call would never reach the others
+            refusals.append(TooLarge(f"stream {stream!r}: {error.message}", **error.details))
 
     try:
         if pending:
@@ -264,8 +262,8 @@ async def record_erasure(append: Append) -> None:
 
     async def move() -> None:
         mark = Mark(LABEL_ERASURE_MARK, time.time_ns() // 1000, 0)
-        # Refused after a later erasure, for a user who may delete nothing, and by a node before 0.5.
-        with suppress(MarkRefused, AccessDenied, InvalidRequest):
+        # Refused after a later erasure, and for a user who may delete nothing.
+        with suppress(MarkRefused, AccessDenied):
             await append(AppendRequest((), marks=(mark,), partition=0, timestamp_us=UNDATED_US))
 
     with suppress(OutcomeUnknown, Unavailable):  # the retry of a move is not idempotent
@@ -280,7 +278,7 @@ async def record_erasure(append: Append) -> None:
 
 async def erase_ended_timers(remove: Remove, partition_count: int, tag: str | None = None) -> bool:
     """Store a *timer barrier* in the tag's partition, or else in all. Returns False if the user may delete
-    nothing, or a node before 0.5 has rejected it. Raises `OutcomeUnknown`.
+    nothing. Raises `OutcomeUnknown`.
 
     The data of ended timers stays in superseded timer records, where no search finds it. A barrier is a
     deletion record that removes nothing. It counts as cleared only when scavenging has pruned the timer
@@ -292,7 +290,7 @@ async def erase_ended_timers(remove: Remove, partition_count: int, tag: str | No
         try:
             with suppress(NotFound):  # the partition needs none
                 await remove(timer_barrier(partition, partition_count))
-        except (AccessDenied, InvalidRequest, UpgradeRequired):
+        except AccessDenied:
             rejected.append(partition)
 
     partitions = range(partition_count) if tag is None else [partition_of_tag(tag, partition_count)]

@@ -10,7 +10,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from allsource import AccessDenied, Client, InvalidRequest, NewEvent, NotFound, Park, StreamDeleted
-from allsource.client import UpgradeRequired, schedules
+from allsource.client import schedules
 from allsource.client.consuming import consumer, partition_worker
 from allsource.client.schedules import Series
 from allsource.cluster.consumer_groups import coordinator
@@ -319,19 +319,15 @@ async def test_a_blocking_schedule_runs_on_the_real_clock(new_store):  # noqa: F
 
 @on_a_node
 @pytest.mark.pure
-async def test_it_waits_for_an_absent_or_old_node_and_for_an_unchecked_clock(store, clock, monkeypatch):
-    def of_an_old_node(*_):
-        raise UpgradeRequired("unknown field")
-
+async def test_it_waits_for_an_absent_node_and_for_an_unchecked_clock(store, clock, monkeypatch):
     async with store.client(timeout_s=60) as hasty, store.client(timeout_s=60) as client:
         hasty._timeout_s = 0.5  # not for connecting, which can be slow
         job = hasty.schedule("job", HOURLY, type="Due")
         async with running(job):
-            for respond, word in ((of_an_old_node, "0.10"), (lambda *_: Pong(), "clock")):
-                with monkeypatch.context() as patches:
-                    patches.setattr(Service, "_about_node", respond)
-                    await until(lambda word=word: word in str(job.last_error))
-                await until(lambda: job.last_error is None)
+            with monkeypatch.context() as patches:
+                patches.setattr(Service, "_about_node", lambda *_: Pong())
+                await until(lambda: "clock" in str(job.last_error))
+            await until(lambda: job.last_error is None)
             store.leave_next_append_unknown(stored=True)
             with store.away():
                 await until(lambda: job.last_error)

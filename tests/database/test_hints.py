@@ -1,7 +1,6 @@
 """Notifications wake the readers of other clients, and polling finds the events that have none."""
 
 import asyncio
-import math
 
 import pytest
 
@@ -76,15 +75,6 @@ def test_the_hint_for_a_reaction_does_not_pass_for_that_of_its_cause():
     schedule.hinted(60.01, 1)
     schedule.polled(60.01, 60.02, 1)
     assert schedule.pause_s(60.1) < HINTED_POLL_S / 10
-
-
-def test_a_hint_without_a_count_announces_only_the_events_so_far():
-    schedule = PollSchedule(0)
-    schedule.hinted(60, math.inf)
-    schedule.polled(60, 60.01, 50)
-    assert schedule.pause_s(60.1) == HINTED_POLL_S
-    schedule.polled(60.1, 60.11, 1)
-    assert schedule.pause_s(60.2) < HINTED_POLL_S / 10
 
 
 async def test_closing_aborts_no_statement(postgres_server, own_url, monkeypatch):

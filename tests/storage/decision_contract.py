@@ -22,9 +22,11 @@ from allsource.storage.model.errors import (
     EventIdConflict,
     InvalidRequest,
     TooLarge,
+    UpgradeRequired,
     WrongExpectedVersion,
 )
 from allsource.storage.model.events import NewEvent
+from allsource.storage.model.expected import NEVER_MET
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.queries import append_request, marks_alone
 from allsource.storage.repository import EventStreamRepository
@@ -252,6 +254,11 @@ class DecisionContract:
             with pytest.raises(EventIdConflict, match="position 1, with other content"):
                 await events.append_to_stream(stream, changed)
         assert len(await events.read_stream("order-{1}")) == 1
+
+    async def test_a_lookup_by_an_append_is_told_to_upgrade(self, events: EventStreamRepository) -> None:
+        await events.append("a", stored := NewEvent.json("T"))
+        with pytest.raises(UpgradeRequired):
+            await events.append("a", NewEvent("?", b"0", id=stored.id), NEVER_MET)
 
     async def test_a_retry_of_several_streams_in_another_order(self, events: EventStreamRepository) -> None:
         a, b = sharing_a_partition(2)

@@ -96,3 +96,15 @@ async def test_further_keys_do_not_change_how_many_appends_a_stream_remembers(co
             assert not await is_retry(number)
         assert await is_retry(1)
         assert not await is_retry(0)
+
+
+async def test_a_retry_matches_a_timer_that_was_stored_in_its_context_without_an_own_key():
+    def timer(metadata=None):
+        return Timer("t", HOUR, NewEvent.json("Due", None, metadata, id=UUID(int=1)))
+
+    async with open_repository("memory://") as events:
+        await events.append("s", [], timers=[timer({"request": 3})])
+        await events.append("s", [], cancel_timers=["t"])
+        with context(metadata={"request": 3}):
+            assert (await events.append("s", [], timers=[timer()])).duplicate
+        assert await events.timers("s") == []

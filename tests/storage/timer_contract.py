@@ -233,7 +233,7 @@ class TimerContract:
         assert unmade == ["earlier", "fires", "new", "stays"]
         assert (await api.append(order, placed, timers=timers)).duplicate
 
-    async def test_a_shorter_batch_of_release_04_learns_that_its_events_are_stored(
+    async def test_a_shorter_batch_without_a_cause_learns_that_its_events_are_stored(
         self, api: Any, order: str
     ) -> None:
         placed = event()

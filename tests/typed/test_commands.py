@@ -117,21 +117,6 @@ async def test_a_key_resolves_an_unknown_outcome(allsource_node, stored):
                 await sums.update("s", decide, key="other", attempts=1)
 
 
-async def test_the_search_for_a_key_is_repeated_after_an_unknown_outcome(sums, base, monkeypatch):
-    """For a node of release 0.6, the search is an append."""
-    await sums.update("s", pay(1, 2))
-
-    async def lookup(*arguments, **options):
-        if unknown:
-            raise unknown.pop()
-        return await original(*arguments, **options)
-
-    original, unknown = type(base).lookup, [OutcomeUnknown("no response")]
-    monkeypatch.setattr(type(base), "lookup", lookup)
-    result = await sums.update("s", lambda _: OrderPaid(5), key="k")
-    assert (result.streams[0].last_version, unknown) == (3, [])
-
-
 @pytest.fixture(params=["client", "repository"])
 def store(request, allsource_node):
     is_client = request.param == "client"

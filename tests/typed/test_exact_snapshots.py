@@ -24,7 +24,7 @@ from allsource.storage.model.stream_names.snapshots import (
     snapshot_stream,
 )
 from allsource.typed import Aggregate, Typed
-from tests.releases.builds import RELEASE_0_7, build_of
+from tests.releases.builds import PREVIOUS, build_of
 from tests.support.snapshots import Sum, counting
 from tests.typed.orders import OrderPaid, order_types
 from tests.waiting import DEADLINE_S
@@ -160,12 +160,12 @@ with BlockingClient(sys.argv[1], secret=sys.argv[2], timeout_s=60) as client:
 
 
 @pytest.mark.process
-def test_release_0_7_ignores_a_snapshot_that_it_would_read_inexactly(allsource_node):
+def test_the_previous_release_reads_a_snapshot_with_conversions(allsource_node):
     with allsource_node.blocking_client(timeout_s=60) as client:
         client.append("s", [NewEvent.json("Priced", {}) for _ in range(2)])
     arguments = ["-c", PRICED, allsource_node.address, allsource_node.secret]
     assert subprocess.check_output([sys.executable, *arguments], text=True).split() == ["0", "0"]
-    assert build_of(RELEASE_0_7).run(*arguments).split() == ["0", "2"]
+    assert build_of(PREVIOUS).run(*arguments).split() == ["0", "0"]
 
 
 async def test_an_object_of_an_unknown_kind_counts_as_different(orders, caplog):

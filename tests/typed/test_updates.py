@@ -122,15 +122,3 @@ async def test_a_part_keeps_its_labels(orders) -> None:
 async def test_a_query_needs_a_tag(orders) -> None:
     with pytest.raises(InvalidRequest):
         await orders.update("order-1", [Match(["x"])], lambda values: OrderPaid(1))
-
-
-async def test_a_store_that_overrides_a_released_signature_still_works(base) -> None:
-    append = base.append
-
-    async def append_of_0_3(stream, events, expected_version="any", *, expected_tag=None, marks=()):
-        return await append(stream, events, expected_version, expected_tag=expected_tag, marks=marks)
-
-    base.append = append_of_0_3
-    orders = Typed(base, order_types())
-    await orders.append("order-1", OrderPaid(1))
-    assert await amounts(orders, "order-1") == [1]

@@ -13,7 +13,7 @@ from typing import Any
 from allsource.client.consuming.store import Access
 from allsource.cluster.protocol.requests import AppendResult
 from allsource.storage.model.entry import Mark
-from allsource.storage.model.errors import AllsourceError, HistoryChanged, UpgradeRequired
+from allsource.storage.model.errors import AllsourceError, HistoryChanged
 from allsource.storage.model.events import Events
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.history import Lineage, current_history
@@ -62,14 +62,9 @@ class BoundStore:
     async def _write(
         self, send: Callable[[_Marks], Awaitable[AppendResult]], marks: _Marks
     ) -> AppendResult:
-        bound = MarksIn(current_history(self._lineage), marks)
         try:
-            return await send(bound)
+            return await send(MarksIn(current_history(self._lineage), marks))
         except HistoryChanged:
-            pass
-        except UpgradeRequired:  # release 0.4 cannot check the history as part of the write
-            if current_history(await self._feed.lineage(self._source, self._lineage)) == bound.history:
-                return await send(list(bound))
-        raise self._error(
-            f"{self._source} has begun a new history since its position was read", new_history=True
-        )
+            raise self._error(
+                f"{self._source} has begun a new history since its position was read", new_history=True
+            ) from None

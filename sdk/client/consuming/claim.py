@@ -3,8 +3,7 @@
 A claim atomically raises the mark's generation. A second mark counts the unfinished attempts after a
 position: a handler that crashes its process cannot raise, and would crash each successor too. So an attempt
 is recorded before the first event is handled. A successor that finds an unfinished attempt handles one
-event at a time, alone in its process (`attempts`). A third mark counts the crashes of those calls. It is
-separate because members of release 0.2 count every crash in the second.
+event at a time, alone in its process (`attempts`). A third mark counts the crashes of those calls.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ partition asks for the replay again. After a member that has died, the next one 
 replay may have been the cause.
 
 A discard is a link that an operator appends. It moves the parking mark, so a member cannot write another
-link before it has read the discard. A member of release 0.4 loses its claim instead, and claims again.
+link before it has read the discard.
 
 An event is counted as parked in memory first and stored afterwards. No later event can overtake it in
 between, and a member that dies before the write has not moved the group's mark past it.

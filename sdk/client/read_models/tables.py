@@ -58,7 +58,7 @@ if TYPE_CHECKING:
 TABLE = "allsource_marks"
 
 _LINEAGE_COLUMN = "lineage text"
-"""JSON, or NULL if an earlier release wrote the row. An older table gets the column at its first claim."""
+"""JSON, or NULL in a row from before the table had the column. A table gets it at its first claim."""
 _CREATE = f"""
 CREATE TABLE IF NOT EXISTS {TABLE} (
     name text NOT NULL, partition integer NOT NULL, position bigint NOT NULL, generation bigint NOT NULL,

@@ -16,7 +16,6 @@ from collections.abc import Sequence
 from allsource.storage.model.answers import AppendedStream, AppendResult
 from allsource.storage.model.appends.append import AppendPart, AppendRequest
 from allsource.storage.model.chunks import (
-    PLAIN,
     Chunk,
     PackedEvent,
     pack_chunks,
@@ -107,8 +106,8 @@ def result_of_retry(
         return unmade or result_of(stored, duplicate=True)
     repeated = _repeated_parts(parts, labels, stored, content, compares_data)
     conflict = _conflict(parts, stored, repeated, compares_data)
-    # A batch handler of release 0.4 sets no cause, and cannot handle `unmade`. If a longer batch has stored
-    # all its events, that batch has also made newer timer changes, so the ordinary conflict suffices.
+    # If a longer batch has stored all these events, it has also made newer timer changes. Without a cause,
+    # nothing would keep this request's changes from replacing those, so the conflict does not list them.
     if request.cause is None and len(repeated) == len(parts):
         return conflict
     return unmade or conflict
@@ -197,28 +196,7 @@ def _conflict(
             last_version=part.last_version,
             timestamp_us=stored.timestamp_us,
         )
-    conflict.details.update(_answer_to_probe(parts, stored))
     return conflict
-
-
-def _answer_to_probe(parts: Sequence[AppendPart], stored: StoredAppend) -> dict[str, object]:
-    """The details of a conflict that answer a *probe*; empty for any other append. Clients up to release
-    0.6 look up ids with a probe: an append that cannot succeed, with one event in each part. `begun` has
-    `[part number, first version, last version]` for each id that begins a stored part. Both versions are 0
-    if that part is of another stream."""
-    numbers: dict[bytes, int] = {}
-    for number, part in enumerate(parts):
-        chunk = part.chunks[0]
-        # A probe's part expects an impossible version, and has one uncompressed event.
-        if (part.expected, chunk.count, chunk.codec) != (NEVER_MET, 1, PLAIN):
-            return {}
-        numbers[_id_of(unpack_chunks([chunk])[0])] = number
-    begun: list[list[int]] = []
-    for stored_part in stored.parts:
-        if (at := numbers.get(stored_part.first_id)) is not None:
-            versions = [stored_part.first_version, stored_part.last_version]
-            begun.append([at] + (versions if stored_part.stream == parts[at].stream else [0, 0]))
-    return {"begun": begun, "timestamp_us": stored.timestamp_us}
 
 
 def _part_begun_by_erased(parts: Sequence[AppendPart], stored: StoredAppend) -> Part | None:

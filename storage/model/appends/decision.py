@@ -72,11 +72,12 @@ from allsource.storage.model.errors import (
     MarkRefused,
     Rejected,
     StreamDeleted,
+    UpgradeRequired,
     WrongExpectedTag,
     WrongExpectedVersion,
 )
 from allsource.storage.model.events import JSON
-from allsource.storage.model.expected import ANY, is_met, show_expected
+from allsource.storage.model.expected import ANY, NEVER_MET, is_met, show_expected
 from allsource.storage.model.labels import Match
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.part_labels import label_bytes
@@ -155,7 +156,7 @@ def decide(
     `skipped_versions`. `Unfinished` means that the condition has more events to examine: call again with
     its `checked_to`."""
     if (known := _earliest_known(request, checked, log)) is not None:
-        return DuplicateIds(known)
+        return _decide_known(request, checked, known)
     has_guards = (
         request.marks or request.expected_tag != ANY or request.checks or request.condition is not None
     )
@@ -193,6 +194,17 @@ def decide(
     # `keeping` advances a mark that flags the append, so that its ids outlast the deduplication window.
     marks = keeping(log.mark(KEPT_IDS_MARK)) if request.keeps_ids else request.marks
     return NewAppend(Append(tuple(decided), marks), tuple(data))
+
+
+def _decide_known(
+    request: AppendRequest, checked: Sequence[CheckedEvents], place: Place
+) -> DuplicateIds | ExpectationFailed:
+    """An append of the type "?" that cannot succeed is meant as a lookup of its ids. Its sender would
+    misread a conflict, which does not list them."""
+    if request.parts[0].expected == NEVER_MET and checked[0].types == ("?",):
+        message = "nodes no longer support this way of looking up event ids; upgrade the client's allsource"
+        return ExpectationFailed(UpgradeRequired(message, nodes=[]), place.index)
+    return DuplicateIds(place)
 
 
 def _earliest_known(

@@ -8,8 +8,7 @@ scavenging removes their old values. A partition has `RINGS` ring buffers of `SL
 request's key selects the ring. The receipt in slot 3 of ring 17 is the four marks that end in `17/3/key`,
 `17/3/content`, `17/3/outcome` and `17/3/detail`. `node.http.receipts` writes the receipts.
 
-The marks' names lack the reserved prefix `$`, because a leader of release 0.4 rejects such names. Only an
-administrator may move these marks.
+The marks' names lack the reserved prefix `$`, but only an administrator may move these marks.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Keeps what retention knows about a partition in the store's metadata, so that a restart repeats little.
 
 A value describes the committed log up to one entry. It stays true however long it is not updated, as while
-another node leads or an older release runs. It is ignored if the policy or its set of streams has changed,
-if the store was restored, or if the log lacks that entry.
+another node leads. It is ignored if the policy or its set of streams has changed, if the store was
+restored, or if the log lacks that entry.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class RetentionCache(Generic[_Value]):
             index, digest, value = msgspec.msgpack.decode(stored or b"", type=tuple[int, bytes, bytes])
             if digest == (yield from self._read(self._digest, partition, index, value)):
                 return index, msgspec.msgpack.decode(value, type=self._kind)
-        except msgspec.DecodeError:  # absent, or in the form of another release
+        except msgspec.DecodeError:  # absent, or in another form
             pass
         return None
 

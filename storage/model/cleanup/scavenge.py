@@ -615,9 +615,7 @@ class Scavenge:
 
     def _save(self, progress: ScavengeProgress) -> None:
         if progress != self.progress:
-            # Omit `timers` while it is 0, because release 0.3 can decode only the other three fields.
-            stored = progress if progress.timers else progress[:-1]
-            meta = {progress_key(self._partition): msgspec.msgpack.encode(stored)}
+            meta = {progress_key(self._partition): msgspec.msgpack.encode(progress)}
             self._store.rewrite(self._partition, (), meta)
             self.progress = progress
 

@@ -8,8 +8,7 @@ Nodes remove such errors in the background (`node.retention.stored_errors`). A l
 as its event, so a read can also hide its error at once (`served_link`).
 
 A handler cannot quote an event that was already erased when it was delivered. The record then has
-`ErrorMetadata`, and keeps its error until the next removal from the event's stream. Earlier releases ignore
-that metadata, and remove the error.
+`ErrorMetadata`, and keeps its error until the next removal from the event's stream.
 """
 
 from __future__ import annotations
@@ -23,8 +22,7 @@ from allsource.storage.model.chunks import PackedEvent
 from allsource.storage.model.stream_names.groups import FAILED, PARKED
 
 CRASHED = "members crashed while they handled it"
-"""The text that marks an event as parked because members crashed. It is part of the error, and not a field
-of the link, because release 0.2 cannot read a link with an unknown field."""
+"""The text that marks an event as parked because members crashed. It is stored as part of the error."""
 HELD_UP = "an earlier event of its stream is parked"
 WHOLE_BATCH = "its whole batch was parked; only the error of a single event is stored"
 LOST = "parked before a restore, which lost the error"

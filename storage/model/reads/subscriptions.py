@@ -285,8 +285,8 @@ Cursor = dict[EventSource, int]
 _NO_HISTORY = 1
 """No histories follow, and they are unknown."""
 _IN_ORIGIN = 1.0
-"""No histories follow, because every source is in `ORIGIN`, the history before any fork. It is a float that
-equals 1, so that earlier releases accept the cursor during a rolling upgrade."""
+"""No histories follow, because every source is in `ORIGIN`, the history before any fork. It differs from
+`_NO_HISTORY` only in being a float."""
 _HISTORY_PER_SOURCE = 2
 _FOUNDING_HISTORY = 3
 """One history follows, for all sources. It keeps the cursors of a cluster that was never restored short."""

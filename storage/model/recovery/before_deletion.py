@@ -49,8 +49,8 @@ def user_deletions(entry: Entry, stream: str) -> Iterator[UserDeletion]:
 
 
 def is_by_user(command: Deletion, state: DeletionState) -> bool:
-    """Whether a user has deleted events with this record. A record of release 0.8 or earlier does not say,
-    and counts as a user's if it may have deleted any (rule 109)."""
+    """Whether a user has deleted events with this record. A record without an author
+    counts as a user's if it may have deleted any (rule 109)."""
     if state.by_user is not None or state.by_retention:
         return bool(state.by_user)
     # A truncation can have deleted events only if the stream now begins exactly where it asked.

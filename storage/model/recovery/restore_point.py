@@ -220,8 +220,8 @@ class GroupRewind(msgspec.Struct):
                 lowest, _ = self._groups[group]
                 self._groups[group] = min(lowest, mark.position), mark
             elif is_after_horizon and self._is_scavenged and not sets_position(marks):
-                # The position at the horizon is lost, so the group starts over. Scavenging in release 0.3
-                # removed all earlier moves of a mark, even the one that began the group. A claim, reset or
+                # The position at the horizon is lost, so the group starts over. A scavenged log may lack
+                # all earlier moves of a mark, even the one that began the group. A claim, reset or
                 # skip (`sets_position`) may itself be that beginning.
                 self._groups[group] = 0, mark
             else:

@@ -123,9 +123,7 @@ class _Replay:
         if entry.term < state.last_term:
             say(f"{at} has term {entry.term} after term {state.last_term}")
         if entry.timestamp_us < state.last_timestamp_us:
-            advice = (
-                "" if entry.timestamp_us else "; an embedded store of 0.4 is repaired when it is opened"
-            )
+            advice = "" if entry.timestamp_us else "; an embedded store is repaired when it is opened"
             say(f"{at} has an earlier timestamp than the entry before it{advice}")
         try:
             state.append(entry)

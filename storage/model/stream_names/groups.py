@@ -35,11 +35,9 @@ CREATED, PAUSED, RESUMED, DELETED = "GroupCreated", "GroupPaused", "GroupResumed
 PARKED, REPLAYED, REPLAY_ASKED, REPLAY_BEGUN = "EventParked", "EventReplayed", "ReplayAsked", "ReplayBegun"
 """Event types in a group's parked streams, which can also contain `DELETED`. A replay that began and never
 ended may have crashed its process, so it restarts only on request. A `REPLAYED` with the key `discarded` or
-`reset` unparks an event without a replay. That has no type of its own, because release 0.4 passes unknown
-types to handlers."""
+`reset` unparks an event without a replay."""
 FAILED = "MemberFailed"
-"""The type of the events in a group's streams of failures and of retries. They share it, because earlier
-releases pass unknown types to handlers."""
+"""The type of the events in a group's streams of failures and of retries."""
 
 
 _TYPES = frozenset(

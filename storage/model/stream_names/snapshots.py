@@ -24,7 +24,7 @@ _DIGITS = 12
 """The hex digits of one hash. A name ends with two hashes: of the stream, and of the kind."""
 _NAME = re.compile(
     rf"(.*{_SCOPED}|{_USUAL}.*~)[0-9a-f]{{{2 * _DIGITS}}}"
-    rf"|{_USUAL}([0-9a-f]{{64}}|[\w.]+\.[\w.<>]+(\[.*\])?\.\d+-.+)"  # the usual names up to release 0.6
+    rf"|{_USUAL}([0-9a-f]{{64}}|[\w.]+\.[\w.<>]+(\[.*\])?\.\d+-.+)"  # those of `snapshot_stream`
 )
 
 
@@ -40,7 +40,7 @@ def stream_of_snapshots(stream: str, kind: str, *, is_scoped: bool) -> str:
 
 
 def snapshot_stream(kind: str, stream: str) -> str:
-    """The usual name under which releases up to 0.6 stored snapshots.
+    """The former usual name of a snapshot stream. Such streams are only found and deleted.
 
     `kind` names the state's class and its version.
     """
@@ -51,13 +51,13 @@ def snapshot_stream(kind: str, stream: str) -> str:
 
 
 def scoped_snapshot_stream(kind: str, stream: str) -> str:
-    """The scoped name under which releases up to 0.6 stored snapshots."""
+    """The former scoped name of a snapshot stream."""
     suffix = _SCOPED + _hash(f"{kind}-{stream}", 2 * _DIGITS)
     return _shortened(stream, len(suffix)) + suffix
 
 
 def is_snapshot_stream(stream: str) -> bool:
-    """Whether any release gives this name to a snapshot stream. Only the name is used, because deleted
+    """Whether a snapshot stream can have this name. Only the name is used, because deleted
     events have no type to check."""
     return _NAME.fullmatch(stream) is not None
 

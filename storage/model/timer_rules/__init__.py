@@ -10,6 +10,6 @@ The public types are in `model.timers`, and the stored form is in `model.timer_s
 
 Constraints
     Pure, like all of `model`. "Timers in handlers" and "Import" in docs/guarantees.md are the contracts.
-    The rules for redelivered handlers and for imports that go beyond them are best effort. They stay for
-    released programs, and get no new rules: a case outside the contracts is not a fault.
+    The rules for redelivered handlers and for imports that go beyond them are best effort. They get no
+    new rules: a case outside the contracts is not a fault.
 """

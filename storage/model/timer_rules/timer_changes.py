@@ -257,7 +257,7 @@ def request_key(request: AppendRequest) -> bytes:
     timers = [timer._replace(chunks=()) for timer in request.timers]
     events = [unpack_chunks(timer.chunks) for timer in request.timers]
     # `fired_timers` counts only in a request that sets no timers. Other requests thus keep the keys that
-    # release 0.4 has stored for them.
+    # are already stored for them.
     imported = [request.fired_timers] if request.fired_timers and not timers else []
     return key_of(timers, events, cancelled, request.marks, request.checks, *imported)
 

@@ -196,8 +196,8 @@ def _rows_to_import(timers: StreamTimers, export: FiredTimers) -> tuple[dict[byt
 
 
 def _inherited_copies(timers: StreamTimers, source_rows: dict[bytes, HistoryRow]) -> set[bytes]:
-    """The keys of the pending timers that release 0.4 has probably imported. It did not record its imports,
-    so an equal name and due time suffice."""
+    """The keys of the pending timers that were probably imported. A record without a history does not
+    say, so an equal name and due time suffice."""
     pending = {timer.stored_id for timer in timers.pending} if timers.inherited else set()
     return {
         key
@@ -280,7 +280,7 @@ def rejection(
         return InvalidRequest(
             f"the timers of stream {stream!r} were imported from another export of this source. This input"
             " has no `ended_timers` line for the stream, so its timers may have ended since. Pass"
-            " --skip-timers, or import a new export that release 0.5 or later has made",
+            " --skip-timers, or export the source again and import that",
             stream=stream,
         )
     ids = {timer.name: timer.stored_id for timer in timers.pending}

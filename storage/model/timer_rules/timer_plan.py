@@ -42,7 +42,7 @@ class Plan:
         """`new` has all timers that the append sets in the stream. `has_events` says whether it appends
         events too."""
         self._inherited = set(inherited_among(timers, new))
-        """The names of the `new` timers that repeat one from a record without a history (release 0.4)."""
+        """The names of the `new` timers that repeat one from a record without a history."""
         self._timers, self._has_events = timers, has_events
         self._consumer, self._stamp = cause.consumer, stamp_of(cause)
         self._is_stored = cause.is_stored

@@ -5,8 +5,8 @@ must not set the timer again, so `was_set` recognizes it by the hashes that the 
 
 A *key* is a short hash. A timer's *setting* joins the keys of its name, its event id and its due time, and
 its *digest* is a hash of that. The record's `history` has the setting of each name's newest timer, and
-`former` has the digests of older ones. An `inherited` timer comes from a record without a history, such as
-one of release 0.4, and has neither. A *copy* is a timer that an import has set.
+`former` has the digests of older ones. An `inherited` timer comes from a record without a history, and has
+neither. A *copy* is a timer that an import has set.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from allsource.storage.model.timer_state.timer_records import (
 from allsource.storage.model.timers import HISTORY_MAX, KEY_BYTES, SetTimer
 
 _PARTIAL = b"+"
-"""The prefix of a request's *partial* keys, which ignore its context or its metadata. Release 0.6 ignores
+"""The prefix of a request's *partial* keys, which ignore its context or its metadata. A record may lack
 them. In `StreamTimers.requests`, two requests may be `+a1, +a2, A, B`: each ends with its *whole* key,
 which is told apart by its length."""
 _DERIVED_IDS_MAX = 4096

@@ -17,8 +17,7 @@ A firing is an ordinary append of the timers' events, whose record lacks those t
 
 Scavenging removes superseded records, so each record also has a *history*: where the newest timer of each
 name was set, and where and how it ended. A retry and a restore consult it (rule 123). A timer that leaves
-the history leaves a digest, by which a repeated batch still recognizes it. Release 0.4 ignores both, and
-writes records without them.
+the history leaves a digest, by which a repeated batch still recognizes it. A stored record may lack both.
 
 A *key* is a short hash (`key_of`). A timer is identified in four ways:
 
@@ -126,8 +125,8 @@ class StreamTimers(msgspec.Struct, array_like=True, frozen=True, gc=False):
     causes: timer_causes.Rows = {}
     """What handlers changed last (`timer_causes`)."""
     inherited: bytes = b""
-    """The timers that were pending in the last record without a history, such as one of release 0.4, packed
-    as `INHERITED`. They have no setting, so a repeated request is recognized by their stored ids."""
+    """The timers that were pending in the last record without a history, packed as `INHERITED`.
+    They have no setting, so a repeated request is recognized by their stored ids."""
     originals: bytes = b""
     """For the names that imports stored last: the name's key, and the digest of its timer in the source."""
     cleared: int = 0

@@ -13,8 +13,7 @@ from allsource.client import Backoff, NewEvent, Park, SqliteTable
 from allsource.client.consuming import consumer
 from allsource.client.read_models import transaction
 from allsource.client.read_models.blocking_tables import TableThreads
-from allsource.cluster.consumer_groups import coordinator, host
-from allsource.cluster.protocol.requests import MemberShare
+from allsource.cluster.consumer_groups import coordinator
 from allsource.storage.groups import pause_wait
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.stream_names.groups import stream_of_group
@@ -22,7 +21,6 @@ from tests.client.consuming.members import caught_up, running, until_state
 from tests.support import nodes
 from tests.support.databases import InThread
 from tests.support.nodes import _quiet  # noqa: F401  # a fixture
-from tests.support.stores import on_a_node
 from tests.waiting import DEADLINE_S, until
 
 STREAMS = list({partition_of(f"s-{number}", 2): f"s-{number}" for number in range(9)}.values())
@@ -213,21 +211,6 @@ async def test_a_pause_names_a_member_that_does_not_respond(client, monkeypatch,
     await client._beat("g", "silent", (0, 1))
     assert await pause(client) == ("silent",)
     assert "have not confirmed it: silent" in caplog.text
-
-
-@on_a_node
-async def test_on_a_node_of_an_earlier_release_a_pause_waits_for_the_holders(client, monkeypatch):
-    observed = host.observed
-    monkeypatch.setattr(
-        host, "observed", lambda *given, **named: MemberShare(*observed(*given, **named)[:5])
-    )
-    monkeypatch.setattr(pause_wait, "OLDER_NODE_US", 10_000)
-    await client._beat("g", "busy")
-    assert await pause(client) == ("busy",)
-    monkeypatch.setattr(pause_wait, "OLDER_NODE_US", coordinator.SESSION_US)
-    pausing = asyncio.create_task(pause(client))
-    await client._beat("g", "busy", leaves=True)
-    assert await pausing == ()
 
 
 @pytest.mark.long

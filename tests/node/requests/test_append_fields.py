@@ -4,13 +4,11 @@ would ignore it. A new field fails here until it has a row in `FIELDS`."""
 from __future__ import annotations
 
 from datetime import timedelta
-from types import SimpleNamespace
 from typing import NamedTuple
 
 import pytest
 
-from allsource.client import Condition, Mark, Match, NewEvent, Timer, UpgradeRequired
-from allsource.cluster.protocol.protocol_2 import DiallerAdapter
+from allsource.client import Condition, Mark, Match, NewEvent, Timer
 from allsource.node.admission.authorization import refusal
 from allsource.node.admission.users import User
 from allsource.node.requests.context import AppendContext
@@ -44,42 +42,38 @@ class Field(NamedTuple):
     """A value other than the default, and a large one if the field has no fixed size."""
     role: str | None
     """The role that `WRITER` lacks for this value."""
-    in_protocol_2: bool
-    """Whether a node of release 0.3 can serve it."""
 
 
 FIELDS = {
-    "parts": Field((append_part("other", LARGE, "any", compress=False),), "append", True),
-    "expected_tag": Field(7, None, True),
-    "marks": Field(tuple(Mark(name, 1, 0) for name in NAMES), "consume", True),
-    "partition": Field(7, None, True),
-    "timestamp_us": Field(7, "admin", True),
-    "after_us": Field(7, None, True),
-    "labels": Field((tuple(NAMES),), None, False),
-    "condition": Field(Condition([Match(NAMES, NAMES)]), "read", False),
-    "checks": Field(tuple(StreamCheck(name, 1) for name in NAMES), "read", False),
+    "parts": Field((append_part("other", LARGE, "any", compress=False),), "append"),
+    "expected_tag": Field(7, None),
+    "marks": Field(tuple(Mark(name, 1, 0) for name in NAMES), "consume"),
+    "partition": Field(7, None),
+    "timestamp_us": Field(7, "admin"),
+    "after_us": Field(7, None),
+    "labels": Field((tuple(NAMES),), None),
+    "condition": Field(Condition([Match(NAMES, NAMES)]), "read"),
+    "checks": Field(tuple(StreamCheck(name, 1) for name in NAMES), "read"),
     "timers": Field(
-        tuple(timers_of("other", [Timer(name, timedelta(1), LARGE, NAMES) for name in NAMES])),
-        "append",
-        False,
+        tuple(timers_of("other", [Timer(name, timedelta(1), LARGE, NAMES) for name in NAMES])), "append"
     ),
-    "cancelled_timers": Field(tuple(cancellations_of("other", NAMES)), "append", False),
-    "firing": Field(Firing(), None, False),  # the service takes it from no caller
-    "condition_history": Field(7, None, False),
+    "cancelled_timers": Field(tuple(cancellations_of("other", NAMES)), "append"),
+    "firing": Field(Firing(), None),  # the service takes it from no caller
+    "condition_history": Field(7, None),
     "fired_timers": Field(
-        FiredTimers("other", (bytes(8),) * 1000, (bytes(8),) * 1000, 1, (), bytes(8000)), "append", False
+        FiredTimers("other", (bytes(8),) * 1000, (bytes(8),) * 1000, 1, (), bytes(8000)), "append"
     ),
-    "repeated_timers": Field(tuple(("other", name) for name in NAMES), None, False),
+    "repeated_timers": Field(tuple(("other", name) for name in NAMES), None),
     "cause": Field(
-        Cause(bytes(8), bytes(18), bytes(18), 1, before=(2**40,) * 1024, after=(2**40,) * 1024), None, False
+        Cause(bytes(8), bytes(18), bytes(18), 1, before=(2**40,) * 1024, after=(2**40,) * 1024), None
     ),
     # It is valid only in a deletion that skips versions, which needs the grants.
-    "remembered": Field(Remembered((DeletedPart(1, 32, bytes(16), tuple(NAMES)),) * 9, 7), None, False),
-    "receipt": Field(ReceiptKey(7, 8, 9), None, False),
-    "marks_history": Field(7, None, False),
-    "keeps_ids": Field(True, None, False),
-    "compares_data": Field(True, None, False),
-    "own_key": Field(bytes(8), None, False),
+    "remembered": Field(Remembered((DeletedPart(1, 32, bytes(16), tuple(NAMES)),) * 9, 7), None),
+    "receipt": Field(ReceiptKey(7, 8, 9), None),
+    "marks_history": Field(7, None),
+    "keeps_ids": Field(True, None),
+    "compares_data": Field(True, None),
+    "own_key": Field(bytes(8), None),
 }
 
 
@@ -103,17 +97,6 @@ def test_a_request_is_charged_at_least_its_size_on_the_wire(name: str) -> None:
 def test_a_field_needs_its_grant(name: str) -> None:
     denied = refusal(WRITER, with_field(name))
     assert (denied and denied.details["role"]) == FIELDS[name].role
-
-
-@pytest.mark.parametrize("name", FIELDS)
-def test_a_node_of_protocol_2_gets_only_the_fields_that_it_knows(name: str) -> None:
-    adapter = DiallerAdapter(SimpleNamespace(node_id="n1", partition_count=8, log_format=3))
-    try:
-        adapter.request(1, with_field(name))
-    except UpgradeRequired:
-        assert not FIELDS[name].in_protocol_2
-    else:
-        assert FIELDS[name].in_protocol_2
 
 
 @pytest.mark.parametrize("name", FIELDS)

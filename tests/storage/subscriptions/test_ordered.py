@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from allsource.storage.model.errors import HistoryChanged, NoOwner, UpgradeRequired
+from allsource.storage.model.errors import AccessDenied, HistoryChanged, NoOwner
 from allsource.storage.model.events import JSON, Event
 from allsource.storage.model.history import CONTINUED, Fork, current_history
 from allsource.storage.model.reads.subscriptions import EventSource, Selection, Span
@@ -111,9 +111,9 @@ async def test_a_caller_that_blocks_the_loop_gets_no_warning(store, caplog, monk
 
 async def test_a_permanent_error_ends_the_iteration(store) -> None:
     store.append(0, 1)
-    store.errors[2] = UpgradeRequired("an older node")
+    store.errors[2] = AccessDenied("no grant")
     async with store.subscribe() as events:
-        with pytest.raises(UpgradeRequired):
+        with pytest.raises(AccessDenied):
             await take(events, 1)
 
 

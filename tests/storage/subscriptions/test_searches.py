@@ -8,7 +8,7 @@ import pickle
 
 import pytest
 
-from allsource.client import Event, NewEvent, OutcomeUnknown, StoredBatch, Unavailable, UpgradeRequired
+from allsource.client import Event, NewEvent, OutcomeUnknown, StoredBatch, TooLarge, Unavailable
 from allsource.storage.model.expected import ANY
 from allsource.storage.repository import open_repository
 from tests.storage.repository_backend import new
@@ -64,12 +64,12 @@ async def test_an_erasure_by_label_takes_as_many_records_as_it_needs(events) -> 
 
 async def test_a_stream_whose_erasure_is_refused_does_not_protect_the_others(events, monkeypatch) -> None:
     async def refuse() -> None:
-        raise UpgradeRequired("a member is too old", nodes=["n3"])
+        raise TooLarge("too many erased versions")
 
     before_erasing(events, monkeypatch, "a", refuse)
     with pytest.raises(OutcomeUnknown) as raised:
         await events.erase_by_label(["x"])
-    assert raised.value.details == {"erased": 4, "cause": "upgrade_required"}
+    assert raised.value.details == {"erased": 4, "cause": "too_large"}
     assert {event.stream async for event in events.find(["x"])} == {"a"}
 
 
