@@ -14,7 +14,7 @@ RETRY_AFTER_MAX_S = 86_400
 
 
 class ConnectionRefused(Rejected):
-    """The cluster rejects this client: wrong secret, wrong cluster, or an incompatible protocol version.
+    """The cluster rejects this client: wrong secret, wrong cluster, or an incompatible version.
 
     `details["reason"]` is the protocol's error code. A retry without a change fails again.
     """
