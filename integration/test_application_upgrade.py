@@ -1,4 +1,4 @@
-"""Deploys an application from release 0.6 to this one, as `docs/operating/upgrades.md` says."""
+"""Applications of the previous release: with either library on the other's nodes, and in a deployment."""
 
 from __future__ import annotations
 
@@ -6,19 +6,21 @@ import asyncio
 import json
 import os
 import signal
+import subprocess
 import sys
 from contextlib import asynccontextmanager
 from itertools import accumulate
 
 import pytest
 
-from allsource import Client, NewEvent
+from allsource import Client
 from allsource.cli.control.processes import NodeProcess, kill_all
-from allsource.typed import Aggregate, KeyReused, Typed
-from integration.applications import changes, invoicing
-from integration.applications.invoicing import Booked, Due, Ledger, OrderPlaced, SecondInvoice
+from allsource.typed import Typed
+from integration.applications import invoicing
+from integration.applications.invoicing import Due, OrderPlaced, SecondInvoice
 from integration.harness import CLIENT_SECRET, PATIENCE_S, wait_for
-from tests.releases.builds import RELEASE_0_6, build_of
+from tests.releases.builds import PREVIOUS, PROGRAMS, ROOT, build_of
+from tests.releases.programs import bank
 
 pytestmark = pytest.mark.tooling
 
@@ -26,15 +28,13 @@ ITEMS = frozenset(("bolt", "nut", "washer", "rivet", "screw", "nail", "hinge", "
 LEDGERS = ("ledger-0", "ledger-1")
 BACKLOG_MAX = 20
 """The load waits at this many unhandled orders, so that a slow machine does not fall behind."""
-OLD_NODES = "nodes of 0.6"
-on_old_nodes = pytest.mark.parametrize("cluster", [OLD_NODES], indirect=True)
 
 
-@pytest.fixture(params=["nodes of this release", OLD_NODES])
+@pytest.fixture
 async def cluster(request, clusters):
     cluster = await clusters.adopt(clusters.config(1, partitions=4))
-    if request.param == OLD_NODES:
-        build_of(RELEASE_0_6).put_into(cluster)
+    if getattr(request, "param", None) == PREVIOUS:
+        build_of(PREVIOUS).put_into(cluster)
     await cluster.start_all()
     return cluster
 
@@ -43,6 +43,53 @@ async def cluster(request, clusters):
 async def client(cluster):
     async with Client(cluster.addresses, secret=CLIENT_SECRET, timeout_s=PATIENCE_S) as client:
         yield client
+
+
+COMMANDS = """
+import asyncio, json, sys
+from allsource import Client
+from tests.releases.programs import bank
+
+async def main(address, secret):
+    async with Client(address, secret=secret, timeout_s=60) as client:
+        results = [*await bank.run_commands(client, "account"), *await bank.run_commands(client, "account")]
+        await client.append("placed", bank.NewEvent.json("Placed"))
+        for group in ("billing", "billing again"):
+            results += await bank.bill(address, secret, group)
+        balance = (await bank.aggregate(client).load("account")).state.balance
+        timers = [[timer.name for timer in await client.timers(name)] for name in ("account", "invoice-1")]
+        print(json.dumps([[result.duplicate for result in results], balance, timers]))
+
+asyncio.run(main(*sys.argv[1:]))
+"""
+
+
+@pytest.mark.parametrize(
+    ("cluster", "library"),
+    [(None, PREVIOUS), (PREVIOUS, None)],
+    ids=["previous library", "previous nodes"],
+    indirect=["cluster"],
+)
+async def test_an_application_runs_with_one_release_on_the_nodes_of_the_other(cluster, library, tmp_path):
+    """It has an outbox, a group with a table, typed commands and timers."""
+    python, address = build_of(library).python if library else [sys.executable], cluster.addresses[0]
+
+    async def run(*arguments):
+        done = await asyncio.to_thread(
+            subprocess.run, [*python, *arguments], cwd=ROOT, capture_output=True, text=True, timeout=280
+        )
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    where = f"sqlite:///{tmp_path}/shop.db", CLIENT_SECRET, address
+    await run(PROGRAMS / "use_tables.py", "begin", *where)
+    outcome = json.loads(await run(PROGRAMS / "use_tables.py", "finish", *where))
+    assert (outcome["total"], outcome["rows"], outcome["labelled"]) == (511, 0, ["order-ready"])
+    assert outcome["timers"] == {"order-stored": 0, "order-ready": 1}
+
+    duplicates, balance, timers = json.loads(await run("-c", COMMANDS, address, CLIENT_SECRET))
+    assert duplicates == [False] * 4 + [True] * 4 + [False, True]
+    assert (balance, list(map(sorted, timers))) == (sum(bank.AMOUNTS), [["remind"], ["dun", "expire"]])
 
 
 class Worker(NodeProcess):
@@ -129,10 +176,9 @@ def repeated_by(workers):
 
 
 async def test_a_deployment_under_load_parks_nothing_and_stores_nothing_twice(application, client):
-    release, this = build_of(RELEASE_0_6).python, [sys.executable]
+    release, this = build_of(PREVIOUS).python, [sys.executable]
     async with application.under_load():
-        # With different seeds, two workers of 0.6 would already conflict with each other over a set.
-        old = [application.start(release, version=1, hash_seed=1) for _ in range(2)]
+        old = [application.start(release, version=1, hash_seed=seed) for seed in (0, 1)]
         enough = 3 * invoicing.SNAPSHOT_EVERY * len(LEDGERS)
         await application.until(
             lambda: all(each.handled for each in old) and len(application.handled()) > enough, "old workers"
@@ -166,14 +212,8 @@ async def test_a_deployment_under_load_parks_nothing_and_stores_nothing_twice(ap
 
     await check_invoices(application, by_old)
     await check_ledgers(application)
-    assert len(await application.snapshots() - old_snapshots) == len(LEDGERS)
+    assert await application.snapshots() == old_snapshots
     assert await client.group("invoicing").parked() == []
-
-    # The same program does not get past the old one's invoices with the library of 0.6.
-    control = application.start(release, version=2, hash_seed=1, group="control")
-    await wait_for(application.cluster, client.group("control").parked, "release 0.6 to park an order")
-    assert "EventIdConflict" in (await client.group("control").parked())[0].error
-    assert not repeated_by([control]) & by_old
 
 
 async def check_invoices(application, by_old):
@@ -209,83 +249,3 @@ async def check_ledgers(application):
         assert [each.balance for each in booked] == list(accumulate(each.amount for each in booked))
         versions |= {each.value.order: each.event.version for each in stored}
     assert {(line["order"], line["booked_at"]) for line in application.handled()} == set(versions.items())
-
-
-async def test_which_changes_let_old_and_new_workers_repeat_each_other(cluster, client, request):
-    release = build_of(RELEASE_0_6)
-
-    async def handle(prefix, side):
-        arguments = cluster.addresses[0], CLIENT_SECRET, prefix, side
-        if side == "after":
-            return await asyncio.wait_for(changes.handle_all(*arguments), PATIENCE_S)
-        return json.loads(await asyncio.to_thread(release.run, changes.__file__, *arguments))
-
-    async def failures(first, second):
-        """The changes at which the second side conflicts, and those at which it revives a timer."""
-        prefix = f"{first}-"
-        for change in changes.CHANGES:
-            await client.append(prefix + change, NewEvent.json("Ordered"))
-        assert await handle(prefix, first) == dict.fromkeys(changes.CHANGES, "stored")
-        for timer in [each async for each in client.scan_timers(prefix=f"out-{prefix}")]:
-            await client.append(timer.stream, [], cancel_timers=[timer.name])
-        await client.group(f"{prefix}group").reset()
-        outcomes = await handle(prefix, second)
-        timers = [each async for each in client.scan_timers(prefix=f"out-{prefix}")]
-        return (
-            {change for change, outcome in outcomes.items() if outcome == "conflict"},
-            {timer.stream.removeprefix(f"out-{prefix}") for timer in timers},
-        )
-
-    # The manual says to let the group catch up first, because a timer is compared byte for byte.
-    assert await failures("before", "after") == (set(), {"timer_alone_data"})
-    # These are the cases in which the manual says to stop the old workers first.
-    conflicts, revivals = await failures("after", "before")
-    assert conflicts == {
-        "type",
-        "schema_version",
-        "added_field",
-        "field_order",
-        "set_of_texts",
-        "changed_metadata",
-        "changed_label",
-    }
-    has_old_nodes = request.node.callspec.params["cluster"] == OLD_NODES
-    assert revivals == {"timer_alone_data"} | ({"timer_alone_with_cause"} if has_old_nodes else set())
-
-
-@on_old_nodes
-async def test_keys_and_fingerprints_work_with_older_nodes(client):
-    ledgers = Aggregate(Typed(client, invoicing.types_of(2)), Ledger, Ledger.after, every=4)
-
-    def book(key, fingerprint):
-        lines = [Booked(key, 1, 0), Booked(key, 2, 0)]
-        return ledgers.update("ledger", lambda _: lines, key=key, fingerprint=fingerprint)
-
-    keys = [str(number) for number in range(5)]  # the stream is short at first, and then has a snapshot
-    for key in keys:
-        first = await book(key, "body")
-        assert not first.duplicate
-        assert await book(key, "body") == await book(key, None) == first._replace(duplicate=True)
-        with pytest.raises(KeyReused):
-            await book(key, "another body")
-    assert await ledgers.load("ledger") == (Ledger(3 * len(keys)), 2 * len(keys))
-
-
-@on_old_nodes
-async def test_a_repeated_command_in_a_batch_handler_returns_its_first_result(client):
-    ledgers = Aggregate(Typed(client, invoicing.types_of(2)), Ledger, Ledger.after)
-    lines, results = [Booked("order", amount, 0) for amount in (1, 2, 4)], []
-    await client.append("order", NewEvent.json("Ordered"))
-
-    @client.consumer("booking", types=["Ordered"], batch=10)
-    async def book(events, context):
-        results.append(await ledgers.update("ledger", lambda _: lines, key="1", fingerprint="body"))
-        if len(results) == 1:
-            await ledgers.update("ledger", lambda _: Booked("another order", 8, 0))
-            raise ConnectionError("the batch is delivered again")
-        book.stop()
-
-    await asyncio.wait_for(book.run(), PATIENCE_S)
-    first, second = results
-    assert (first.duplicate, second) == (False, first._replace(duplicate=True))
-    assert await ledgers.load("ledger") == (Ledger(15), 4)

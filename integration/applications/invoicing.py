@@ -1,4 +1,4 @@
-"""A worker in two versions, which both use only what release 0.6 offers.
+"""A worker in two versions, which both use only what the previous release offers.
 
     python invoicing.py ADDRESS SECRET GROUP VERSION
 

@@ -1,4 +1,4 @@
-"""A process of a release and one of today's code use the same database."""
+"""A process of the previous release and one of today's code use the same database."""
 
 import sys
 from contextlib import ExitStack, closing
@@ -7,18 +7,16 @@ from subprocess import PIPE, Popen
 import psycopg
 import pytest
 
-from tests.releases.builds import PROGRAMS, WITH_DATABASE, build_of
+from tests.releases.builds import PREVIOUS, PROGRAMS, build_of
 from tests.support.postgres import sql, wait_for
-from tests.support.samples import slow_after
 from tests.waiting import DEADLINE_S
 
 pytestmark = [pytest.mark.postgres, pytest.mark.process]
 
 
-@pytest.mark.parametrize("commit", slow_after(1, reversed(WITH_DATABASE)))
-def test_both_write_the_same_streams_and_share_a_group_through_a_crash(postgres_server, commit):
-    postgres_server.psql(f"CREATE DATABASE beside_{commit}")
-    url = postgres_server.dsn.replace("/postgres?", f"/beside_{commit}?")
+def test_both_write_the_same_streams_and_share_a_group_through_a_crash(postgres_server):
+    postgres_server.psql("CREATE DATABASE beside")
+    url = postgres_server.dsn.replace("/postgres?", "/beside?")
     sql(url, "CREATE TABLE public.applied (event text, member text, number serial)")
 
     def wait_for_members(count):
@@ -27,7 +25,7 @@ def test_both_write_the_same_streams_and_share_a_group_through_a_crash(postgres_
 
     processes, acknowledged = {}, []
     with ExitStack() as stack:
-        for name, python in (("old", build_of(commit).python), ("new", [sys.executable])):
+        for name, python in (("old", build_of(PREVIOUS).python), ("new", [sys.executable])):
             command = [*python, PROGRAMS / "write_and_count.py", url, name]
             processes[name] = stack.enter_context(Popen(command, stdin=PIPE, stdout=PIPE, text=True))
             stack.callback(processes[name].kill)
