@@ -89,7 +89,7 @@ class Wrong(NamedTuple):
 
 
 WRONG = {
-    "append stream": Wrong(lambda c, v: c.append(v, GOOD), "stream", ["$a", *NO_STREAM]),
+    "append stream": Wrong(lambda c, v: c.append(v, GOOD), "stream", ["$retention", *NO_STREAM]),
     "append events": Wrong(
         lambda c, v: c.append("s", v),
         "event",
