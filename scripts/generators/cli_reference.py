@@ -66,8 +66,8 @@ This page has the usage and the options of every command. See also the [glossary
 and the [exit statuses](../operating/troubleshooting.md#exit-statuses).
 Where a command takes them, `--json` prints JSON instead of text, and `--yes` skips the confirmation.
 
-`backup`, `checkpoint`, `export` and `init` do not take a word that looks like a subcommand, such as `list` or `status`, as a name.
-To use such a name, write `checkpoint create NAME`, or `./NAME` for a path.
+`backup`, `checkpoint`, `export` and `init` do not take a word that looks like a subcommand, such as `list`,
+as a name. Write `checkpoint create NAME`, or `./NAME` for a path.
 
 ## Connection options
 
