@@ -14,6 +14,12 @@ from typing import NamedTuple
 from allsource.cluster.membership.cluster_map import Member
 from allsource.storage.model.packing import Natural
 
+HEARD_BY_A_PEER = 0
+"""Reported in place of a count: the sender does not hear the node, but one of its peers does."""
+_FIRST_COUNT_US = 1
+"""A count starts above `HEARD_BY_A_PEER`. Otherwise two members would take each other's new count for news
+of the node, and restart their own for ever."""
+
 
 class RepairReport(NamedTuple):
     """What a member's heartbeats contribute to the decisions about lost nodes."""
@@ -21,7 +27,7 @@ class RepairReport(NamedTuple):
     reassign_after_us: Natural
     """The sender's setting; 0 for `never`."""
     unheard: tuple[tuple[str, Natural], ...] = ()
-    """Each member that the sender does not hear, with its count in microseconds: 0 if a peer hears it."""
+    """Each member that the sender does not hear, with its count in microseconds or `HEARD_BY_A_PEER`."""
 
 
 class Absences:
@@ -29,7 +35,8 @@ class Absences:
 
     def __init__(self) -> None:
         self._silent_us: dict[tuple[str, str], int] = {}
-        """By node and data directory: `cluster replace` starts the count again."""
+        """The counts of the nodes that neither this member nor a peer hears. The key includes the data
+        directory, so `cluster replace` starts the count again."""
 
     def advance(
         self, unheard: Collection[Member], reports: Collection[RepairReport], elapsed_us: int
@@ -40,14 +47,12 @@ class Absences:
         before, self._silent_us = self._silent_us, {}
         for member in unheard:
             key = member.id, member.replica_id
-            reported = {count.get(member.id) for count in counts}
-            if None in reported:
-                self._silent_us[key] = 0
-            elif 0 in reported or not before.get(key):
-                self._silent_us[key] = 1  # not 0, or two members would keep each other at 0 for ever
-            else:
-                self._silent_us[key] = before[key] + elapsed_us
-        return tuple((node, silent_us) for (node, _), silent_us in self._silent_us.items())
+            if any(member.id not in count for count in counts):
+                continue  # a peer hears it
+            is_heard_indirectly = any(count[member.id] == HEARD_BY_A_PEER for count in counts)
+            starts = is_heard_indirectly or key not in before
+            self._silent_us[key] = _FIRST_COUNT_US if starts else before[key] + elapsed_us
+        return tuple((m.id, self._silent_us.get((m.id, m.replica_id), HEARD_BY_A_PEER)) for m in unheard)
 
 
 def silences(reports: Mapping[str, RepairReport]) -> dict[str, int]:
@@ -56,7 +61,7 @@ def silences(reports: Mapping[str, RepairReport]) -> dict[str, int]:
     return {
         node: median_low([count[node] for count in counts])
         for node in counts[0]
-        if all(count.get(node) for count in counts)
+        if all(count.get(node, HEARD_BY_A_PEER) != HEARD_BY_A_PEER for count in counts)
     }
 
 
