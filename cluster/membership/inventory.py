@@ -7,12 +7,13 @@ two. All of them tolerate a wrong or stale inventory: it costs copies, and rule 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import accumulate
 from typing import NamedTuple
 
+from allsource.cluster.membership.replica_names import node_of, replica_name
 from allsource.cluster.membership.space import SMALL_BYTES, Shortage, Space
 
 
@@ -57,18 +58,15 @@ class Inventory:
     @cached_property
     def sizes(self) -> dict[int, int]:
         """By partition, the bytes of a complete replica: the largest of the best reports."""
-        return {
-            partition: max(
-                (
-                    node not in self.down and each.bytes > 0,
-                    not each.is_estimate and each.is_hosted,
-                    each.bytes,
-                )
-                for node, each in held.items()
-            )[-1]
-            for partition, held in self.replicas.items()
-            if held
-        }
+        return {partition: self._size_of(held) for partition, held in self.replicas.items() if held}
+
+    def _size_of(self, held: Mapping[str, HeldReplica]) -> int:
+        """A running node's report is better than an old one. Among those, a measurement of a hosted
+        replica is better than an estimate, or than the size of a copy that may be incomplete."""
+        current = [each for node, each in held.items() if node not in self.down and each.bytes]
+        reports = current or held.values()
+        measured = [each for each in reports if each.is_hosted and not each.is_estimate]
+        return max(each.bytes for each in measured or reports)
 
     @cached_property
     def large(self) -> frozenset[int]:
@@ -103,6 +101,18 @@ class Inventory:
 
 
 NOTHING_KNOWN = Inventory()
+
+
+def present_replicas(targets: Iterable[str], held: Mapping[str, HeldReplica]) -> dict[str, str]:
+    """By node, the name of the replica that it hosts, or else of its target replica in the map."""
+    hosted = {node: replica_name(node, each.generation) for node, each in held.items() if each.is_hosted}
+    return {node_of(name): name for name in targets} | hosted
+
+
+def voting_nodes(voters: Iterable[str], present: Mapping[str, str]) -> tuple[str, ...]:
+    """The nodes of the replicas that a log names as `voters`. A voter does not count if its node has
+    replaced it, according to the `present_replicas`."""
+    return tuple(node_of(name) for name in voters if present.get(node_of(name), name) == name)
 
 
 def estimated_bytes(stored_bytes: int, events: Mapping[int, int]) -> dict[int, int]:

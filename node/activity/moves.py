@@ -14,8 +14,8 @@ from math import ceil
 from typing import NamedTuple
 
 from allsource.cluster.membership.cluster_map import ClusterMap
-from allsource.cluster.membership.inventory import HeldReplica, Inventory
-from allsource.cluster.membership.replica_names import generation_of, node_of, replica_name
+from allsource.cluster.membership.inventory import HeldReplica, Inventory, present_replicas, voting_nodes
+from allsource.cluster.membership.replica_names import generation_of, node_of
 from allsource.cluster.membership.space import Shortage
 from allsource.cluster.membership.status import BLOCKED, COPYING, SWITCHING, MoveProgress, Rebalance
 
@@ -29,8 +29,8 @@ class Unsettled(NamedTuple):
     """A partition whose leader has not reported that it matches the map."""
 
     leader: str | None
-    voters: Sequence[str] | None
-    """The names of the voting replicas. None if no leader has reported them, and this node has no vote."""
+    last_voters: Sequence[str] | None
+    """The voting replicas in the leader's last heartbeat, or else in this node's log; None if unknown."""
     lags: Mapping[str, int]
 
 
@@ -90,16 +90,16 @@ class Observation:
     damaged: Mapping[str, Collection[int]]
 
     def holders(self, partition: int) -> tuple[str, ...]:
-        """The nodes that have a voting replica. A voter whose node has replaced it does not count."""
+        """The nodes that have a voting replica. The inventory has them unless no running leader has
+        reported them; then they are the last known voters, or else a guess."""
         if (part := self.unsettled.get(partition)) is None:
             return self.map.nodes_of(partition)
-        names = {node_of(name): name for name in self.map.replicas[partition]}
-        names |= {
-            node: replica_name(node, held.generation) for node, held in self._hosted(partition).items()
-        }
-        if part.voters is None:
-            return tuple(node for node, name in names.items() if self._seems_to_vote(name, partition))
-        return tuple(node_of(name) for name in part.voters if names.get(node_of(name), name) == name)
+        if partition in self.inventory.voters:
+            return self.inventory.voters[partition]
+        present = present_replicas(self.map.replicas[partition], self._hosted(partition))
+        if part.last_voters is None:
+            return tuple(node for node, name in present.items() if self._seems_to_vote(name, partition))
+        return voting_nodes(part.last_voters, present)
 
     def _hosted(self, partition: int) -> dict[str, HeldReplica]:
         replicas = self.inventory.replicas.get(partition, {})

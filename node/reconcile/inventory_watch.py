@@ -9,8 +9,13 @@ from allsource.cluster.consensus.messages import Heartbeat
 from allsource.cluster.consensus.multiraft import MultiRaft
 from allsource.cluster.membership.changes import is_awaited
 from allsource.cluster.membership.cluster_map import ClusterMap
-from allsource.cluster.membership.inventory import HeldReplica, Inventory, estimated_bytes
-from allsource.cluster.membership.replica_names import node_of, replica_name
+from allsource.cluster.membership.inventory import (
+    HeldReplica,
+    Inventory,
+    estimated_bytes,
+    present_replicas,
+    voting_nodes,
+)
 from allsource.cluster.membership.space import DiskReport, Space, SpaceReport
 from allsource.node.activity.traffic import Sample
 
@@ -106,8 +111,7 @@ def _replicas_of(node: str, beat: Heartbeat) -> dict[int, HeldReplica]:
 def _voters(
     present: ClusterMap, running: Mapping[str, Heartbeat], replicas: Mapping[int, Mapping[str, HeldReplica]]
 ) -> dict[int, tuple[str, ...]]:
-    """By the leader of the newest term. It lists the voters only while they differ from its own map. A
-    voter whose node has replaced it does not count."""
+    """By the leader of the newest term. It lists the voters only while they differ from its own map."""
     led = [(line, beat) for node, beat in running.items() for line in beat.groups if line.leader == node]
     newest = {line.partition: (line, beat) for line, beat in sorted(led, key=lambda each: each[0].term)}
     voters = {}
@@ -117,13 +121,8 @@ def _voters(
         if line.settled and beat.map_version == present.version:
             voters[partition] = present.nodes_of(partition)
         elif names := next((names for p, names in beat.voters if p == partition), None):
-            held = {node_of(name): name for name in present.replicas[partition]}
-            for node, each in replicas[partition].items():
-                if each.is_hosted:
-                    held[node] = replica_name(node, each.generation)
-            voters[partition] = tuple(
-                node_of(name) for name in names if held.get(node_of(name), name) == name
-            )
+            held = present_replicas(present.replicas[partition], replicas[partition])
+            voters[partition] = voting_nodes(names, held)
     return voters
 
 
