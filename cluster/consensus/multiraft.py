@@ -125,14 +125,12 @@ class MultiRaft(Environment):
         self.pauses = Pauses(config.suspicion_us, config.pause_memory_us, now)
         self._is_full = False
         self._expects_pause = False
-        self.cannot_store = False
-        """See `Heartbeat.cannot_store`. The node sets it."""
+        self._cannot_store = False
         self.outage = False
-        """See `Heartbeat.outage`. The node sets it."""
-        self.repair_report: RepairReport | None = None
-        """See `Heartbeat.repair`. The node sets it."""
+        """See `announce_outage`."""
+        self._repair: RepairReport | None = None
         self.copies: tuple[tuple[int, int], ...] | None = None
-        """See `Heartbeat.copies`. The node sets it."""
+        """See `announce_copies`."""
         self.copy_space = CopySpace()
         self._space = NOT_MEASURED
         self._random = random.Random(seed)
@@ -628,8 +626,24 @@ class MultiRaft(Environment):
         self.copy_space = space
 
     def announce_space(self, report: SpaceReport) -> None:
-        """Send this in the next heartbeats."""
+        """Send this as `Heartbeat.space` from now on."""
         self._space = report
+
+    def announce_repair(self, report: RepairReport) -> None:
+        """Send this as `Heartbeat.repair` from now on."""
+        self._repair = report
+
+    def announce_copies(self, copies: tuple[tuple[int, int], ...]) -> None:
+        """Send this as `Heartbeat.copies` from now on. A node that receives copies avoids leaderships."""
+        self.copies = copies
+
+    def announce_cannot_store(self, cannot_store: bool) -> None:
+        """Send this as `Heartbeat.cannot_store` from now on."""
+        self._cannot_store = cannot_store
+
+    def announce_outage(self, outage: bool) -> None:
+        """Send this as `Heartbeat.outage` from now on."""
+        self.outage = outage
 
     def _update_readiness(self) -> None:
         if self._readiness is Readiness.LEAVES:
@@ -1014,10 +1028,10 @@ class MultiRaft(Environment):
                 map_version=self.map_version,
                 pausing=readiness is Readiness.PAUSES,
                 unreached=unreached,
-                cannot_store=self.cannot_store,
+                cannot_store=self._cannot_store,
                 outage=self.outage,
                 voters=voters,
-                repair=self.repair_report,
+                repair=self._repair,
                 copies=self.copies,
                 events=events,
                 shortage=shortage,
@@ -1049,7 +1063,7 @@ class MultiRaft(Environment):
                 yields=True,
                 stuck=True,
                 outage=self.outage,
-                repair=self.repair_report,
+                repair=self._repair,
                 space=self._space,
             )
             for peer in self.newest_beats

@@ -291,7 +291,7 @@ class Arrivals:
         return incoming.folder_of(self._storage.path.absolute(), new.partition)
 
     def _announce(self) -> None:
-        self._core.copies = tuple((new.partition, new.copied) for new in self._arrivals.values())
+        self._core.announce_copies(tuple((new.partition, new.copied) for new in self._arrivals.values()))
 
     # -- the work of the stages
 

@@ -102,7 +102,7 @@ class PlacementWatch:
             if core.reaches(node) and (node in self._up_us or self._hears(node, now))
         }
         self._report = RepairReport(self._report.reassign_after_us, counts)
-        core.repair_report = self._report
+        core.announce_repair(self._report)
 
     def _is_in_touch(self) -> bool:
         """A removed node runs a little longer, and no member sends it heartbeats."""

@@ -142,13 +142,14 @@ class DiskWatch:
                 missing_mib=missing_mib,
             )
         refusal, now = self._storage.pressure(), self._clock()
-        self._core.cannot_store = _cannot_store(refusal)
+        self._core.announce_cannot_store(_cannot_store(refusal))
         readiness = self._core.registry.readiness(self._core.node_id)
         if readiness is Readiness.LEAVES:
             return
         yields = readiness is Readiness.YIELDS
         if refusal is not None and refusal.error is DiskFull:
-            self.full_at, self._core.outage = now, False
+            self.full_at = now
+            self._core.announce_outage(False)
             if not yields:
                 self._yield_leadership(True)
                 self._log.warning(
@@ -156,7 +157,8 @@ class DiskWatch:
                     reason=refusal.reason,
                 )
         elif refusal is not None and refusal.error is Unavailable:
-            self.full_at, self._core.outage = now, True
+            self.full_at = now
+            self._core.announce_outage(True)
             if not yields:
                 self._yield_leadership(True)
                 self._log.error(
@@ -168,7 +170,7 @@ class DiskWatch:
                 self._log.info("the PostgreSQL server is available again; resuming leadership")
             else:
                 self._log.info("the disk has free space again; resuming leadership")
-            self._core.outage = False
+            self._core.announce_outage(False)
 
 
 def _cannot_store(refusal: Refusal | None) -> bool:

@@ -90,7 +90,7 @@ class Losses:
             node.core.is_leader(present.control) and node.hosting.map is present and not node.no_room
         )
         if node.name == self._unreported:
-            node.core.repair_report = None
+            node.core.announce_repair(None)
         elif may_append and self.is_automatic and (decision := self._watches[key].due()) is not None:
             self._world.tell(f"-- {node.name} decides {decision}")
             self._simulation.invariants.counts[f"decisions to {decision.action} a node"] += 1

@@ -204,7 +204,7 @@ class Volumes:
                 tables.bytes, tables.extra = tables.bytes + PART - extra, tables.extra + extra
                 if tables.bytes >= self._complete(tables, partition):
                     self._install(node, partition, tables)
-        node.core.copies = tuple((p, tables.bytes // MIB) for p, tables in hosting.arriving.items())
+        node.core.announce_copies(tuple((p, tables.bytes // MIB) for p, tables in hosting.arriving.items()))
 
     def _has_sender(self, node: SimNode, partition: int) -> bool:
         return any(

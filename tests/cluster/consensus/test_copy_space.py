@@ -151,7 +151,7 @@ def test_no_leader_reports_a_replaced_follower_that_is_down():
 def test_a_node_that_should_not_lead_transfers_to_nodes_that_receive_replicas(reason):
     cluster = MiniCluster(ABC, [ABC, ABC])
     for name in "bc":
-        cluster.nodes[name].core.copies = ((1, 0),)
+        cluster.nodes[name].core.announce_copies(((1, 0),))
     cluster.change([("b", "a", "c"), ABC])
     if reason == "full":
         cluster.nodes["a"].core.yield_leadership(True, cluster.now)

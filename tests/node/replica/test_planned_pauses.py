@@ -41,7 +41,7 @@ async def test_a_pause_waits_until_the_successors_are_elected(gates, monkeypatch
     monkeypatch.setattr(planned_pauses, "HANDOVER_US", math.inf)
     async with Cluster(3) as cluster:
         for each in cluster.members.values():
-            each.core.copies = copies
+            each.core.announce_copies(copies)
         gate, member, leaders = gates[cluster.storages["n1"]], cluster.members["n1"], []
         for _ in range(3):
             gate.record_sync(60)
