@@ -118,7 +118,7 @@ def space_changes(before: ClusterMap, after: ClusterMap, inventory: Inventory) -
         if not largest[machine] or (space := projection.space_of(nodes[machine])) is None:
             return 0
         usable = space.spare + (space.reserve if largest[machine] <= SMALL_BYTES else 0)
-        return max(0, projection.doubled_bytes(nodes[machine]) - usable)
+        return max(0, projection.transient_bytes(nodes[machine]) - usable)
 
     return [
         SpaceChange(

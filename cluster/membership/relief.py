@@ -88,13 +88,15 @@ class _Machine:
         obstacle = self._seen.obstacle(self._map, self._nodes)
         if obstacle is None and (rows := self._without_copies()):
             return Relief(Decision(Action.GIVE_UP, self._machine, rows))
-        named = [(p, node) for p in self._partitions for node in self._running if self._is_named(p, node)]
-        own = [(p, node) for p, node in named if self._inventory.may_vote(p, node)]
-        if not (self._is_tight and own):
+        targets = [
+            (p, node) for p in self._partitions for node in self._running if self._is_target(p, node)
+        ]
+        voting = [(p, node) for p, node in targets if self._inventory.may_vote(p, node)]
+        if not (self._is_tight and voting):
             return Relief()
         if self._inventory.spaces[self._machine].is_checkpointed:
             obstacle = obstacle or Obstacle.CHECKPOINTED
-        return Relief(obstacle=obstacle) if obstacle else self._give_one(own)
+        return Relief(obstacle=obstacle) if obstacle else self._give_one(voting)
 
     @cached_property
     def _receivers(self) -> list[str]:
@@ -105,7 +107,8 @@ class _Machine:
         space_of = self._exchanges.projection.space_of
         return [node for node in self._receivers if (space := space_of(node)) and space.is_roomy]
 
-    def _is_named(self, partition: int, node: str) -> bool:
+    def _is_target(self, partition: int, node: str) -> bool:
+        """Whether the partition should have a replica on the node, after the exchanges so far."""
         return node in self._exchanges.rows[partition]
 
     def _final(self) -> Space:
@@ -117,7 +120,21 @@ class _Machine:
 
     def _without_copies(self) -> dict[int, tuple[str, ...]]:
         """The rows without the copies that do not fit, the least advanced first. The size of a joining
-        node's disk was unknown to its plan."""
+        node's disk was unknown to its plan.
+
+        A copy goes back to the voter that it was to replace, or else to a third machine. For example, n1,
+        n2 and n3 vote, and n4 receives a copy in place of n3. The last column is the third target then:
+
+            n3       n4 is     n4's machine is        n5's machine is   target
+            member   member    filling with the copy  roomy             n4
+            member   joining   filling with the copy  roomy             n3
+            member   member    tight with the copy    roomy             n3
+            leaving  member    tight with the copy    roomy             n5
+            leaving  member    tight                  tight             n4
+            lost     member    tight with the copy    roomy             n5
+            lost     member    tight with the copy    tight             n4
+            lost     member    tight                  tight             n3
+        """
         inventory, exchanges = self._inventory, self._exchanges
         is_new = any(m.id in self._nodes and m.state is MemberState.JOINING for m in self._map.members)
         if not (self._is_tight or self._final().is_tight or is_new):
@@ -126,42 +143,46 @@ class _Machine:
             (partition, node)
             for partition in self._partitions
             for node in self._running
-            if self._is_named(partition, node) and not inventory.may_vote(partition, node)
+            if self._is_target(partition, node) and not inventory.may_vote(partition, node)
         ]
         copies.sort(key=lambda copy: inventory.bytes_at(*copy))
         for partition, node in copies:
-            old = self._holder(partition, node)
+            old = self._outgoing_voter(partition, node)
             if old and (self._is_tight or not (self._final().is_roomy or old in self._nodes)):
                 exchanges.exchange(partition, node, old)
         for partition, node in copies:
-            if self._is_named(partition, node) and (self._is_tight or self._final().is_tight):
+            if self._is_target(partition, node) and (self._is_tight or self._final().is_tight):
                 exchanges.substitute(node, [partition], self._receivers)
-            # The replica then stays missing, so the copy continues for as long as the machine has space.
-            is_hopeless = self._is_named(partition, node) and self._is_tight
-            if is_hopeless and (old := self._holder(partition, node, lost=True)):
+            has_no_substitute = self._is_target(partition, node)
+            # A lost node's replica stays missing without the copy, so only a tight machine gives that up.
+            if (
+                has_no_substitute
+                and self._is_tight
+                and (old := self._outgoing_voter(partition, node, lost=True))
+            ):
                 exchanges.exchange(partition, node, old)
         return exchanges.changed
 
-    def _holder(self, partition: int, receiver: str, *, lost: bool = False) -> str | None:
+    def _outgoing_voter(self, partition: int, receiver: str, *, lost: bool = False) -> str | None:
         """The member that still votes in the receiver's place, and is lost or is not."""
         now = self._map
         staying = {member.id for member in now.members if member.state is not MemberState.LEAVING}
         former = [
             node
             for node in self._inventory.voters[partition]
-            if node in staying and not self._is_named(partition, node) and (node in now.lost) == lost
+            if node in staying and not self._is_target(partition, node) and (node in now.lost) == lost
         ]
         return next(iter(self._exchanges.spreading(partition, receiver, former)), None)
 
     # -- relieve
 
-    def _give_one(self, own: list[tuple[int, str]]) -> Relief:
+    def _give_one(self, voting: list[tuple[int, str]]) -> Relief:
         inventory, exchanges = self._inventory, self._exchanges
         leaving = [
             (partition, node)
             for partition in self._partitions
             for node in self._running
-            if not self._is_named(partition, node)
+            if not self._is_target(partition, node)
             and inventory.bytes_at(partition, node)
             and inventory.may_vote(partition, node)
         ]
@@ -170,9 +191,9 @@ class _Machine:
         if not self._final().with_more(sum(inventory.bytes_at(*each) for each in leaving)).is_tight:
             return Relief()
         others = [node for node in self._seen.available(self._map) if node not in self._nodes]
-        if not any(exchanges.spreading(*replica, others) for replica in own):
+        if not any(exchanges.spreading(*replica, others) for replica in voting):
             return Relief(obstacle=Obstacle.NO_RECEIVER)
-        movable = [replica for replica in own if self._may_move(*replica)]
+        movable = [replica for replica in voting if self._may_move(*replica)]
         if (move := self._best_move(movable)) is None:
             return Relief(obstacle=Obstacle.NO_SPACE if movable else Obstacle.INCOMPLETE)
         exchanges.exchange(*move)

@@ -49,7 +49,7 @@ def _evens_out_anywhere(self: _Assignment, partition: int, giver: str, taker: st
 SPACE_MUTANTS: dict[str, tuple[str, _Broken]] = {
     "rule-55-no-relief": (
         "A tight machine keeps its replicas",
-        _patched(_Machine, "_give_one", lambda self, own: Relief()),
+        _patched(_Machine, "_give_one", lambda self, voting: Relief()),
     ),
     "rule-55-many-at-once": (
         "A machine gives away the next replica before the last one has moved",
