@@ -215,7 +215,7 @@ def _retention_notes(view: dict[str, Any]) -> Iterator[str]:
         )
     for hold in view.get("retention_holds") or ():
         group, cause = hold["group"], ""
-        if by_parked := hold.get("by_parked"):
+        if by_parked := hold["by_parked"]:
             cause = (
                 f". Parked events are the cause for {by_parked:,}: see"
                 f" `{to_type('groups', 'parked', group)}`, then run `{to_type('groups', 'replay', group)}`"

@@ -3,7 +3,7 @@
 The node builds these structs, the command line parses the response into them, and the OpenAPI document
 describes them. Their class names are public, because they name the document's schemas.
 
-A node sends every field. A field has a default only so that the status of an older node can be read.
+A node sends every field. A new field needs a default for as long as the previous release lacks it.
 """
 
 from __future__ import annotations
@@ -38,66 +38,60 @@ class NodeView(Status, frozen=True, kw_only=True):
 
     id: str
     state: Annotated[str, Meta(extra_json_schema={"enum": ["up", "suspect", "down"]})]
-    silent_s: Annotated[int, Meta(description="Seconds since this node last heard from the member.")] = 0
-    membership: Annotated[str, Meta(extra_json_schema={"enum": ["joining", "member", "leaving"]})] = (
-        "member"
-    )
-    zone: str = ""
+    silent_s: Annotated[int, Meta(description="Seconds since this node last heard from the member.")]
+    membership: Annotated[str, Meta(extra_json_schema={"enum": ["joining", "member", "leaving"]})]
+    zone: str
     machine: Annotated[
         str, Meta(description="The first node of the member's machine. Empty for that node itself.")
-    ] = ""
+    ]
     yields: Annotated[bool, Meta(description="The member gives up leadership: it cannot store appends.")]
     full: Annotated[
         bool, Meta(description="The member's disk is too full for its log, so it is part of no quorum.")
-    ] = False
-    outage: Annotated[
-        bool, Meta(description="The member yields because it has lost its database server.")
-    ] = False
+    ]
+    outage: Annotated[bool, Meta(description="The member yields because it has lost its database server.")]
     disk_hangs: Annotated[
         bool, Meta(description="A sync of the member does not return, so it is down for its peers.")
-    ] = False
-    pausing: Annotated[bool, Meta(description="The member gives up leadership: it pauses repeatedly.")] = (
-        False
-    )
-    cordoned: Annotated[bool, Meta(description="An operator has told the member to lead nothing.")] = False
+    ]
+    pausing: Annotated[bool, Meta(description="The member gives up leadership: it pauses repeatedly.")]
+    cordoned: Annotated[bool, Meta(description="An operator has told the member to lead nothing.")]
     lost: Annotated[
         bool, Meta(description="The member was silent for `reassign_after`, and gets no replicas.")
-    ] = False
+    ]
     reassign_in_s: Annotated[
         int | None,
         Meta(
             description="Seconds until a silent member's replicas move, or a lost one that is up gets its"
             " share back. Null if neither is expected."
         ),
-    ] = None
+    ]
     empty_disk: Annotated[
         bool, Meta(description="The member runs on an empty data directory, so it is down for its peers.")
-    ] = False
+    ]
     replace_in_s: Annotated[
         int | None,
         Meta(description="Seconds until a member with an empty disk is replaced. Null if it is not."),
-    ] = None
+    ]
     damaged: Annotated[
         tuple[int, ...], Meta(description="The partitions whose replica on the member is corrupt.")
     ]
     incarnation: Annotated[int, Meta(description="How many times the member has started.")]
     compiled: Annotated[
         bool | None, Meta(description="Whether the member runs compiled code. Null if it has not said so.")
-    ] = None
+    ]
     log_format: Annotated[
         int | None,
         Meta(
             description="The newest log format that the member reads. Deletion needs 3, and labels need 4."
             " Null if unknown."
         ),
-    ] = None
+    ]
     stop_waits_for: Annotated[
         tuple[str, ...] | None,
         Meta(description="The `missing` of the member's `/health/stoppable`. Null for the other members."),
-    ] = None
+    ]
     catch_up_bytes_per_s: Annotated[
         int | None, Meta(description="The most that the member copies to other replicas. Null if unknown.")
-    ] = None
+    ]
     address: str
     http_address: str
 
@@ -113,10 +107,10 @@ class PartitionView(Status, frozen=True, kw_only=True):
     ]
     wanted: Annotated[
         tuple[str, ...], Meta(description="The target replicas, with the preferred leader first.")
-    ] = ()
+    ]
     commit_index: Annotated[int, Meta(description="The commit index of this node's replica.")]
     last_position: Annotated[int, Meta(description="The last position in this node's replica.")]
-    damaged: Annotated[str | None, Meta(description="The corruption found in this node's replica.")] = None
+    damaged: Annotated[str | None, Meta(description="The corruption found in this node's replica.")]
 
 
 class CatchingUp(Status, frozen=True, kw_only=True):
@@ -133,7 +127,7 @@ class MoveView(Status, frozen=True, kw_only=True):
     voters: tuple[str, ...]
     wanted: tuple[str, ...]
     catching_up: tuple[CatchingUp, ...]
-    waiting: Annotated[str, Meta(description="Why the move is blocked. Empty if it is not.")] = ""
+    waiting: Annotated[str, Meta(description="Why the move is blocked. Empty if it is not.")]
 
     @property
     def missing_entries(self) -> dict[str, int | None]:
@@ -193,11 +187,11 @@ class MachineSpace(Status, frozen=True, kw_only=True):
     stored_bytes: Annotated[_Count, Meta(description="What its replicas take.")]
     checkpointed: Annotated[
         bool, Meta(description="Checkpoints keep a move from freeing most of the replica's space.")
-    ] = False
+    ]
     seconds_left: Annotated[
         int | None,
         Meta(description="Until only the reserve is free. Null if its replicas have not grown recently."),
-    ] = None
+    ]
 
 
 class PartitionSize(Status, frozen=True, kw_only=True):
@@ -217,9 +211,7 @@ class SpaceView(Status, frozen=True, kw_only=True):
         tuple[str, ...],
         Meta(description="Always empty. The commands of release 0.12 require the field."),
     ] = ()
-    down: Annotated[
-        tuple[str, ...], Meta(description="The members that have joined and are not running.")
-    ] = ()
+    down: Annotated[tuple[str, ...], Meta(description="The members that have joined and are not running.")]
     overdue: Annotated[
         tuple[str, ...],
         Meta(description="Those of them whose replicas move as soon as another node can take them."),
@@ -232,9 +224,7 @@ class RetentionHold(Status, frozen=True, kw_only=True):
     group: str
     prefix: str
     events: _Count
-    by_parked: Annotated[
-        _Count, Meta(description="How many of them are parked or follow a parked event.")
-    ] = 0
+    by_parked: Annotated[_Count, Meta(description="How many of them are parked or follow a parked event.")]
 
 
 class TimerCounts(Status, frozen=True, kw_only=True):
@@ -266,56 +256,50 @@ class ClusterView(Status, frozen=True, kw_only=True):
 
     node: str
     pid: int
-    version: Annotated[str, Meta(description="The version of allsource that this node runs.")] = ""
-    kernels: Annotated[str, Meta(description="Whether this node runs the C extension, or why not.")] = ""
+    version: Annotated[str, Meta(description="The version of allsource that this node runs.")]
+    kernels: Annotated[str, Meta(description="Whether this node runs the C extension, or why not.")]
     cluster: str
-    cluster_id: str = ""
-    founding_id: str = ""
+    cluster_id: str
+    founding_id: str
     storage: str
     durability: str
     durability_means: str
-    open_to_others: str = ""
-    tls_mode: Annotated[str, Meta(extra_json_schema={"enum": ["off", "allow", "prefer", "require"]})] = ""
-    auth_mode: Annotated[str, Meta(extra_json_schema={"enum": ["off", "optional", "required"]})] = ""
-    transition: Annotated[str, Meta(description="A warning while this node is in a transitional mode.")] = (
-        ""
-    )
+    open_to_others: str
+    tls_mode: Annotated[str, Meta(extra_json_schema={"enum": ["off", "allow", "prefer", "require"]})]
+    auth_mode: Annotated[str, Meta(extra_json_schema={"enum": ["off", "optional", "required"]})]
+    transition: Annotated[str, Meta(description="A warning while this node is in a transitional mode.")]
     insecure_calls: Annotated[
         list[InsecureCalls] | None, Meta(description="Null for a user without the role `ops` or `admin`.")
-    ] = None
-    warnings: tuple[ClusterWarning, ...] = ()
-    clock_warnings: tuple[str, ...] = ()
-    retention_holds: tuple[RetentionHold, ...] = ()
+    ]
+    warnings: tuple[ClusterWarning, ...]
+    clock_warnings: tuple[str, ...]
+    retention_holds: tuple[RetentionHold, ...]
     suspended_policies: Annotated[
         list[dict[str, Any]] | None,
         Meta(description="The retention policies, while a restore has suspended them."),
-    ] = None
+    ]
     timers: Annotated[
         TimerCounts | None, Meta(description="Null for a user without the role `ops` or `admin`.")
-    ] = None
-    replication_factor: int = 0
-    map_version: int = 0
-    paused: Annotated[bool, Meta(description="Whether copies and automatic changes are paused.")] = False
-    has_deletions: Annotated[bool, Meta(description="Whether this node's store has had deletions.")] = False
-    has_format_4: Annotated[bool, Meta(description="Whether this node's store has had log format 4.")] = (
-        False
-    )
-    has_format_5: Annotated[bool, Meta(description="Whether this node's store has had log format 5.")] = (
-        False
-    )
+    ]
+    replication_factor: int
+    map_version: int
+    paused: Annotated[bool, Meta(description="Whether copies and automatic changes are paused.")]
+    has_deletions: Annotated[bool, Meta(description="Whether this node's store has had deletions.")]
+    has_format_4: Annotated[bool, Meta(description="Whether this node's store has had log format 4.")]
+    has_format_5: Annotated[bool, Meta(description="Whether this node's store has had log format 5.")]
     deduplication_window_ms: Annotated[
         int | None, Meta(description="How long this node knows the ids of deleted events.")
-    ] = None
+    ]
     tag_bytes: Annotated[int | None, Meta(description="The caller's quota under each tag, if any.")] = None
-    stored_bytes: _Count = 0
+    stored_bytes: _Count
     nodes: tuple[NodeView, ...]
     partitions: tuple[PartitionView, ...]
-    moves: tuple[MoveView, ...] = ()
+    moves: tuple[MoveView, ...]
     rebalance: Annotated[
         Rebalance | None,
         Meta(description="Null until this node has joined, and without the role `ops` or `admin`."),
-    ] = None
+    ]
     space: Annotated[
         SpaceView | None,
         Meta(description="Null until this node has joined, and without the role `ops` or `admin`."),
-    ] = None
+    ]

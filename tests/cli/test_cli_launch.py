@@ -33,11 +33,11 @@ from allsource.cli.launch.table import Sampler
 from allsource.cli.launch.watch import Unlaunched, watch
 from allsource.cli.targets import DEFAULT_CONFIG
 from allsource.cli.web import PLAIN
-from allsource.cluster.membership.status import NodeView
 from allsource.config.load import load_settings
 from allsource.config.schema import AuthSettings, StorageSettings
 from allsource.config.version import VERSION
 from allsource.node.replica.exit import EXIT_LEFT, EXIT_SYNC_FAILED
+from tests.support.status import completed
 
 CONFIG = Path(__file__).parents[2] / DEFAULT_CONFIG
 IDS = ("n1", "n2", "n3")
@@ -240,12 +240,10 @@ async def answering(node: str, pid: int, asked: list[str], founding_id: str = ""
         asked.append(node)
         named = dict.fromkeys(("cluster", "storage", "durability", "durability_means"), "x")
         named["founding_id"] = founding_id
-        numbers = dict.fromkeys(("map_version", "stored_bytes"), 0)
-        lists = dict.fromkeys(("partitions", "moves"), ())
         addresses = dict.fromkeys(("address", "http_address"), "127.0.0.1:1")
         one = {"id": node, "state": "up", "yields": False, "damaged": [], "incarnation": 1, **addresses}
         own = {"node": node, "pid": pid, "version": VERSION}
-        return web.json_response({**own, "nodes": [one], **named, **numbers, **lists})
+        return web.json_response(completed({**own, "nodes": [one], **named}))
 
     app = web.Application()
     app.router.add_get("/health/ready", ready)
@@ -266,26 +264,18 @@ async def test_a_member_that_the_file_does_not_list_is_polled_until_it_leaves() 
     await Supervisor([one], RecordingDisplay(), restart=False).run()
     async with answering("n4", 44, []) as url:
         up = {"state": "up", "yields": False, "damaged": (), "incarnation": 1, "address": "a"}
-        members = (
-            NodeView(id=one.id, **up, http_address="h"),
-            NodeView(id="n4", **up, http_address=url.removeprefix("http://")),
-        )
-        one.status = ClusterStatus(
-            node=one.id,
-            pid=1,
-            cluster="c",
-            storage="memory",
-            durability="memory",
-            durability_means="",
-            nodes=members,
-            partitions=(),
-            map_version=2,
-        )
+        members = [
+            {"id": one.id, **up, "http_address": "h"},
+            {"id": "n4", **up, "http_address": url.removeprefix("http://")},
+        ]
+        facts = dict.fromkeys(("cluster", "storage", "durability", "durability_means"), "x")
+        view = {**facts, "node": one.id, "pid": 1, "nodes": members, "map_version": 2}
+        one.status = ClusterStatus.read(completed(view))
         others = Unlaunched([one], PLAIN)
         watching = asyncio.create_task(others.watch())
         await until(lambda: any(sample.is_ready for sample in others.samples), TIMEOUT_S, "n4 to be seen")
         assert [(node.id, node.pid) for node in Sampler([one], others).overview().nodes[1:]] == [("n4", 44)]
-        one.status = structs.replace(one.status, nodes=members[:1], map_version=3)
+        one.status = structs.replace(one.status, nodes=one.status.nodes[:1], map_version=3)
         await until(lambda: not others.samples, TIMEOUT_S, "n4 to leave")
         watching.cancel()
         await asyncio.gather(watching, return_exceptions=True)
@@ -423,8 +413,7 @@ def test_suggested_member_commands_name_the_config_file() -> None:
     addresses = {"address": "127.0.0.1:7101", "http_address": "127.0.0.1:8101"}
     facts = dict.fromkeys(("node", "cluster", "storage", "durability", "durability_means"), "x")
     here.status = ClusterStatus.read(
-        {**facts, "pid": 1, "nodes": [{**node, **addresses} for node in nodes], "partitions": []}
-        | {"version": VERSION}
+        completed({**facts, "pid": 1, "nodes": [{**node, **addresses} for node in nodes]})
     )
     assert unlaunched([here], file).endswith("cluster remove n4 --config 'my clusters/one.yaml'")
     (hint,) = [one for one in welcome(load_settings(CONFIG), file, 1.0, IDS) if " status " in one]

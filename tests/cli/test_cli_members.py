@@ -42,7 +42,6 @@ from allsource.cluster.membership.replica_names import node_of
 from allsource.cluster.protocol.requests import ClusterView
 from allsource.config.load import load_settings
 from allsource.config.schema import Limits
-from allsource.config.version import VERSION
 from allsource.node.http.app import Access, Administration, Health, make_app
 from allsource.node.http.cluster import Change
 from allsource.node.http.server import HttpServer
@@ -50,6 +49,7 @@ from allsource.node.observe.audit import Audit
 from allsource.node.replica.space_status import space_view
 from allsource.storage.model.errors import MapChanged
 from tests.cluster.membership import layouts
+from tests.support.status import completed
 from tests.toy_service import ToyService
 
 EXAMPLE = Path(__file__).parents[2] / DEFAULT_CONFIG
@@ -135,10 +135,9 @@ def describe(
     """The `GET /v1/cluster` response for this map. Each partition is led by its first candidate that is
     up."""
     new = [p for p, row in enumerate(newest.replicas[:-1]) if any("@" in replica for replica in row)]
-    return {
+    view = {
         "node": node,
         "pid": 1,
-        "version": VERSION,
         "cluster": "demo",
         "storage": "rocksdb",
         "durability": "fsync",
@@ -187,6 +186,7 @@ def describe(
             if is_moving
         ],
     }
+    return completed(view)
 
 
 @pytest.fixture
@@ -589,6 +589,7 @@ def test_status_shows_the_space_that_any_node_reports(
     three: ClusterMap, capsys: pytest.CaptureFixture[str]
 ) -> None:
     disk = {"machine": "n2", "level": "tight", "total_bytes": 4 << 30, "free_bytes": 1 << 30}
+    disk |= {"checkpointed": False}
     disk |= {"reclaimable_bytes": 0, "reserve_bytes": 0, "stored_bytes": 3 << 30, "seconds_left": 7200}
     sizes = [{"partition": p, "bytes": (p + 1) << 20, "replicas": {}} for p in range(32)]
     space = {"machines": [disk], "partitions": sizes, "outdated": [], "down": [], "overdue": []}
@@ -611,7 +612,9 @@ def test_status_shows_the_progress_of_the_node_that_has_seen_most(three: Cluster
             "seconds_left": 5,
             "moves": [move | state | amounts],
         }
-        return ClusterStatus.read({**describe(three, node=node), "moves": [move], "rebalance": rebalance})
+        return ClusterStatus.read(
+            completed({**describe(three, node=node), "moves": [move], "rebalance": rebalance})
+        )
 
     line = progress_line(progress([status("n1", 10), status("n2", 40)]))
     for part in ("cluster map", f"[{'#' * 15}-----]", "30M of 40M", "2.0M/s", "5s left"):
@@ -643,7 +646,7 @@ def test_status_advises_no_removal_of_a_node_that_a_quorum_may_need(three: Clust
     catching_up = [{"node": "n3", "missing_entries": None}]
     view["moves"] = [{"partition": 1, "voters": ["n1"], "wanted": ["n3"], "catching_up": catching_up}]
     view["partitions"][0]["owner"] = "n1" if has_quorum else None
-    lines = missing_replicas(progress([ClusterStatus.read(view)]))
+    lines = missing_replicas(progress([ClusterStatus.read(completed(view))]))
     assert sum("--dead" in line for line in lines) == (2 if has_quorum else 0)
 
 

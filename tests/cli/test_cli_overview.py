@@ -17,7 +17,8 @@ from allsource.cli.launch.layout import WARNING_S, brief, lines
 from allsource.cli.launch.overview import ChildState, NodeSample, Overview, Rates
 from allsource.cli.launch.table import draw
 from allsource.cli.numbers import duration, size
-from allsource.cluster.membership.status import CatchingUp, MoveView, NodeView, PartitionView
+from allsource.cluster.membership.status import CatchingUp, MoveView
+from tests.support.status import completed
 
 GIB = 1 << 30
 
@@ -35,38 +36,39 @@ def status(
 ) -> ClusterStatus:
     """The cluster as a node sees it; each partition is on the first three nodes after its number."""
     nodes = tuple(
-        NodeView(
-            id=id_,
-            state=(states or {}).get(id_, "up"),
-            yields=False,
-            damaged=damaged.get(id_, ()),
-            incarnation=1,
-            address="a",
-            http_address="h",
-        )
+        {
+            "id": id_,
+            "state": (states or {}).get(id_, "up"),
+            "yields": False,
+            "damaged": damaged.get(id_, ()),
+            "incarnation": 1,
+            "address": "a",
+            "http_address": "h",
+        }
         for id_ in ids
     )
     partitions = tuple(
-        PartitionView(
-            partition=number,
-            owner=owner,
-            term=term,
-            replicas=tuple(ids[(number + k) % len(ids)] for k in range(min(3, len(ids)))),
-            commit_index=commit,
-            last_position=position,
-        )
+        {
+            "partition": number,
+            "owner": owner,
+            "term": term,
+            "replicas": tuple(ids[(number + k) % len(ids)] for k in range(min(3, len(ids)))),
+            "commit_index": commit,
+            "last_position": position,
+        }
         for number, owner in enumerate(owners)
     )
-    return ClusterStatus(
-        node=of,
-        pid=1,
-        cluster="c",
-        storage="rocksdb",
-        durability="fsync",
-        durability_means="on disks",
-        nodes=nodes,
-        partitions=partitions,
-    )
+    view = {
+        "node": of,
+        "pid": 1,
+        "cluster": "c",
+        "storage": "rocksdb",
+        "durability": "fsync",
+        "durability_means": "on disks",
+        "nodes": nodes,
+        "partitions": partitions,
+    }
+    return ClusterStatus.read(completed(view))
 
 
 def seen(number: int, **changed: Any) -> NodeSample:
@@ -324,7 +326,9 @@ def test_moves_and_joining_nodes_are_shown() -> None:
     old = status("n1", ["n1"] * 32)
     joining = (*old.nodes[:2], structs.replace(old.nodes[2], membership="joining"))
     behind = (CatchingUp(node="n3", missing_entries=1234),)
-    moves = (MoveView(partition=3, voters=("n1", "n2"), wanted=("n1", "n3"), catching_up=behind),)
+    moves = (
+        MoveView(partition=3, voters=("n1", "n2"), wanted=("n1", "n3"), catching_up=behind, waiting=""),
+    )
     newest = structs.replace(old, nodes=joining, moves=moves, map_version=1)
     overview = Overview([seen(1, status=newest), seen(2), seen(3), seen(4)])
     assert "ready, joining" in row(overview, "n3")

@@ -78,37 +78,14 @@ async def test_each_node_is_shown_as_compiled_pure_or_unknown() -> None:
         own = "compiled" if loading.is_used() else "python"
         view.record_handshake("n2", 1, True)
         assert shown() == [own, "compiled", "unknown"]
-        view.record_handshake("n2", 2, None)  # it was rolled back to 103af6a
+        view.record_handshake("n2", 2, None)
         view.record_handshake("n3", 1, False)
         assert shown() == [own, "unknown", "python"]
 
 
-async def test_the_status_of_an_older_or_a_newer_node_can_be_read() -> None:
+async def test_the_status_of_a_newer_node_can_be_read() -> None:
     async with Cluster(1) as cluster:
         status = json.loads(json.dumps(cluster.views["n1"].describe()))
-    since_0_2 = {"version", "founding_id", "tls_mode", "auth_mode", "transition", "insecure_calls"}
-    since_0_2 |= {
-        "warnings",
-        "clock_warnings",
-        "retention_holds",
-        "timers",
-        "suspended_policies",
-        "has_deletions",
-        "has_format_4",
-        "has_format_5",
-        "deduplication_window_ms",
-        "tag_bytes",
-        "kernels",
-        "stored_bytes",
-    }
-    older = {key: value for key, value in status.items() if key not in since_0_2}
-    older["nodes"] = [
-        {key: node[key] for key in node.keys() - {"compiled", "log_format"}} for node in status["nodes"]
-    ]
-    assert (ClusterStatus.read(older).version, ClusterStatus.read(older).nodes[0].compiled) == ("", None)
-    assert ClusterStatus.read(older).partitions == ClusterStatus.read(status).partitions
-    of_0_3 = {**status, "retention_holds": [{"group": "billing", "prefix": "order-", "events": 2}]}
-    assert ClusterStatus.read(of_0_3).retention_holds[0].by_parked == 0
     status["insecure_calls"][0]["kind"] = "another kind"
     assert ClusterStatus.read({**status, "another_field": 1}) == ClusterStatus.read(status)
 

@@ -25,6 +25,7 @@ import pytest
 
 from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.control.processes import NodeProcess
+from tests.support.status import completed
 
 FORMAT_1 = "8472666"
 """The release with log format 1 and protocol 1."""
@@ -136,6 +137,16 @@ class Build:
         for node_id in node_ids or cluster.ids:
             assert not cluster.nodes[node_id].running, f"stop {node_id} first"
             cluster.nodes[node_id] = self.node(cluster.config, node_id)
+        get = cluster.get
+
+        async def get_completed(node_id: str, path: str) -> tuple[int, Any] | None:
+            answer = await get(node_id, path)
+            if answer is None or (path, answer[0]) != ("/v1/cluster", 200):
+                return answer
+            return 200, completed({"version": "", **answer[1]})
+
+        if self.commit != PREVIOUS:  # the cluster waits for its nodes by today's status
+            cluster.get = get_completed  # type: ignore[method-assign]
 
 
 def oldest_and_newest(commits: Sequence[str]) -> list[Any]:

@@ -65,7 +65,7 @@ async def test_no_member_is_called_anonymously(nodes):
 
 async def test_no_credential_is_sent_in_plaintext_unless_the_user_asks(nodes, monkeypatch, capsys):
     view = views(nodes)[0].describe()
-    view.pop("transition", None)
+    view["transition"] = ""
 
     async def in_a_final_mode(*_):
         return view, None

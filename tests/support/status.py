@@ -1,0 +1,66 @@
+"""Fills in the fields that a test's cluster status, or that of an old release, leaves out."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from allsource.config.version import VERSION
+
+_CLUSTER = {
+    "version": VERSION,
+    "kernels": "",
+    "cluster_id": "",
+    "founding_id": "",
+    "open_to_others": "",
+    "tls_mode": "",
+    "auth_mode": "",
+    "transition": "",
+    "insecure_calls": None,
+    "warnings": (),
+    "clock_warnings": (),
+    "retention_holds": (),
+    "suspended_policies": None,
+    "timers": None,
+    "replication_factor": 0,
+    "map_version": 0,
+    "paused": False,
+    "has_deletions": False,
+    "has_format_4": False,
+    "has_format_5": False,
+    "deduplication_window_ms": None,
+    "stored_bytes": 0,
+    "moves": (),
+    "rebalance": None,
+    "space": None,
+}
+_ITEMS = {
+    "nodes": {
+        "silent_s": 0,
+        "membership": "member",
+        "zone": "",
+        "machine": "",
+        "full": False,
+        "outage": False,
+        "disk_hangs": False,
+        "pausing": False,
+        "cordoned": False,
+        "lost": False,
+        "reassign_in_s": None,
+        "empty_disk": False,
+        "replace_in_s": None,
+        "compiled": None,
+        "log_format": None,
+        "stop_waits_for": None,
+        "catch_up_bytes_per_s": None,
+    },
+    "partitions": {"wanted": (), "damaged": None},
+    "moves": {"waiting": ""},
+    "retention_holds": {"by_parked": 0},
+}
+
+
+def completed(view: Mapping[str, Any]) -> dict[str, Any]:
+    """The response of `GET /v1/cluster`, with a neutral value for each field that `view` lacks."""
+    items = {name: [rest | item for item in view.get(name, ())] for name, rest in _ITEMS.items()}
+    return {**_CLUSTER, **view, **items}
