@@ -3,9 +3,9 @@
 This machine must be able to run them, their backend's driver must be installed, on PostgreSQL each node's
 schema name must be valid, and their data must not be in another place.
 
-A relative `data_dir` is resolved against the config file's directory. Older releases resolve it against the
-current directory. If the events are only in the old location, the node must not start with an empty store;
-it reports where they are and how to move them.
+A relative `data_dir` is resolved against the config file's directory. If the events are only below the
+current directory, the node must not start with an empty store; it reports where they are and how to move
+them.
 """
 
 from __future__ import annotations

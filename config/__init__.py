@@ -17,8 +17,7 @@
 * `durability`: describes what an acknowledgement guarantees.
 * `file_permissions`: warnings about readable secrets.
 * `admin_key`: signs and verifies administrative HTTP requests.
-* `version`, `compat`: the version, and the old names and forms of the releases. Every package may use them.
-* `upgraded`: what stays valid in the config file of a cluster that release 0.1 created.
+* `version`: this version, and the oldest release that it works with. Every package may use it.
 * `*.yaml`: example clusters of one to eight nodes.
 
 The reference is `docs/reference/configuration.md`. Settings are frozen and a process reads them once, so

@@ -21,7 +21,7 @@ CLOCK_SKEW_MAX_S = 300
 """The largest allowed difference between a request's time and the node's clock, in seconds."""
 
 _OTHER_KEY = "the signature was made with another key"
-"""Callers of every release recognize this text, so it must not change."""
+"""Callers, also those of the previous release, recognize this text, so it must not change."""
 _LABEL = b"allsource admin key"
 _SIGNATURE = re.compile("([0-9]{1,12})-[0-9a-f]{64}")
 

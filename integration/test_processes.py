@@ -36,12 +36,10 @@ from integration.harness import (
     PATIENCE_S,
     Clusters,
     enable_tls,
-    end,
     faults,
     wait_for,
     written_to,
 )
-from tests.releases.builds import FORMAT_4, build_of, upgrade
 from tests.support.command_line import ALLSOURCE, allsource, exists, launched
 
 STREAMS = [f"s-{number}" for number in range(20)]
@@ -307,27 +305,6 @@ async def test_events_and_timers_arrive_once_when_a_machine_is_killed_while_proc
             assert stored == dict.fromkeys(handled, 1)
         assert await faults(cluster, writers.history) == []
     assert_no_machine_ever_had_two_votes(everyone)
-
-
-@pytest.mark.tooling
-async def test_processes_rise_only_when_no_member_runs_0_4(clusters: Clusters) -> None:
-    """A leader of that release ignores machines in the steps of a move."""
-    config = clusters.config(3, processes={"n3": 2}, partitions=2)
-    wider = config.with_name("wider.yaml")
-    wider.write_text(config.read_text())
-    set_processes(config, None)
-    cluster = await clusters.adopt(config)
-    build_of(FORMAT_4).put_into(cluster, "n1")
-    await cluster.start_all()
-    refused = await asyncio.to_thread(allsource, "cluster", "apply", wider, "--yes", "--no-wait")
-    assert refused.returncode == 1
-    assert "upgrade_required" in refused.stderr
-
-    assert await end(cluster, "n1") == 0
-    upgrade(cluster, "n1")
-    cluster.start("n1")
-    await cluster.settled()
-    await command("cluster", "apply", wider, "--yes", "--no-wait")
 
 
 async def test_the_status_says_why_timers_wait_for_an_awaited_machine(clusters: Clusters) -> None:

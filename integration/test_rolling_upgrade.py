@@ -1,42 +1,43 @@
-"""The releases since 0.2 and today's code work together: their nodes in one cluster with today's, and
-their client libraries and commands against both. The releases are built from git history."""
+"""The previous release and today's code work together: its nodes in one cluster with today's, and its
+client library and command against both. Older ones are refused. The releases are built from git history.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import json
+import subprocess
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
 import pytest
 
 from allsource.cli.control.cluster import ClusterProcess
-from allsource.client import Client
-from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters, end, faults, written_to
-from tests.releases.builds import (
-    FORMAT_2,
-    FORMAT_3,
-    FORMAT_5,
-    RELEASE_0_7,
-    RELEASE_0_10,
-    RELEASES,
-    ROOT,
-    Build,
-    build_of,
-    upgrade,
+from allsource.cli.control.processes import until
+from allsource.client import Client, NewEvent
+from allsource.config.version import VERSION
+from allsource.testing.node import MemoryNode
+from integration.harness import (
+    CLIENT_SECRET,
+    PATIENCE_S,
+    Clusters,
+    append_body,
+    ask,
+    end,
+    faults,
+    written_to,
 )
-from tests.support.samples import slow_after
+from tests.releases.builds import FORMAT_3, PREVIOUS, PROGRAMS, RELEASE_0_11, Build, build_of, upgrade
 
 pytestmark = pytest.mark.tooling
 
-LOAD = ROOT / "tests" / "releases" / "programs" / "load_103af6a.py"
+LOAD = PROGRAMS / "load.py"
+REMOVED = [f"removed-{number}" for number in range(12)]
 
 
-@pytest.fixture(
-    params=slow_after(2, [FORMAT_2, RELEASES[-1], FORMAT_3, FORMAT_5, RELEASE_0_7, RELEASE_0_10])
-)
-def release(request: pytest.FixtureRequest) -> Build:
-    return build_of(request.param)
+@pytest.fixture
+def release() -> Build:
+    return build_of(PREVIOUS)
 
 
 @asynccontextmanager
@@ -69,12 +70,34 @@ async def old_application(
         assert ids == report["acknowledged"], reader
 
 
-async def test_a_cluster_of_the_release_is_upgraded_node_by_node_under_load(
+async def append_and_remove(cluster: ClusterProcess) -> None:
+    """Add three labelled events to each of `REMOVED`. Keep the last two, and erase the first of those."""
+    async with Client(cluster.addresses, secret=CLIENT_SECRET, timeout_s=PATIENCE_S) as client:
+        for stream in REMOVED:
+            done = await client.append(stream, [NewEvent.json("T", n) for n in range(3)], labels=["a:1"])
+            last = done.streams[0].last_version
+            await client.truncate(stream, last - 1)
+            await client.erase(stream, versions=[last - 1])
+
+
+async def what_remains(cluster: ClusterProcess) -> set[tuple[object, ...]]:
+    """The versions and the data of `REMOVED`, as each node has them."""
+    found = set()
+    for node_id in cluster.ids:
+        await cluster.caught_up(node_id, PATIENCE_S)
+        for stream in REMOVED:
+            _, page = await ask(cluster, node_id, f"/v1/streams/{stream}/events?consistency=local")
+            found.add(tuple((event["version"], event.get("data")) for event in page["events"]))
+    return found
+
+
+async def test_a_cluster_with_deletions_is_upgraded_and_rolled_back_node_by_node_under_load(
     clusters: Clusters, release: Build
 ) -> None:
     cluster = await clusters.adopt(clusters.config(3, partitions=8))
     release.put_into(cluster)
     await cluster.start_all()
+    await append_and_remove(cluster)
     async with written_to(cluster) as writers, old_application(release, cluster) as progress:
 
         async def start(node_id: str) -> None:
@@ -83,26 +106,56 @@ async def test_a_cluster_of_the_release_is_upgraded_node_by_node_under_load(
             assert await writers.all_accept(writers.now(), PATIENCE_S) == []
             await progress()
 
-        for node_id in cluster.ids:
-            assert await end(cluster, node_id) == 0
-            upgrade(cluster, node_id)
-            await start(node_id)
-            is_known = {
-                node.id: node.compiled is not None for node in (await cluster.status(node_id)).nodes
-            }
-            if release.commit == FORMAT_2:
-                assert is_known == {one: one <= node_id for one in cluster.ids}, "only new nodes report it"
-            async with Client(cluster.addresses, secret=CLIENT_SECRET, timeout_s=PATIENCE_S) as client:
-                state = await client.group("old-workers").state()  # old nodes cannot count a lag
-            assert len(state.partitions) == 8
-            assert (state.filter is None) == (release.commit in (FORMAT_2, FORMAT_3)), (
-                "they store no filter"
-            )
-            if node_id == "n2":  # the last old node crashes, then reopens data sent by new leaders
-                cluster.kill("n3")
-                await progress()
-                await start("n3")
+        for install, version in ((upgrade, VERSION), (release.put_into, "0.12.0")):
+            for node_id in cluster.ids:
+                assert await end(cluster, node_id) == 0
+                install(cluster, node_id)
+                await start(node_id)
+                assert (await ask(cluster, node_id, "/v1/cluster"))[1]["version"] == version
+                if node_id == "n2":  # the last node crashes, then reopens data from the other release
+                    cluster.kill("n3")
+                    await progress()
+                    await start("n3")
+                    await append_and_remove(cluster)
     assert await faults(cluster, writers.history) == []
+    assert await what_remains(cluster) == {((8, None), (9, 2))}
+
+
+@pytest.mark.parametrize(
+    ("commit", "advice"),
+    [
+        (RELEASE_0_11, {"n1": "stop all nodes", "n2": "stop all nodes"}),
+        (FORMAT_3, {"n1": "upgrade the older side", "n2": "on all nodes at once"}),
+    ],
+    ids=["0.11", "0.3"],
+)
+async def test_an_older_cluster_refuses_a_rolling_upgrade_and_is_upgraded_after_a_stop(
+    clusters: Clusters, commit: str, advice: dict[str, str]
+) -> None:
+    cluster = await clusters.adopt(clusters.config(3, partitions=2))
+    build_of(commit).put_into(cluster)
+    await cluster.start_all()
+    assert (await ask(cluster, "n2", "/v1/streams/s/events", append_body()))[0] == 201
+    assert await end(cluster, "n1") == 0
+    upgrade(cluster, "n1")
+    cluster.start("n1")
+    await until(lambda: all(advice[one] in cluster.log(one) for one in advice), PATIENCE_S, "the advice")
+    assert (await ask(cluster, "n1", "/health/ready"))[0] == 503
+    await cluster.ready("n2", "n3")
+    assert (await ask(cluster, "n2", "/v1/streams/s/events", append_body()))[0] == 201
+
+    await cluster.stop()
+    upgrade(cluster)
+    await cluster.start_all()
+    assert len((await ask(cluster, "n1", "/v1/streams/s/events"))[1]["events"]) == 2
+
+
+async def test_a_library_of_an_earlier_protocol_is_told_to_upgrade() -> None:
+    with MemoryNode(partitions=1) as node:
+        command = [*build_of(FORMAT_3).python, str(LOAD), node.secret, node.address]
+        done = await asyncio.to_thread(subprocess.run, command, input="", capture_output=True, text=True)
+    assert "ConnectionRefused" in done.stderr
+    assert f"install allsource {VERSION}" in done.stderr
 
 
 async def test_the_releases_client_and_command_work_with_a_cluster_founded_today(

@@ -5,23 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from allsource.cluster.membership.status import ClusterWarning
-from allsource.cluster.protocol.handshake import Welcome
 from allsource.cluster.protocol.handshake_frames import Profile
-from allsource.config.values import written_size
-
-
-def profile_in(welcome: Welcome) -> Profile:
-    """A peer's profile. An older release sends none, so only its limits on appends are known."""
-    if welcome.profile is not None:
-        return welcome.profile
-    limits = welcome.limits
-    known = {
-        "limits.event_bytes_max": written_size(limits.event_bytes_max),
-        "limits.append_bytes_max": written_size(limits.append_bytes_max),
-        "limits.append_events_max": str(limits.append_events_max),
-        "limits.frame_bytes_max": written_size(limits.frame_bytes_max),
-    }
-    return Profile("0.6 or older", 0, known)
 
 
 def differences(profiles: Mapping[str, Profile]) -> Iterator[ClusterWarning]:

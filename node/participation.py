@@ -25,7 +25,6 @@ from allsource.cluster.protocol.incarnations import (
 from allsource.cluster.protocol.requests import ClusterView, DescribeCluster, Ping, Pong, Request
 from allsource.node.bootstrap.incarnations import IncarnationCheck
 from allsource.node.bootstrap.join_state import Bootstrap, JoinState
-from allsource.node.differences import profile_in
 from allsource.node.replica.member import ServingNode
 from allsource.node.requests.context import Reply, RequestSource
 from allsource.node.requests.internal import Submit
@@ -182,11 +181,12 @@ class Participation:
     def connected(self, peer: str, welcome: Welcome) -> None:
         """Both of this node's connections to a peer have finished their handshakes."""
         assert welcome.start is not None, "a peer's welcome names its start"
+        assert welcome.profile is not None, "the handshake has checked the peer's version"
         incarnation = self._incarnations[peer] = welcome.start.incarnation
         self.peer_errors.pop(peer, None)
         self._dialled(peer, None)
         self.view.record_handshake(peer, incarnation, welcome.compiled)
-        self.view.profiles[peer] = profile_in(welcome)
+        self.view.profiles[peer] = welcome.profile
         if self._founds_otherwise(peer, welcome):
             return
         if self._incarnation_check.peer_accepted(peer):

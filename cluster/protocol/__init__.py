@@ -7,7 +7,6 @@
   requests           the request and result types
   codec              their wire format
   fast_decode        a faster decoder for batches of a single op
-  protocol_2         translates them for the libraries and nodes of releases 0.2 and 0.3
   message_codec      the wire format of consensus messages and heartbeats
   listing            merges the stream listings of several partitions
   subscriptions      translates a subscription's ranges to and from reads and pages
@@ -15,7 +14,8 @@
   handshake_frames   the handshake's frames and their MACs
   incarnations       detects a peer that started from an outdated data directory
   origin             identifies which founding of the cluster a node belongs to
-  log_formats        tells peers which log format each member can read
+  log_formats        tells peers which log format each member can store
+  releases           refuses peers that are older than the previous release
   user_proof         authenticates a client by secret, access token or certificate
   certificate_names  the node and user identities in certificates
   certificate_expiry when a node's certificates expire

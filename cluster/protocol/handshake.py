@@ -23,7 +23,8 @@ act as a peer. A client may instead authenticate as a user, with an access token
 
 Peers also challenge each other about the earlier starts that they remember. A data directory that does not
 know such a start is an outdated copy, and is rejected (`incarnations`). Each side also names the founding
-of the cluster that it belongs to (`origin`), and the log formats that the members can read (`log_formats`).
+of the cluster that it belongs to (`origin`), and the log formats that the members can store
+(`log_formats`). A peer that is older than the previous release is rejected (`releases`).
 
 Each side is a pure state machine: payloads in, payloads out, and `ProtocolError` to reject. The caller
 supplies the nonces. The handshake authenticates the start of a connection and does not encrypt what follows
@@ -74,6 +75,7 @@ from allsource.cluster.protocol.kinds import CLIENT, DATA, PEER, Channel, Kind, 
 from allsource.cluster.protocol.log_formats import FormatCheck, NoFormatCheck
 from allsource.cluster.protocol.origin import EmptyPeer, NoOriginCheck, Origin, OriginCheck
 from allsource.cluster.protocol.payload import malformed, unpack
+from allsource.cluster.protocol.releases import ReleaseCheck
 from allsource.cluster.protocol.user_proof import (
     AccessToken,
     KnownUsers,
@@ -82,6 +84,7 @@ from allsource.cluster.protocol.user_proof import (
     open_proof,
     read_access_token,
 )
+from allsource.config.version import VERSION
 from allsource.storage.model.entry import FORMAT
 from allsource.storage.model.identity import Identity
 
@@ -120,10 +123,8 @@ class Welcome:
     """For a peer: the acceptor's current start."""
     compiled: bool | None = None
     """For a peer: whether the acceptor runs compiled code; None if it did not say."""
-    log_format: int = FORMAT
-    """The newest log format that the acceptor knows. Deletion needs format 3."""
     profile: Profile | None = None
-    """For a peer: the acceptor's version and settings; None if it did not say."""
+    """For a peer: the acceptor's version and settings."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,6 +147,7 @@ class DiallerConfig:
     listens_at: tuple[str, int, int] | None = None
     """A peer's own host, port and HTTP port, so that the acceptor can dial back."""
     formats: FormatCheck = field(default_factory=NoFormatCheck, repr=False, kw_only=True)
+    releases: ReleaseCheck = field(default_factory=ReleaseCheck, repr=False, kw_only=True)
 
     @classmethod
     def client(cls, secret: str, *, cluster_id: str = "", name: str = "") -> DiallerConfig:
@@ -178,11 +180,12 @@ class AcceptorConfig:
     origins: OriginCheck = field(default_factory=NoOriginCheck, repr=False)
     compiled: bool | None = field(default=None, kw_only=True)
     """Whether this node runs compiled code, which peers report in their status."""
-    profile: Profile | None = field(default=None, kw_only=True)
+    profile: Profile = field(default=Profile(VERSION, 0, {}), kw_only=True)
     """This node's version and settings, which only peers are sent."""
     formats: FormatCheck = field(default_factory=NoFormatCheck, repr=False, kw_only=True)
+    releases: ReleaseCheck = field(default_factory=ReleaseCheck, repr=False, kw_only=True)
     log_format: int = field(default=FORMAT, kw_only=True)
-    """The newest log format that this node knows, which clients are sent."""
+    """The newest log format that this node can store, which clients are sent."""
 
     def keys_of(self, role: Role) -> list[str]:
         """The keys that prove the role, the newest first."""
@@ -240,7 +243,7 @@ class DiallerHandshake:
             _check_refusal(payload, is_proved=self._met is not None)
         except ProtocolError as error:
             peer = self._met.peer if self._met and error.code == IDENTITY_CHANGED else None
-            if peer and peer.origin and peer.origin.empty:
+            if peer and peer.origin.empty:
                 error.empty_peer = EmptyPeer(peer.start.replica_id, peer.origin.empty)
             raise
         if self._challenge is None:
@@ -285,7 +288,6 @@ class DiallerHandshake:
             body.addresses,
             body.peer.start if body.peer is not None else None,
             body.compiled,
-            body.log_format if body.peer is None else body.peer.log_format,
             body.profile,
         )
         if body.peer is None:
@@ -304,14 +306,13 @@ class DiallerHandshake:
                 f"the address of node {config.expected_node} is answered by node {acceptor.node_id}; "
                 "check the addresses in the config file",
             )
-        origin = config.origins.origin(acceptor.node_id)
-        if origin is None or peer.origin is None:
-            # Otherwise the acceptor refuses: it must see our origin to learn that it was wiped.
-            check_replica(acceptor.node_id, peer.start.replica_id, asked)
-        config.formats.check(acceptor.node_id, peer.start, peer.formats or {})
+        version = acceptor.profile.version if acceptor.profile else None
+        config.releases.check(acceptor.node_id, peer.start, version)
+        # The replica id is checked later: the acceptor must see our origin to learn that it was wiped.
+        config.formats.check(acceptor.node_id, peer.start, peer.formats)
         identity = IdentityBody(
             me.node_id,
-            _peer_part(me, memory, origin, config.formats),
+            _peer_part(me, memory, config.origins.origin(acceptor.node_id), config.formats),
             _answer(memory, acceptor.remembers.get(me.node_id, 0)),
             asked.incarnation if asked is not None else 0,
             config.listens_at,
@@ -326,7 +327,7 @@ class DiallerHandshake:
         self._config.origins.check_acceptor(met.welcome.node_id, met.peer.origin)
         check_history(met.welcome.node_id, met.asked, read_accepted(frame))
         _meet(self._config.memory, met.welcome.node_id, met.peer, met.asked)
-        self._config.formats.learn(met.peer.start, met.peer.formats or {})
+        self._config.formats.learn(met.peer.start, met.peer.formats)
         return met.welcome
 
 
@@ -350,12 +351,7 @@ class AcceptorHandshake:
 
     def receive(self, payload: bytes | memoryview) -> AcceptorStep:
         """Handle the next payload. The `Hello` comes with the last reply."""
-        try:
-            _check_refusal(payload, is_proved=self.is_proved)
-        except ProtocolError as error:
-            if error.by_peer and self.is_proved:  # only a peer's handshake continues after its proof
-                self._config.origins.refused_by_dialler(error.code, error.message)
-            raise
+        _check_refusal(payload, is_proved=self.is_proved)
         if self._opening is None:
             return AcceptorStep(self._challenge(payload), None)
         if not self.is_proved:
@@ -461,7 +457,8 @@ class AcceptorHandshake:
             )
         start = body.peer.start
         check_other(config.identity, body.node_id, start.replica_id)
-        config.origins.check_dialler(body.node_id, body.peer.origin, has_logs=bool(body.peer.log_ends))
+        config.releases.check(body.node_id, start, body.version)
+        config.origins.check_dialler(body.node_id, body.peer.origin)
         foreign = config.memory.refusal_of(body.node_id, start.replica_id)
         if foreign is not None:
             raise foreign
@@ -470,9 +467,9 @@ class AcceptorHandshake:
         check_replica(body.node_id, start.replica_id, asked)
         check_history(body.node_id, asked, body.answer)
         config.origins.check_founder(body.node_id, body.peer.origin)
-        config.formats.check(body.node_id, start, body.peer.formats or {})
+        config.formats.check(body.node_id, start, body.peer.formats)
         _meet(config.memory, body.node_id, body.peer, asked)
-        config.formats.learn(start, body.peer.formats or {})
+        config.formats.learn(start, body.peer.formats)
         accepted = self._transcript.seal(self._key, (Kind.ACCEPTED, _answer(config.memory, body.asks)))
         hello = Hello(self._version, PEER, opening.channel, body.node_id, start, listens_at=body.listens_at)
         return AcceptorStep(accepted, hello)
@@ -486,7 +483,7 @@ _UNKNOWN = {
 """The messages for a wrong key. They do not reveal whether a user exists."""
 
 
-def _peer_part(me: Identity, memory: Memory, origin: Origin | None, formats: FormatCheck) -> PeerPart:
+def _peer_part(me: Identity, memory: Memory, origin: Origin, formats: FormatCheck) -> PeerPart:
     nonce = memory.nonce_of(me.incarnation)
     assert nonce is not None, "a start is written down before the first handshake"
     start = Start(me.replica_id, me.incarnation, nonce)

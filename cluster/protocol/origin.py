@@ -2,7 +2,6 @@
 
 Nodes that start from one file share `cluster_id` and keys, even if they belong to two clusters that were
 founded one after the other. The founding id (`cluster.membership.founding`) tells such clusters apart.
-Nodes of release 0.2 neither send nor read an `Origin`.
 """
 
 from __future__ import annotations
@@ -61,7 +60,7 @@ class Origin(NamedTuple):
 class OriginCheck(Protocol):
     """The handshake's checks of origins. A method rejects a connection by raising `ProtocolError`."""
 
-    def origin(self, dialled: str = "") -> Origin | None:
+    def origin(self, dialled: str = "") -> Origin:
         """This node's origin. `dialled`: the peer that it dialled; empty if it accepted the connection."""
         ...
 
@@ -69,40 +68,33 @@ class OriginCheck(Protocol):
         """The founding id to tell a client; empty if this node has none."""
         ...
 
-    def check_acceptor(self, node_id: str, origin: Origin | None) -> None:
+    def check_acceptor(self, node_id: str, origin: Origin) -> None:
         """Check the node that was dialled, at its WELCOME."""
         ...
 
-    def check_dialler(self, node_id: str, origin: Origin | None, *, has_logs: bool) -> None:
+    def check_dialler(self, node_id: str, origin: Origin) -> None:
         """Check a peer that dialled, at its IDENTITY, whether or not it is a member."""
         ...
 
-    def check_founder(self, node_id: str, origin: Origin | None) -> None:
+    def check_founder(self, node_id: str, origin: Origin) -> None:
         """Check a member that dialled, before its start is remembered."""
-        ...
-
-    def refused_by_dialler(self, code: str, message: str) -> None:
-        """A peer that proved the cluster secret refused this node's WELCOME."""
         ...
 
 
 class NoOriginCheck:
-    """An `OriginCheck` that sends no origin and accepts every connection."""
+    """An `OriginCheck` that sends an empty origin and accepts every connection."""
 
-    def origin(self, dialled: str = "") -> Origin | None:
-        return None
+    def origin(self, dialled: str = "") -> Origin:
+        return Origin("", {})
 
     def welcome_client(self) -> str:
         return ""
 
-    def check_acceptor(self, node_id: str, origin: Origin | None) -> None:
+    def check_acceptor(self, node_id: str, origin: Origin) -> None:
         pass
 
-    def check_dialler(self, node_id: str, origin: Origin | None, *, has_logs: bool) -> None:
+    def check_dialler(self, node_id: str, origin: Origin) -> None:
         pass
 
-    def check_founder(self, node_id: str, origin: Origin | None) -> None:
-        pass
-
-    def refused_by_dialler(self, code: str, message: str) -> None:
+    def check_founder(self, node_id: str, origin: Origin) -> None:
         pass

@@ -52,9 +52,6 @@ from allsource.storage.model.timer_state.timer_reaches import exported
 from allsource.storage.model.timer_state.timer_records import StoredTimer, StreamTimers, listed
 from allsource.storage.model.timers import Edition, FormerKeys, NameKeys, PendingTimer, Reaches, SettingKeys
 
-Run = ChunkSlice
-"""The released name."""
-
 _T = TypeVar("_T")
 _Rows = Annotated[tuple[_T, ...], Meta(max_length=ROWS_MAX)]
 

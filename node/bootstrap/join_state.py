@@ -146,7 +146,7 @@ class Bootstrap:
         """Empty until this node has founded the cluster, or has read its first map."""
         self.conflict = (meta.get_meta(_CONFLICT) or b"").decode()
         """Why this directory must not serve: another cluster has a member with its name. Usually empty."""
-        if began is not None and not self.founding_id:  # founded by 0.2
+        if began is not None and not self.founding_id:  # the founding did not store its id
             with suppress(DiskFull):  # the node reads it from the first map later
                 self.learn_founding_id(founding_id(ClusterMap.decode(began)))
         self._known: dict[str, Start] = {}
@@ -158,7 +158,7 @@ class Bootstrap:
         """Whether this node has asked to join a cluster, and so never founds one."""
         if joins:
             self.join()
-        if self._is_formed and stored is None:  # formed by a release without a cluster map
+        if self._is_formed and stored is None:  # data from before the first cluster map
             self._found()
         elif self._is_formed and self.map.version == 0:  # the stored map may lack the replica ids
             self.map = self._with_replica_ids()
@@ -390,8 +390,7 @@ def _addresses_in(cluster: ClusterMap) -> dict[str, tuple[str, int]]:
 
 
 def _may_be(member: Member | None, start: Start) -> bool:
-    """Whether this start can belong to the member. A map from an earlier release may lack its replica
-    id."""
+    """Whether this start can belong to the member. A stored map may lack its replica id."""
     return member is not None and not is_awaited(member) and member.replica_id in (start.replica_id, "")
 
 

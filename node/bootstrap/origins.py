@@ -60,7 +60,7 @@ LISTEN_FIRST_S = 0.8
 least every `redial.LONGEST_S`; the rest is for their handshake."""
 
 _UNKNOWN = "unknown"
-"""Stands for the founding id of a peer that sends none."""
+"""Stands for the founding id of a peer that does not know its own yet."""
 _FIRST_MAP = ReadStream(CONTROL_STREAM, from_version=1, limit=1)
 
 
@@ -134,20 +134,14 @@ class Origins:
 
     # -- what peers say
 
-    def check_acceptor(self, node_id: str, origin: Origin | None) -> None:
+    def check_acceptor(self, node_id: str, origin: Origin) -> None:
         """See `OriginCheck.check_acceptor`."""
-        if origin is not None:
-            self._check_same_founding(node_id, origin)
+        self._check_same_founding(node_id, origin)
         self.check_founder(node_id, origin)
 
-    def check_dialler(self, node_id: str, origin: Origin | None, *, has_logs: bool) -> None:
+    def check_dialler(self, node_id: str, origin: Origin) -> None:
         """See `OriginCheck.check_dialler`."""
         bootstrap, me = self._bootstrap, self._me
-        if origin is None:
-            # A node of 0.2 has logs only as a member, and dials only the members of its cluster.
-            if has_logs and bootstrap.may_found and len(bootstrap.map.members) == 1:
-                self._conflict(f"node {node_id}", _UNKNOWN)
-            return
         if origin.members and origin.expects == me.replica_id and not bootstrap.may_found:
             self._learn(origin.founding_id)  # its cluster has this very directory as a member
         if origin.members and bootstrap.join_state is JoinState.FORMING:
@@ -175,10 +169,10 @@ class Origins:
         elif self._bootstrap.joins:  # the cluster has added this node, and the answer was lost
             self._join(origin.members)
 
-    def check_founder(self, node_id: str, origin: Origin | None) -> None:
+    def check_founder(self, node_id: str, origin: Origin) -> None:
         """See `OriginCheck.check_founder`."""
         is_forming = self._bootstrap.join_state is JoinState.FORMING
-        theirs, peer_id = ({}, "") if origin is None else (origin.terms, origin.founding_id)
+        theirs, peer_id = origin.terms, origin.founding_id
         if peer_id and not is_forming:  # the founding ids have been compared
             return
         if node_id in awaited_in(self._bootstrap.map):  # the handshake tells it to join
@@ -201,18 +195,6 @@ class Origins:
         with ending_on_failure(self._log), suppress(Unavailable):  # the next handshake tries again
             self._bootstrap.agree_to(awaiting(self._bootstrap.map, ()))
             self._log.info("the missing nodes have arrived; founding the cluster with them", peer=founder)
-
-    def refused_by_dialler(self, code: str, message: str) -> None:
-        """See `OriginCheck.refused_by_dialler`. This is how a node of 0.2 reports a wiped node.
-
-        Such a node says the same about a replacement that it has not heard of yet. So the report counts
-        only against a node that could found a cluster, or has founded one and is its only member.
-        """
-        bootstrap = self._bootstrap
-        if code == IDENTITY_CHANGED and message.startswith(f"node {self._me.node_id} was replica "):
-            is_alone = bool(bootstrap.terms) and len(bootstrap.map.members) == 1
-            if bootstrap.may_found or is_alone:
-                self._conflict("a peer", _UNKNOWN)
 
     def _is_of_another_founding(self, origin: Origin) -> bool:
         ours = self._bootstrap.founding_id
@@ -267,8 +249,8 @@ class Origins:
     def poll(self, pages: LogReader, commit: int) -> None:
         """Called regularly while this node is a member; `commit` is that of the cluster map's partition.
 
-        A node that is not a founder usually learns the founding id from a peer. In a cluster from 0.2
-        whose founders are all gone, no peer knows it, and each node computes it from the first map.
+        A node that is not a founder usually learns the founding id from a peer. If no member has stored
+        one, each node computes it from the first map.
         """
         bootstrap = self._bootstrap
         if not bootstrap.founding_id:
@@ -298,8 +280,6 @@ def _advice(node_id: str, who: str, theirs: str, *, has_founded: bool) -> str:
             f"`--ignore-cluster {theirs}`"
         )
     then = "`allsource status` shows whether and when the cluster replaces it by itself"
-    if theirs == _UNKNOWN:
-        then = "Then start this node with `--join HOST:PORT`"
     return (
         f"{problem}: this node was wiped. Put its directory back, or run {replace}. {then}. To found a new "
         "cluster instead, stop all nodes of the existing one and empty this directory"

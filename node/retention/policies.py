@@ -5,7 +5,7 @@ That depends on the stored policies, so `admission.authorization` cannot decide 
 version that it was compared with, and so cannot overwrite a policy that was not compared.
 
 Suspended policies stay suspended unless the change asks to resume them (rule 132). The node enforces that,
-so it also holds for older client libraries.
+so it holds for every client.
 """
 
 from __future__ import annotations

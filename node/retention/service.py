@@ -116,8 +116,7 @@ class GroupPositions:
 
     A group exists until it is deleted, with or without members. Each claim of a partition records the
     prefix that the member follows (`groups.scope_mark`). Without such a record for the current claim, the
-    group counts as following every stream: it was reset, has not claimed the partition yet, or runs release
-    0.2.
+    group counts as following every stream: it was reset, or has not claimed the partition yet.
     """
 
     def __init__(self, store: RetentionLog, pace: Pace) -> None:

@@ -11,7 +11,6 @@ import yaml
 
 from allsource.config.file_permissions import exposures
 from allsource.config.load import ConfigFault, load_settings
-from allsource.config.schema import derived_client_secret
 from tests.config.conftest import MINIMAL
 
 SECRET = "correct horse"
@@ -148,14 +147,10 @@ def test_a_mistyped_data_dir_is_rejected_unless_it_exists(load, faults, tmp_path
 
 
 @pytest.mark.parametrize("padded", [f"\ufeff{SECRET}", f"{SECRET} ", f"\t{SECRET}\xa0"])
-def test_a_padded_secret_gives_the_same_keys_and_the_old_keys_stay_valid(load, tmp_path, padded):
+def test_a_padded_secret_gives_the_same_settings_as_a_clean_one(load, tmp_path, padded):
     (tmp_path / "key").write_bytes(f"{padded}\r\n".encode())
-    loaded = load(with_secret("{file: key}"), whole=True)
-    assert (loaded.secret, loaded.client_secret) == (SECRET, derived_client_secret(SECRET))
-    assert loaded.previous_secret == padded
-    assert loaded.previous_client_secret == derived_client_secret(padded)
-    (warning,) = loaded.warnings
-    assert SECRET not in warning
+    for loaded in (load(with_secret("{file: key}"), whole=True), load(env={"ALLSOURCE__SECRET": padded})):
+        assert (loaded, loaded.warnings) == (load(), ())
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
@@ -165,21 +160,12 @@ def test_a_secret_file_without_padding_needs_no_second_secret(load, tmp_path, en
     assert (loaded, loaded.warnings) == (load(), ())
 
 
-def test_padding_does_not_enable_a_derived_client_secret_that_the_file_replaced(load):
-    loaded = load("client_secret: for the clients\n", env={"ALLSOURCE__SECRET": f"{SECRET}\n"})
-    assert (loaded.previous_secret, loaded.previous_client_secret) == (f"{SECRET}\n", "")
-
-
-def test_a_padded_client_secret(load):
-    loaded = load("client_secret: {env: KEY}\n", env={"KEY": "for the clients\n"})
-    assert (loaded.client_secret, loaded.previous_client_secret) == ("for the clients", "for the clients\n")
-    assert loaded.previous_secret == ""
-
-
-def test_padding_counts_during_a_rotation(load):
-    loaded = load("previous_secret: the old secret\n", env={"ALLSOURCE__SECRET": f"{SECRET} "})
-    assert (loaded.secret, loaded.previous_secret) == (f"{SECRET} ", "the old secret")
-    assert len(loaded.warnings) == 1
+def test_padding_is_no_part_of_any_secret_during_a_rotation(load):
+    secrets = {"SECRET": f"{SECRET} ", "PREVIOUS_SECRET": "the old one\n", "CLIENT_SECRET": " for clients"}
+    loaded = load(env={f"ALLSOURCE__{name}": secret for name, secret in secrets.items()})
+    assert [loaded.secret, loaded.previous_secret, loaded.client_secret] == [
+        *map(str.strip, secrets.values())
+    ]
 
 
 # -- sizes and pipes

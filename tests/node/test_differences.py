@@ -10,7 +10,6 @@ from allsource.cli.members.progress import ChangeProgress
 from allsource.cli.members.report import Degraded, check_health
 from allsource.cli.nodes.status import _show_status
 from allsource.cluster.consensus.messages import Append
-from allsource.cluster.protocol.handshake_frames import WireLimits
 from allsource.config.compared import CHARACTERS_MAX, compared_settings
 from allsource.config.schema import AuthSettings, HttpSettings, StorageSettings, TlsSettings
 from allsource.config.version import VERSION
@@ -71,21 +70,22 @@ async def test_a_rolling_change_is_shown_until_it_is_complete(tmp_path, monkeypa
     nodes = Nodes(before := settings_in(tmp_path, 3))
     after = with_limits(before, checkpoints_max=3, append_events_max=500)
     events_differ = "The nodes differ in limits.append_events_max: 500 on n1, n2; 10000 on n3"
-    monkeypatch.setattr(WireLimits, "of", lambda limits, *_: limits)  # 0.6 has one frame limit for all
+    checkpoints_differ = "The nodes differ in limits.checkpoints_max: 3 on n1, n2; 16 on n3"
     try:
         with monkeypatch.context() as patch:
-            patch.setattr(assembly, "own_profile", lambda settings: None)  # the handshake of 0.6
+            profile = assembly.own_profile(before)._replace(version="99.0.0")
+            patch.setattr(assembly, "own_profile", lambda settings: profile)
             await nodes.start("n3")
         nodes.settings = after
         await nodes.start("n1", "n2")
-        versions = f"The nodes run different versions: {VERSION} on n1, n2; 0.6 or older on n3"
-        await nodes.shows("n1", lambda view: messages(view) == [versions, events_differ])
+        versions = f"The nodes run different versions: {VERSION} on n1, n2; 99.0.0 on n3"
+        both = [events_differ, checkpoints_differ]
+        await nodes.shows("n1", lambda view: messages(view) == [versions, *both])
 
         await nodes.stop("n3")
         await nodes.shows("n1", lambda view: not view["warnings"])
         nodes.settings = before
         await nodes.start("n3")
-        both = [events_differ, "The nodes differ in limits.checkpoints_max: 3 on n1, n2; 16 on n3"]
         for node in nodes.running:
             await nodes.shows(node, lambda view: messages(view) == both)
         _, view = await nodes.http("n1", "/v1/cluster")

@@ -116,7 +116,7 @@ def test_the_text_of_each_frame_gives_its_bytes() -> None:
 
 def test_a_node_with_the_same_nonce_sends_the_handshake_byte_for_byte() -> None:
     hello, challenge, proof, welcome, *_ = (frame for _, frame in conversation())
-    config = acceptor(client_secret="example-secret", addresses={"n2": ("db2", 7101)})
+    config = acceptor(client_secret="example-secret", addresses={"n2": ("db2", 7101)}, log_format=5)
     session = ServerSession(config, b"\x22" * 32)
     for sent, expected in ((hello, challenge), (proof, welcome)):
         list(session.receive(sent))

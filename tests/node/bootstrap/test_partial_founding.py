@@ -119,7 +119,7 @@ def test_the_cluster_is_founded_only_with_peers_that_have_agreed_to_the_same() -
     for node, theirs in [
         (founder, ordinary),
         (founder, Origin("", {**ours.terms, "without": "n1"})),
-        (founder, None),
+        (founder, Origin("", {})),
         (undecided, ours),
     ]:
         with pytest.raises(ProtocolError) as refusal:

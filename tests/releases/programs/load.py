@@ -1,6 +1,6 @@
-"""An application written against 103af6a, and run with that release's client library.
+"""An application that is run with the previous release's client library.
 
-    load_103af6a.py SECRET ADDRESS...
+    load.py SECRET ADDRESS...
 
 It appends, reads its own writes, subscribes and consumes until its standard input ends. For each line of
 input it answers with a line once every writer has had a further append acknowledged. At the end it prints,
