@@ -25,7 +25,7 @@ from integration.chromium import launch_options
 from integration.harness import CLIENT_SECRET, DEADLINE_S, PATIENCE_S, Clusters
 from scripts.benchmarks.shared import add_users
 from tests.client.consuming.members import until_state
-from tests.releases.builds import FORMAT_4, build_of
+from tests.releases.builds import PREVIOUS, build_of
 from tests.storage.postgres_server import PostgresServer
 from tests.support.samples import amount
 from tests.support.toolchains import node
@@ -153,11 +153,11 @@ async def test_appends_a_subscription_and_a_mixed_group_outlast_a_node_and_a_wor
     assert interrupted in handled[last_of_victim + 1 :]
 
 
-async def test_concurrent_appends_share_requests_except_at_a_node_of_release_0_4(
+async def test_concurrent_appends_share_requests_during_an_upgrade(
     project: Path, clusters: Clusters
 ) -> None:
     cluster = await clusters.adopt(clusters.config(3))
-    build_of(FORMAT_4).put_into(cluster, "n1", "n3")
+    build_of(PREVIOUS).put_into(cluster, "n1", "n3")
     await cluster.start_all()
     urls = [cluster.url(node_id) for node_id in cluster.ids]
     async with started(project / "batches.js", urls=urls) as writer:
@@ -165,7 +165,7 @@ async def test_concurrent_appends_share_requests_except_at_a_node_of_release_0_4
     async with Client(cluster.addresses, secret=CLIENT_SECRET, timeout_s=DEADLINE_S) as client:
         stored = sorted([(e.stream, e.version, e.json()) async for e in client.scan(prefix="order-")])
     assert sorted(map(tuple, report["acknowledged"])) == stored
-    assert [set(statuses) for statuses in report["batches"]] == [{404}, {200}, {404}] * 2
+    assert [set(statuses) for statuses in report["batches"]] == [{200}] * 6
 
 
 async def test_a_page_of_another_origin_appends_and_follows_through_a_failover(
@@ -212,11 +212,11 @@ async def test_a_page_of_another_origin_appends_and_follows_through_a_failover(
         ]
 
 
-async def test_a_stopped_worker_repeats_nothing_at_a_node_of_release_0_4(
+async def test_a_stopped_worker_repeats_nothing_at_a_node_of_the_previous_release(
     project: Path, clusters: Clusters
 ) -> None:
     cluster = await clusters.adopt(clusters.config(1))
-    build_of(FORMAT_4).put_into(cluster, "n1")
+    build_of(PREVIOUS).put_into(cluster, "n1")
     await cluster.start_all()
     async with started(project / "stopping.js", urls=[cluster.url("n1")]) as worker:
         assert await output_of(worker) == [1, 2, 3, 4]

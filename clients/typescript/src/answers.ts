@@ -8,7 +8,7 @@ const REMOVED = ["stream", "position", "token"] as const;
 const APPENDED = ["first_position", "last_position", "token"] as const;
 const PAGE = ["events", "next_from"] as const;
 
-/** For each route that the client uses, keys that the response of every node has, from 0.4 on. */
+/** For each route that the client uses, keys that the response of every node has. */
 const KEYS = {
   "POST /v1/streams/{stream}/events": APPENDED,
   "POST /v1/append": APPENDED,

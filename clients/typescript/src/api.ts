@@ -704,7 +704,7 @@ export interface components {
             };
             /** @description The caller may not read all streams, and the others were not searched. */
             restricted?: boolean;
-            /** @description Ended timers are not covered: the caller may delete nothing, or a node runs 0.4. */
+            /** @description Ended timers are not covered, because the caller may delete nothing. */
             skips_ended_timers?: boolean;
             /** @description The number of events for each stream. */
             streams: {

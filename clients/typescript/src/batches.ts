@@ -63,7 +63,7 @@ const APPENDS_MAX = 256;
 /** With this many requests in flight, further appends collect until one ends, or for `COLLECT_MS`. */
 const BUSY_FROM = 4;
 const COLLECT_MS = 1;
-/** An older node, or a proxy that does not pass the route on. The node may be upgraded, so it is tried again. */
+/** A proxy that does not pass the route on. Its rules may change, so it is tried again. */
 const LACKS_ROUTE = new Set([403, 404, 405, 501]);
 const TRY_AGAIN_MS = 60_000;
 /** Rejections of a whole batch that need not be true of each append. */

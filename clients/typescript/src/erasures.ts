@@ -19,7 +19,7 @@ export interface LabelErasure {
   timers: number;
   /** Whether the user may not read all streams. The others were not searched. */
   restricted: boolean;
-  /** Present if ended timers are not covered: the user may delete nothing, or a node runs 0.4. */
+  /** Present if ended timers are not covered, because the user may delete nothing. */
   skipsEndedTimers?: true;
   /** Present if affected streams keep pending timers that lack the labels: their number for each stream. */
   remainingTimers?: Record<string, number>;
@@ -32,7 +32,7 @@ export async function eraseByLabel(transport: Transport, labels: string[], optio
   // Each attempt searches from the start, so the first one gets half of the time.
   const terms = { signal, timeoutMs: timeoutMs / 2, holdMs: timeoutMs / 2 };
   if (dryRun) return erasureOf(await transport.request("POST /v1/erasures", params, terms));
-  const write = { eventIds: [], hasEvents: false, isRepeatable: true };
+  const write = { eventIds: [], hasEvents: false };
   return transport.write("POST /v1/erasures", params, write, terms, erasureOf);
 }
 

@@ -56,10 +56,7 @@ export class OutcomeUnknownError<Result = unknown> extends AllsourceError {
     this.#retry = retry;
   }
 
-  /**
-   * Sends the same write again, with the same ids. The outcome covers the earlier attempts too. A removal
-   * of a whole stream without an exact `expectedVersion` also removes what was appended since.
-   */
+  /** Sends the same write again, with the same ids and key. The outcome covers the earlier attempts too. */
   retry(options: CallOptions = {}): Promise<Result> {
     return this.#retry(options);
   }

@@ -15,12 +15,10 @@ export interface Failure {
   remedy: "none" | "failover" | "wait";
   /** How long to leave this node alone. `Infinity` if it will never serve the call. */
   waitMs: number;
-  /** The HTTP status, if the attempt had a response of its own. */
-  status?: number;
 }
 
-/** The codes of a node that cannot serve this client, such as an older one, while others may. */
-const WRONG_NODE = new Set(["wrong_cluster", "host_refused", "tls_needed", "no_such_route"]);
+/** The codes of a node that cannot serve this client, while others may. */
+const WRONG_NODE = new Set(["wrong_cluster", "host_refused", "tls_needed"]);
 /** The statuses with which a proxy rejects a request's form, credential or size. Waiting does not help. */
 const ABOUT_REQUEST = new Set<unknown>([400, 401, 413, 414, 431]);
 /** The codes with which Node.js reports a TLS handshake that cannot succeed. */

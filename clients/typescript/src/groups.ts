@@ -6,7 +6,6 @@ import {
   type CallOptions,
   type ErrorCode,
   HandlerFailedError,
-  InvalidRequestError,
   invalid,
   messageOf,
   UnavailableError,
@@ -218,15 +217,14 @@ export class Worker<E extends EventType> {
   /** Handles a batch, or its start if the worker is stopped, and settles that. */
   async #complete(member: Member, lease: Lease, fetched: Batch): Promise<Progress & { isSettled?: true }> {
     const { batch, events } = fetched;
-    let progress = await this.#handle(lease, fetched, () => this.#isStopped());
+    const progress = await this.#handle(lease, fetched);
     const { count, failure } = progress;
-    if (this.#options.signal?.aborted && failure && !(failure.error instanceof Park)) {
-      // The stop may have caused the failure, so it uses up no attempt.
-      this.#warn(failure.error);
-      if (count === 0 || (await this.#acknowledgePart(member, batch, count))) return progress;
-    } else if (!failure && count < events.length) {
-      if (count === 0 || (await this.#acknowledgePart(member, batch, count))) return progress;
-      progress = await this.#handle(lease, fetched, () => false);
+    // The stop may have caused the failure, so it uses up no attempt.
+    const isExcused = this.#options.signal?.aborted && failure && !(failure.error instanceof Park);
+    if (isExcused) this.#warn(failure.error);
+    if (isExcused || (!failure && count < events.length)) {
+      if (count > 0) await this.#acknowledgePart(member, batch, count);
+      return progress;
     }
     lease.end();
     await this.#persist(() => this.#settle(member, batch, progress));
@@ -241,15 +239,12 @@ export class Worker<E extends EventType> {
     return !this.#overtakers.areAwaited || performance.now() > this.#stopsAt;
   }
 
-  /** Returns false if the node is older than 0.5.0, and takes only whole batches. */
-  #acknowledgePart({ path }: Member, batch: number, count: number): Promise<boolean> {
-    const options = { timeoutMs: this.#options.timeoutMs, holdMs: 0 };
-    return this.#transport
-      .request("POST /v1/groups/{name}/members/{member}/ack", { path, body: { batch, count } }, options)
-      .then(
-        () => true,
-        (error: unknown) => (error instanceof InvalidRequestError ? false : Promise.reject(error)),
-      );
+  #acknowledgePart({ path }: Member, batch: number, count: number) {
+    return this.#transport.request(
+      "POST /v1/groups/{name}/members/{member}/ack",
+      { path, body: { batch, count } },
+      { timeoutMs: this.#options.timeoutMs, holdMs: 0 },
+    );
   }
 
   #settle({ path }: Member, batch: number, { count, failure }: Progress) {
@@ -275,7 +270,7 @@ export class Worker<E extends EventType> {
   }
 
   /** Runs the handler. Throws if the batch is lost during a failure. */
-  async #handle(lease: Lease, batch: Batch, isStopped: () => boolean): Promise<Progress> {
+  async #handle(lease: Lease, batch: Batch): Promise<Progress> {
     const { attempt, claims } = batch;
     const { signal } = lease;
     const handler = this.#handler;
@@ -291,6 +286,7 @@ export class Worker<E extends EventType> {
       }
     } else {
       const streams = events.map((event) => noticeOf(event)?.stream ?? event.stream);
+      const isStopped = () => this.#isStopped();
       progress = await handleInLanes(streams, this.#options.concurrency ?? 1, isStopped, async (index) => {
         const event = events[index] as RecordedEvent<E>;
         const generation = generations.get(event.partition) ?? 0;

@@ -5,6 +5,3 @@ export const IS_WORKERD = globalThis.navigator?.userAgent === "Cloudflare-Worker
 
 /** Bun sends a DELETE again when its connection breaks, and reports only the second failure. */
 export const RESENDS_DELETE = "Bun" in globalThis;
-
-/** Whether a refused connection may follow a request that was sent. Deno resends every method, as Bun does one. */
-export const HIDES_SENDING = IS_WORKERD || RESENDS_DELETE || "Deno" in globalThis;

@@ -18,7 +18,7 @@ import { newEventId } from "./ids.js";
 import { stringifyJson } from "./json.js";
 import { CALL, warnOfUnknown } from "./options.js";
 import { type AnyParams, type Params, type QueryOf, type Result, type Route, targetOf } from "./routes.js";
-import { HIDES_SENDING, IS_WORKERD, RESENDS_DELETE } from "./runtime.js";
+import { IS_WORKERD, RESENDS_DELETE } from "./runtime.js";
 import { backoffMs, Semaphore, within } from "./waiting.js";
 
 /** The part of `fetch` that the client uses. */
@@ -68,8 +68,6 @@ export interface Write {
   hasEvents: boolean;
   /** Whether a later append can make it valid after a rejection. */
   isConditional?: boolean;
-  /** Whether a second attempt is harmless if the first has committed. */
-  isRepeatable: boolean;
   /** The stream of an append that can be sent in a batch. */
   stream?: string;
 }
@@ -101,10 +99,6 @@ const CLOCK_HEADER = "x-allsource-clock";
 const SETTLES_BATCH = /\/members\/[^/]+\/(ack|retry|park)\?/;
 /** Nodes and proxies reject a request line of 8 KiB, so a longer query goes into the body. */
 const TARGET_MAX = 8000;
-/** A node of 0.4 has no `QUERY`, and takes a URL up to this length. */
-const OLD_TARGET_MAX = 8190;
-/** How nodes and proxies reject a method that they do not know. */
-const LACKS_METHOD = new Set([405, 501]);
 const NODE_TIMEOUT_MAX_MS = 60_000;
 /** The node gets this share of an attempt's time, so that its reason arrives before the client gives up. */
 const NODE_SHARE = 0.8;
@@ -205,7 +199,12 @@ export class Transport {
   /** Throws `UnavailableError` if the node says that it can serve no partition, and there are other nodes. */
   async checkReady(url: string, signal: AbortSignal | undefined): Promise<void> {
     if (this.#urls.length === 1) return;
-    const outcome = await this.#probe(url, this.#attemptTimeoutMs, signal);
+    const probe = prepare("GET /health/ready", {
+      query: { partial: true },
+    } satisfies Params<"GET /health/ready">);
+    const outcome = await this.#attempt(url, probe, this.#attemptTimeoutMs, signal, (response) =>
+      response.text(),
+    );
     if ("error" in outcome && outcome.error.code === "not_ready") throw outcome.error;
   }
 
@@ -213,13 +212,6 @@ export class Transport {
   failOver(url: string, error: Error): void {
     if (this.#url === url) this.#url = this.#inOrder()[1] ?? url;
     this.#options.onRetry?.(error, url);
-  }
-
-  #probe(url: string, limitMs: number, signal: AbortSignal | undefined): Promise<Success<unknown> | Failure> {
-    const params: Params<"GET /health/ready"> = { query: { partial: true } };
-    return this.#attempt(url, prepare("GET /health/ready", params), limitMs, signal, (response) =>
-      response.text(),
-    );
   }
 
   /** All addresses, beginning with the one in use. */
@@ -264,7 +256,6 @@ export class Transport {
       if (remedy === "none") throw error;
       if (remedy === "failover") this.failOver(url, error);
       else this.#options.onRetry?.(error, url);
-      if (!definite && request.write?.isRepeatable === false) throw error;
 
       const now = performance.now();
       const readyAt = (node: string) => Math.max(now, notBefore.get(node) ?? 0);
@@ -294,19 +285,11 @@ export class Transport {
     mayShare = false,
   ): Promise<Success<T> | Failure> {
     const end = performance.now() + limitMs;
-    if (HIDES_SENDING && request.write?.isRepeatable === false) {
-      // This write gets one attempt, which a node that is down must not use up.
-      const probed = await this.#probe(url, limitMs / 2, signal);
-      if ("error" in probed && probed.error.code === "unavailable") return { ...probed, definite: true };
-    }
     const isDated = request.write !== undefined || SETTLES_BATCH.test(request.target);
     const after = isDated ? this.clock.seen : 0;
     const authorization = await this.#authorization(limitMs, signal);
     const terms = { authorization, after, limitMs, end, signal };
-    const alone = () =>
-      request.method === "QUERY"
-        ? this.#query(url, request, terms, read)
-        : this.#exchange(url, request, terms, read);
+    const alone = () => this.#exchange(url, request, terms, read);
     const { body, write } = request;
     // Without an event id, only its own key and URL identify an append.
     const stream = write?.eventIds.length ? write.stream : undefined;
@@ -314,24 +297,6 @@ export class Transport {
     if (!mayShare || signal || !this.#batcher || stream === undefined || body === null) return alone();
     const attempt = { url, stream, body, key: request.key, authorization, after, limitMs, end };
     return this.#batcher.send(attempt, alone) as Promise<Success<T> | Failure>;
-  }
-
-  /** If `QUERY` is rejected, the query may still fit into a URL, or another node may be newer. */
-  async #query<T>(url: string, request: Request, terms: Terms, read: Read<T>): Promise<Success<T> | Failure> {
-    const outcome = await this.#exchange(url, request, terms, read);
-    if ("value" in outcome) return outcome;
-    const lacksMethod = LACKS_METHOD.has(outcome.status ?? 0);
-    const target = `${request.target}${request.body}&`;
-    if ((lacksMethod || outcome.error.code === "http_error") && target.length <= OLD_TARGET_MAX) {
-      const second = await this.#exchange(
-        url,
-        { ...request, method: "GET", target, body: null },
-        terms,
-        read,
-      );
-      if ("value" in second || second.error.code !== "http_error") return second;
-    }
-    return lacksMethod ? { ...outcome, remedy: "failover", waitMs: Infinity } : outcome;
   }
 
   async #exchange<T>(
@@ -350,11 +315,12 @@ export class Transport {
       const init = { method, headers, body, signal: controller.signal, redirect: "manual" } as const;
       const response = await this.#fetch(url, target, end - performance.now(), init);
       if (isSuccess(response)) return { value: await read(response), status: response.status, url };
-      const { status } = response;
-      return {
-        ...failureOfResponse(url, status, response.headers.get("retry-after"), await response.text()),
-        status,
-      };
+      return failureOfResponse(
+        url,
+        response.status,
+        response.headers.get("retry-after"),
+        await response.text(),
+      );
     };
     try {
       const outcome = await within(end - performance.now(), signal, exchange());

@@ -134,7 +134,7 @@ export async function truncate(transport: Transport, stream: string, before: num
   return transport.write(
     "POST /v1/streams/{stream}/truncate",
     { path: { stream }, body },
-    removal(true),
+    REMOVAL,
     options,
     same,
   );
@@ -151,8 +151,13 @@ export async function erase(
     versions: versions === "all" ? undefined : versions,
     expected_version: expectedIn(options),
   };
-  const write = removal(versions !== "all" || typeof options.expectedVersion === "number");
-  return transport.write("POST /v1/streams/{stream}/erase", { path: { stream }, body }, write, options, same);
+  return transport.write(
+    "POST /v1/streams/{stream}/erase",
+    { path: { stream }, body },
+    REMOVAL,
+    options,
+    same,
+  );
 }
 
 export async function deleteStream(
@@ -160,11 +165,10 @@ export async function deleteStream(
   stream: string,
   { forever, ...options }: DeleteOptions,
 ) {
-  const write = removal(forever === true || typeof options.expectedVersion === "number");
   return transport.write(
     "DELETE /v1/streams/{stream}",
     { path: { stream }, query: { forever, expected_version: expectedIn(options) } },
-    write,
+    REMOVAL,
     options,
     same,
   );
@@ -199,13 +203,11 @@ function writeOf(parts: readonly ReturnType<typeof encodePart>[]): Write {
     ({ expected_version: expected, cancel_timers: cancelled }) =>
       cancelled?.length || (expected && expected !== "any" && expected !== "no_stream"),
   );
-  return { eventIds: events.map((event) => event.id), hasEvents, isConditional, isRepeatable: true };
+  return { eventIds: events.map((event) => event.id), hasEvents, isConditional };
 }
 
-/** A node of 0.4 ignores the key. There, a second attempt without an upper bound could remove newer events. */
-function removal(isBounded: boolean): Write {
-  return { eventIds: [], hasEvents: false, isRepeatable: isBounded };
-}
+/** A node recognizes a repeated removal by its request key. */
+const REMOVAL: Write = { eventIds: [], hasEvents: false };
 
 function expectedIn({ expectedVersion, signal, timeoutMs, ...others }: RemoveOptions) {
   rejectUnknown("the removal", others);

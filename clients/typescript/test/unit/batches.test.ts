@@ -166,12 +166,12 @@ test("a call with a short timeout does not shorten that of the others", async ()
   assert(Number(batch.query.get("timeout")) > 5000);
 });
 
-test("a node without the route gets single appends, and the others get batches", async () => {
+test("an address whose proxy lacks the route gets single appends, and the others get batches", async () => {
   let isDown = false;
   const retried: Error[] = [];
-  const old: Reply = (request) =>
-    (isDown ? reset : request.path === BATCH ? refusal(404, "no_such_route") : node)(request);
-  const { client, sent, nodes } = scripted([(request) => (request.node === "a" ? old : node)(request)], {
+  const proxied: Reply = (request) =>
+    (isDown ? reset : request.path === BATCH ? ok("a proxy's page", 404) : node)(request);
+  const { client, sent, nodes } = scripted([(request) => (request.node === "a" ? proxied : node)(request)], {
     onRetry: (error) => retried.push(error),
   });
   await appendAll(client, "ab");
@@ -190,8 +190,8 @@ test("a proxy that does not implement the route gets single appends", async () =
   assert.deepEqual(shapes(sent), ["ab", ..."abcd"]);
 });
 
-test("an upgraded node gets batches again", async (context) => {
-  const { client, sent } = scripted([refusal(404, "no_such_route"), node]);
+test("a proxy that has got the route gets batches again", async (context) => {
+  const { client, sent } = scripted([ok("a proxy's page", 404), node]);
   await appendAll(client, "ab");
   const later = performance.now() + 61_000;
   context.mock.method(performance, "now", () => later);

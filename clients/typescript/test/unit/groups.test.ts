@@ -97,22 +97,6 @@ test("a handler that fails at the stop does not make the successor repeat earlie
   assert.deepEqual([log.slice(2), warnings.length], [["ack m1 1 2", "leave m1"], 1]);
 });
 
-test("a stopped worker finishes its batch if the node takes no part of one", async () => {
-  const { client, log, stop, options } = cluster({
-    fetch: [batch(1, 1, 2, 3)],
-    ack: [refusal(400, "invalid")],
-  });
-  const seen: number[] = [];
-  await client.consume("g", ({ version }) => stop.abort(seen.push(version)), options);
-  assert.deepEqual(
-    [seen, log.slice(2)],
-    [
-      [1, 2, 3],
-      ["ack m1 1 1", "ack m1 1", "leave m1"],
-    ],
-  );
-});
-
 test("an event that has overtaken a failure is handled again only under a new claim", async () => {
   const events = [stored(1), { ...stored(2), stream: "t" }];
   const under = (generation: number, batch: number) =>

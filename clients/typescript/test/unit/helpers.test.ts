@@ -77,7 +77,7 @@ test("a pending timer is set again with the same metadata", async () => {
   );
 });
 
-test("an event without a schema version has the fields of 0.4", async () => {
+test("an event without a schema version has no field for it", async () => {
   const { client } = scripted([ok({ events: [stored(1)], next_from: null })]);
   const literal: RecordedEvent = {
     ...stored(1),

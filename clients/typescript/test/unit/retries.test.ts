@@ -123,18 +123,20 @@ test("retry() repeats the ids, and remembers the earlier attempts", async () => 
   assert.equal(first.eventIds.length, 2);
 });
 
-test("a removal without an upper bound is not repeated after a lost response", async () => {
-  const cases: [(client: Client) => Promise<unknown>, boolean][] = [
-    [(client) => client.delete("s"), false],
-    [(client) => client.erase("s", "all"), false],
-    [(client) => client.delete("s", { expectedVersion: 3 }), true],
-    [(client) => client.erase("s", [1]), true],
-    [(client) => client.truncate("s", 2), true],
+test("a removal is repeated with its key after a lost response", async () => {
+  const removals: ((client: Client) => Promise<unknown>)[] = [
+    (client) => client.delete("s"),
+    (client) => client.erase("s", "all"),
+    (client) => client.delete("s", { expectedVersion: 3 }),
+    (client) => client.erase("s", [1]),
+    (client) => client.truncate("s", 2),
   ];
-  for (const [remove, isRepeated] of cases) {
-    const { client, nodes } = scripted([refused, reset, removed]);
-    await (isRepeated ? remove(client) : failure(remove(client), OutcomeUnknownError));
-    assert.equal(nodes(), isRepeated ? "abc" : "ab");
+  for (const remove of removals) {
+    const { client, sent, nodes } = scripted([refused, reset, removed]);
+    await remove(client);
+    const [key, ...others] = sent.map(({ headers }) => headers["x-allsource-request-key"]);
+    assert(key);
+    assert.deepEqual([nodes(), others], ["abc", [key, key]]);
   }
 });
 
@@ -161,11 +163,6 @@ test("each node of another cluster is asked once", async () => {
   const { client, sent, nodes } = scripted([refusal(412, "wrong_cluster")], { foundingId: "f1" });
   assert.equal((await failure(client.append("s", EVENT), RejectedError)).code, "wrong_cluster");
   assert.deepEqual([nodes(), sent[0]?.headers["x-allsource-founding-id"]], ["abc", "f1"]);
-});
-
-test("during an upgrade, a node that lacks a route is passed over", async () => {
-  const { client, nodes } = scripted([refusal(404, "no_such_route"), ok({ events: [], next_from: null })]);
-  assert.deepEqual([await client.readAll().toArray(), nodes()], [[], "ab"]);
 });
 
 test("an aborted write is unknown only if it was sent", async () => {
@@ -302,25 +299,6 @@ test("a query that is too long for a URL goes into the body", async () => {
   await client.readTag("t", { types }).toArray();
   assert.deepEqual([sent[0]?.method, sent[0]?.path], ["QUERY", "/v1/tags/t/events"]);
   assert.deepEqual(new URLSearchParams(sent[0]?.body ?? "").getAll("type"), types);
-});
-
-test("a long query reaches a node of 0.4 by GET if it fits, and otherwise goes to another node", async () => {
-  const [old, page] = [refusal(405, "method_not_allowed"), ok({ events: [], next_from: null })];
-  const fits = scripted([old, page]);
-  await fits.client.readAll({ prefix: "p".repeat(8050) }).toArray();
-  assert.deepEqual(
-    [fits.nodes(), fits.sent[1]?.method, fits.sent[1]?.query.get("prefix")?.length],
-    ["aa", "GET", 8050],
-  );
-  const longer = scripted([old, page]);
-  await longer.client.readAll({ prefix: "p".repeat(9000) }).toArray();
-  assert.equal(longer.nodes(), "ab");
-  await failure(
-    scripted([old])
-      .client.readAll({ prefix: "p".repeat(9000) })
-      .toArray(),
-    RejectedError,
-  );
 });
 
 test("no call takes a proxy's JSON for a node's response", async () => {
