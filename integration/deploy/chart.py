@@ -7,7 +7,8 @@ from typing import Any
 
 import yaml
 
-from integration.deploy.tools import DEPLOY, attempt, output, tool
+from integration.deploy.tools import DEPLOY, ROOT, attempt, output, tool
+from tests.releases.builds import build_of
 
 CHART = DEPLOY / "helm/allsource"
 NAMESPACE = "shop"
@@ -36,6 +37,11 @@ EVERYTHING = (
 
 Objects = dict[tuple[str, str], Any]
 """Kubernetes objects by kind and name."""
+
+
+def chart_of(commit: str) -> Path:
+    """The chart of a released commit."""
+    return build_of(commit).source / CHART.relative_to(ROOT)
 
 
 def options(*values: str) -> list[str]:

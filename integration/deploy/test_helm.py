@@ -236,7 +236,7 @@ def test_a_long_release_name_and_large_numbers_make_a_valid_config(tmp_path: Pat
     ("responses", "seconds", "fails"),
     [
         ([200], 5, False),
-        ([404], 5, False),  # a node of 0.3
+        ([404], 5, False),  # only 503 asks to wait
         ([503, 503, 200], 7, False),
         ([TimeoutError(), TimeoutError(), 503, TimeoutError(), 200], 9, False),
         ([TimeoutError()] * 3, 8, False),

@@ -12,10 +12,11 @@ from typing import Any
 import pytest
 import yaml
 
-from integration.deploy.chart import CHART, INSECURE, SECURE
+from integration.deploy.chart import CHART, INSECURE, SECURE, chart_of
 from integration.deploy.containers import Network
 from integration.deploy.control_plane import ControlPlane, control_plane
 from integration.deploy.tools import output, wait_for
+from tests.releases.builds import PREVIOUS, RELEASE_0_11
 
 NUMBERS = count()
 CHECKED = "upgradeCheck.enabled=true"
@@ -189,6 +190,36 @@ def test_an_install_on_old_volumes_keeps_their_members(namespace: Namespace) -> 
     namespace.request("DELETE", "configmaps/allsource")  # as the chart of 0.11 does
     assert "data-allsource-3, data-allsource-4" in namespace.install(*INSECURE).stderr
     namespace.start(*INSECURE, "scaleDownTo=3")
+
+
+def test_the_previous_chart_is_upgraded_and_rolled_back_to(namespace: Namespace) -> None:
+    def pod_template() -> Any:
+        return namespace.request("GET", "statefulsets/allsource", group="apis/apps/v1")["spec"]["template"]
+
+    output(namespace.helm("install", "allsource", chart_of(PREVIOUS), values=INSECURE))
+    wait_for(lambda: len(namespace.names("pods")) == 3, "the pods")
+    before, secrets = pod_template(), namespace.request("GET", "secrets/allsource")["data"]
+    files = set(namespace.names("configmaps"))
+    output(namespace.upgrade("config.reassign_after=1h"))
+    assert pod_template() != before
+    assert set(namespace.names("configmaps")) > files
+    output(namespace.helm("rollback", "allsource"))
+    assert pod_template() == before
+    assert set(namespace.names("configmaps")) >= files
+    assert namespace.request("GET", "secrets/allsource")["data"] == secrets
+
+
+def test_an_older_chart_is_replaced_only_after_its_pods_have_stopped(namespace: Namespace) -> None:
+    output(namespace.helm("install", "allsource", chart_of(RELEASE_0_11), values=INSECURE))
+    wait_for(lambda: len(namespace.names("pods")) == 3, "the pods")
+    kept = namespace.names("persistentvolumeclaims"), namespace.request("GET", "secrets/allsource")["data"]
+    assert "chart of 0.12 first" in namespace.upgrade().stderr
+    namespace.uninstall()
+    namespace.start(*INSECURE)
+    assert (
+        namespace.names("persistentvolumeclaims"),
+        namespace.request("GET", "secrets/allsource")["data"],
+    ) == kept
 
 
 def test_only_an_install_on_new_volumes_restores(namespace: Namespace) -> None:

@@ -22,15 +22,15 @@ import pytest
 
 from allsource.node import sync_marker
 from allsource.storage.model.partition import partition_of
-from integration.deploy.chart import CHART, EVERYTHING, INSECURE, SECURE
+from integration.deploy.chart import CHART, EVERYTHING, INSECURE, SECURE, chart_of
 from integration.deploy.containers import Network
 from integration.deploy.control_plane import control_plane
 from integration.deploy.kubelet import Kubelet, Pod, http
-from integration.deploy.tools import ROOT, attempt, output, run, unavailable
+from integration.deploy.tools import ROOT, output, run
 from tests.examples import fenced, page
+from tests.releases.builds import PREVIOUS
 from tests.waiting import DEADLINE_S
 
-RELEASE_0_3 = "74fe1e89"
 """The first release that has a chart."""
 PARTITIONS = 8
 DELAY_S = 2
@@ -159,7 +159,7 @@ def kubelet(network: Network) -> Iterator[Kubelet]:
 def test_the_life_of_a_release(kubelet: Kubelet, tmp_path: Path) -> None:
     release = Release(kubelet, "trial")
     load = Load(release)
-    install_the_chart_of_0_3(release, tmp_path)
+    install_the_previous_chart(release)
     with load.running():
         for stage in (
             upgrade_the_chart,
@@ -178,25 +178,18 @@ def test_the_life_of_a_release(kubelet: Kubelet, tmp_path: Path) -> None:
     confirm_upgrades(Release(kubelet, "unscheduled"))
 
 
-def install_the_chart_of_0_3(release: Release, directory: Path) -> None:
-    archive = directory / "chart.tar.gz"
-    chart = f"{RELEASE_0_3}:{CHART.parent.relative_to(ROOT)}"
-    if attempt("git", "archive", f"--output={archive}", chart, cwd=ROOT).returncode != 0:
-        unavailable(f"needs commit {RELEASE_0_3} in git history (git fetch --unshallow)")
-    run("tar", "-xf", archive, "-C", directory)
+def install_the_previous_chart(release: Release) -> None:
     values = (*INSECURE, f"config.partitions={PARTITIONS}", "config.suspicion_timeout=2s")
-    output(release.install(*values, chart=directory / CHART.name))
+    output(release.install(*values, chart=chart_of(PREVIOUS)))
     release.wait_for_rollout(3)
 
 
 def upgrade_the_chart(release: Release, load: Load) -> None:
     load.continues()
     secrets = release.get("secrets")["data"]
-    old_file = release.get("configmaps")["data"]
     output(release.upgrade(f"shutdown.delaySeconds={DELAY_S}", "config.reassign_after=1h"))
-    assert release.get("configmaps")["data"] == old_file  # the old pods mount it, and 0.3 lacks that key
     release.wait_for_rollout(3)
-    assert_rolled(release, delay_s=0)  # the old pods have no hook
+    assert_rolled(release, delay_s=0)  # the old pods have their own delay
     assert release.get("secrets")["data"] == secrets
     assert len(set(secrets.values())) == 2
 

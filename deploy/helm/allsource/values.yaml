@@ -82,7 +82,7 @@ backup:
   schedule: "30 4 * * *"
   # The backups of this weekday (1 is Monday, in UTC) are full ones. 0 means never.
   fullOnDay: 7
-  # Each backup is read back, and replaces a damaged chain. Needs an image of 0.10 or later.
+  # Each backup is read back, and replaces a damaged chain.
   verify: true
   # Also those of a restore. By default, the pod requests a tenth of a core and 256 MiB.
   resources: {}

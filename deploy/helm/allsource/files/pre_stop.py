@@ -10,8 +10,7 @@ until the Service's proxies have stopped sending new connections.
 A pod does not wait for a peer that will never return. That is so if the Service is gone, or if all pods
 that exist are deleted, as in a deleted namespace. The hooks tell each other of that on a port of their own.
 
-The wait comes first so that pods that are deleted together do not wait for each other. The hook is part of
-the chart, not of the image, so that it works with an older image.
+The wait comes first so that pods that are deleted together do not wait for each other.
 """
 
 import socket

@@ -4,11 +4,20 @@ The checks of `helm install` and `helm upgrade` against what the namespace holds
 `--reuse-values` repeats every value, so a confirmation must expire by itself.
 */}}
 
-{{/* scaleDownTo if it has been used, and otherwise 0. The chart of 0.3 did not record that, so assume it. */}}
+{{/* scaleDownTo if it has been used, and otherwise 0. An install uses it. */}}
 {{- define "allsource.usedScaleDownTo" -}}
 {{- $confirmed := int (index . 0).Values.scaleDownTo -}}
 {{- $used := dig "metadata" "annotations" "allsource/used-scale-down-to" $confirmed (index . 1) | int -}}
 {{- ternary $confirmed 0 (eq $used $confirmed) -}}
+{{- end -}}
+
+{{/* A pod that mounts the operators' copy of the file is from a chart before 0.12, and would get the new file. */}}
+{{- define "allsource.checkChart" -}}
+{{- range .Found.pods -}}
+  {{- if eq (include "allsource.configMapOf" .) (include "allsource.name" $) -}}
+    {{- fail (printf "The pod %s is from a chart before 0.12. Upgrade to the chart of 0.12 first, and wait until its rollout has finished. Or run `helm uninstall`, which keeps the volumes, and install this chart with the same values." .metadata.name) -}}
+  {{- end -}}
+{{- end -}}
 {{- end -}}
 
 {{/* Pods may go if the cluster has removed their nodes, or on an unused confirmation. */}}
@@ -41,7 +50,7 @@ The checks of `helm install` and `helm upgrade` against what the namespace holds
 {{- end -}}
 {{- end -}}
 
-{{/* An install must run the members whose volumes exist. The charts up to 0.11 left no record of them. */}}
+{{/* An install must run the members whose volumes exist. Their number may not be recorded. */}}
 {{- define "allsource.checkOldVolumes" -}}
 {{- $name := include "allsource.name" . -}}
 {{- $replicas := int .Values.replicas -}}
@@ -55,7 +64,7 @@ The checks of `helm install` and `helm upgrade` against what the namespace holds
   {{- end -}}
 {{- end -}}
 {{- if and $omitted (ne $replicas (int .Values.scaleDownTo)) -}}
-  {{- fail (printf "With replicas=%d, no pod would use these claims of an earlier release: %s. Leaving out members can cost the quorum, so set replicas=%d. If `allsource cluster remove` has removed their nodes, delete the claims or set scaleDownTo=%d." $replicas (join ", " $omitted) $needed $replicas) -}}
+  {{- fail (printf "With replicas=%d, no pod would use these claims of an earlier install: %s. Leaving out members can cost the quorum, so set replicas=%d. If `allsource cluster remove` has removed their nodes, delete the claims or set scaleDownTo=%d." $replicas (join ", " $omitted) $needed $replicas) -}}
 {{- end -}}
 {{- end -}}
 

@@ -8,8 +8,8 @@ In `helm template`, all of that is empty.
   claims       the numbers of the pods whose volumes exist, if an install might conflict with them
   record       the annotations of the StatefulSet and of the ConfigMap that outlives it, if the volumes exist
 
-An account may lack the right to list claims, so an install does that only if it has a reason. The charts up
-to 0.11 leave no record, but they leave their generated Secret.
+An account may lack the right to list claims, so an install does that only if it has a reason. Volumes may
+have no record, but the generated Secret outlives an uninstall too.
 */}}
 {{- define "allsource.prepare" -}}
 {{- if not .Found -}}

@@ -26,7 +26,7 @@ cannot roll back to an object that it has only been told to keep.
     {{- end -}}
   {{- end -}}
 {{- end -}}
-{{- range $mounted, $content := omit $files $name }}
+{{- range $mounted, $content := $files }}
 # A file that pods mount. Other settings make another ConfigMap, which a pod gets at its own turn.
 apiVersion: v1
 kind: ConfigMap
@@ -44,7 +44,6 @@ data:
     {{- $content | nindent 4 }}
 ---
 {{- end }}
-{{- /* The pods of the charts up to 0.11 mount this one, so it stays as it is while one of them exists. */}}
 # A copy of the file for operators. The annotations describe the volumes to a later `helm install`.
 apiVersion: v1
 kind: ConfigMap
@@ -60,4 +59,4 @@ metadata:
     allsource/restore: {{ include "allsource.restoreId" . | quote }}
 data:
   allsource.yaml: |
-    {{- get $files $name | default $file | nindent 4 }}
+    {{- $file | nindent 4 }}

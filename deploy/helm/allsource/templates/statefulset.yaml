@@ -3,6 +3,7 @@
 {{- $replicas := int .Values.replicas -}}
 {{- $pod := include "allsource.pod" . -}}
 {{- $running := .Found.statefulSet -}}
+{{- include "allsource.checkChart" . -}}
 {{- include "allsource.checkScaleDown" (list . $running) -}}
 {{- include "allsource.checkOldVolumes" . -}}
 {{- include "allsource.checkProcesses" . -}}
