@@ -36,7 +36,6 @@ from allsource.storage.model.errors import (
     OutcomeUnknown,
     Overloaded,
     Rejected,
-    UpgradeRequired,
     WrongExpectedVersion,
 )
 from allsource.storage.model.expected import NEVER_MET
@@ -273,8 +272,7 @@ def _auditing(audit: Audit, who: str, address: str, request: AppendRequest, repl
 
     def recorded(outcome: Result | AllsourceError) -> None:
         result = outcome.code if isinstance(outcome, AllsourceError) else "done"
-        if request.receipt is None or not isinstance(outcome, UpgradeRequired):  # else it is sent again
-            _audit_deletion(audit, who, address, command, result)
+        _audit_deletion(audit, who, address, command, result)
         reply(outcome)
 
     return recorded

@@ -39,7 +39,6 @@ _OPENAPI_EFFORT = 1 << 20
 _PARTIAL = Parameter(
     "partial", "query", "Whether it is enough that the node can serve some partitions.", schemas.FLAG
 )
-"""A parameter instead of a route, so that a probe also works on an older node, which ignores it."""
 
 AuthMode = Literal["off", "optional", "required"]
 Credential = Literal["none", "token", "certificate", "client_secret", "cluster_secret"]

@@ -43,10 +43,10 @@ class LogPage(msgspec.Struct):
     """See `history.pairs_of`."""
     rewritten_as_of: int
     """See `scavenge.rewritten_as_of`."""
-    cleared_before: tuple[int, int] = (0, 0)
+    cleared_before: tuple[int, int]
     """A timestamp and an index. The records hold no data that was deleted before them."""
-    keeps_errors: bool = True
-    """Whether the stored errors of groups may still quote such data, as in release 0.4."""
+    keeps_errors: bool
+    """Whether the stored errors of groups may still quote such data."""
 
 
 class BackupDone(msgspec.Struct, forbid_unknown_fields=True):

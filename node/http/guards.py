@@ -29,7 +29,6 @@ from aiohttp import web
 
 from allsource.cluster.protocol.origin import FOUNDING_HEADER
 from allsource.config.admin_key import SIGNATURE_HEADER, fault_of
-from allsource.node.http.bodies import is_from_browser
 from allsource.node.http.clock import CLOCK_HEADER
 from allsource.node.http.proxies import Forwarded
 from allsource.node.http.responses import Answer
@@ -79,13 +78,9 @@ class WrongCluster(Rejected):
 
 
 class Hosts:
-    """The host names that a node accepts. `*.example.org` matches every subdomain, and `*` any name.
+    """The host names that a node accepts. `*.example.org` matches every subdomain, and `*` any name."""
 
-    With `only_for_browsers`, other programs may use any name (`compat.FORMS`, `any_host`).
-    """
-
-    def __init__(self, names: Iterable[str] = (), *, only_for_browsers: bool = False) -> None:
-        self.only_for_browsers = only_for_browsers
+    def __init__(self, names: Iterable[str] = ()) -> None:
         lowered = {name.lower().rstrip(".") for name in names}
         self._any = "*" in lowered
         self._names = {"localhost", *lowered}
@@ -113,11 +108,7 @@ def check_host(headers: Mapping[str, str], hosts: Hosts, forwarded: Forwarded) -
     value that its client sent.
     """
     for host in forwarded.hosts or (headers.get("Host", ""),):
-        if (
-            host
-            and _name_of(host) not in hosts
-            and (not hosts.only_for_browsers or _may_be_browser(headers))
-        ):
+        if host and _name_of(host) not in hosts:
             raise HostRefused(
                 f"this node does not accept the host name {host[:100]!r}; to allow it, add it to "
                 f"http.allowed_hosts in the config file{_proxy_hint(headers, forwarded)}"
@@ -187,11 +178,6 @@ def check_signed(
             f"{what} must be signed with the cluster secret ({SIGNATURE_HEADER}), but "
             f"{fault}. `allsource` signs its requests with the secret in the config file"
         )
-
-
-def _may_be_browser(headers: Mapping[str, str]) -> bool:
-    """Over plain HTTP, a same-origin GET has neither `Origin` nor `Sec-Fetch-Site`."""
-    return is_from_browser(headers) or headers.get("User-Agent", "").startswith("Mozilla/")
 
 
 def _name_of(host: str) -> str:

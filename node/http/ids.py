@@ -19,7 +19,7 @@ from allsource.node.http.operations import NEEDS_LEADER, Operation, Parameter, R
 from allsource.node.http.queries import CONSISTENCY, ID, STREAM, TIMEOUTS, Query, parameters_of, stream_of
 from allsource.node.http.submission import ServiceRoutes
 from allsource.storage.model.appends.stored_ids import IdsPage, LookupIds, look_up
-from allsource.storage.model.errors import InvalidRequest, UpgradeRequired
+from allsource.storage.model.errors import InvalidRequest
 
 LOOKUP_IDS_MAX = 100
 """The most ids of a lookup. They fit into a URL of 8 KB."""
@@ -65,7 +65,7 @@ class IdRoutes(ServiceRoutes):
         "GET /v1/streams/{stream}/appends",
         "lookupIds",
         {200: Returns("What is stored under the ids.", StoredParts)},
-        errors=(*NEEDS_LEADER, UpgradeRequired),
+        errors=NEEDS_LEADER,
         parameters=(
             STREAM,
             ID,
@@ -110,7 +110,7 @@ class IdRoutes(ServiceRoutes):
         "GET /v1/ids/{event_id}/events",
         "findEventId",
         {200: Returns("What this step has found.", IdPage, is_page=True)},
-        errors=(*NEEDS_LEADER, UpgradeRequired),
+        errors=NEEDS_LEADER,
         parameters=(
             Parameter(
                 "event_id",

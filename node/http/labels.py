@@ -86,7 +86,7 @@ _RemainingTimers = Annotated[
 _SkipsEndedTimers = Annotated[
     bool,
     Meta(
-        description="Ended timers are not covered: the caller may delete nothing, or a node runs 0.4.",
+        description="Ended timers are not covered, because the caller may delete nothing.",
         extra_json_schema=schemas.ONLY_TRUE,
     ),
 ]
@@ -140,7 +140,7 @@ class LabelRoutes(ServiceRoutes):
         "GET /v1/events",
         "findEvents",
         {200: Returns("The page.", FoundEvents, is_page=True)},
-        errors=(*NEEDS_LEADER, UpgradeRequired, TooLarge),
+        errors=(*NEEDS_LEADER, TooLarge),
         parameters=(
             Parameter(
                 "label",

@@ -20,7 +20,7 @@ from allsource.node.http.operations import NEEDS_LEADER, Operation, Parameter, R
 from allsource.node.http.queries import DIRECTION, LIMIT, NOT_TYPES, PREFIXES, TIMEOUTS, TIMES, TYPES, Query
 from allsource.node.http.submission import ServiceRoutes
 from allsource.node.http.subscriptions.feed import FeedService, ServiceFeed
-from allsource.storage.model.errors import HistoryChanged, Unavailable, UpgradeRequired
+from allsource.storage.model.errors import HistoryChanged, Unavailable
 from allsource.storage.model.events import Event
 from allsource.storage.model.reads.notices import only_notices, without_records
 from allsource.storage.model.reads.ordering import BackwardMerge
@@ -65,7 +65,7 @@ class LogRoutes(ServiceRoutes):
         "GET /v1/log",
         "readLog",
         {200: Returns("The page.", LogPage, is_page=True)},
-        errors=(*NEEDS_LEADER, HistoryChanged, UpgradeRequired),
+        errors=(*NEEDS_LEADER, HistoryChanged),
         parameters=(
             Parameter(
                 "from",

@@ -22,7 +22,6 @@ from allsource.storage.model.errors import (
     Overloaded,
     Rejected,
     TimerFired,
-    UpgradeRequired,
     WrongExpectedVersion,
 )
 from allsource.storage.model.expected import ANY, NO_STREAM
@@ -75,8 +74,6 @@ class ReceiptSlot:
         await self.store(Receipt.of(error))
         try:
             return await call(self.submit, request._replace(receipt=self.key), AppendResult)
-        except UpgradeRequired:
-            raise error from None
         except Rejected as final:  # a receipt lacks some details of the error
             is_same = final.code == error.code and Receipt.of(final) == Receipt.of(error)
             raise (error if is_same else final) from None

@@ -52,7 +52,6 @@ from allsource.storage.model.errors import (
     OutcomeUnknown,
     Overloaded,
     Unavailable,
-    UpgradeRequired,
     WrongExpectedVersion,
 )
 from allsource.storage.model.partition import POLICY_STREAM, STREAM_ID_BYTES_MAX, partition_of
@@ -159,7 +158,7 @@ class RetentionRoutes(ServiceRoutes):
         "PUT /v1/retention",
         "setRetention",
         {200: _CHANGED},
-        errors=(*APPENDS, PreconditionFailed, EventIdConflict, UpgradeRequired, OutcomeUnknown),
+        errors=(*APPENDS, PreconditionFailed, EventIdConflict, OutcomeUnknown),
         parameters=_CHANGE_PARAMETERS,
         body=PolicyList,
         example=_POLICIES,
@@ -175,7 +174,7 @@ class RetentionRoutes(ServiceRoutes):
         "POST /v1/retention/resume",
         "resumeRetention",
         {200: _CHANGED},
-        errors=(*APPENDS, PreconditionFailed, UpgradeRequired, OutcomeUnknown),
+        errors=(*APPENDS, PreconditionFailed, OutcomeUnknown),
         parameters=_CHANGE_PARAMETERS,
     )
     async def resume(self, request: web.Request) -> web.Response:

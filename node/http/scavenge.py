@@ -19,7 +19,7 @@ from allsource.node.http.operations import NEEDS_LEADER, Operation, Returns
 from allsource.node.http.responses import respond
 from allsource.node.http.shapes import CheckpointFacts
 from allsource.node.observe.audit import Audit
-from allsource.storage.model.errors import DiskFull, OutcomeUnknown, UpgradeRequired
+from allsource.storage.model.errors import DiskFull, OutcomeUnknown
 
 BODY_BYTES_MAX = 1 << 10
 
@@ -54,7 +54,7 @@ class ScavengeRoutes:
         "POST /v1/scavenge",
         "startScavenge",
         {202: Returns("The scavenge has started.", ScavengeReport)},
-        errors=(*NEEDS_LEADER, DiskFull, OutcomeUnknown, UpgradeRequired),
+        errors=(*NEEDS_LEADER, DiskFull, OutcomeUnknown),
         body=StartScavenge,
         example={},
         requires_body=False,

@@ -18,7 +18,7 @@ from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.operations import NEEDS_LEADER, Operation, Returns
 from allsource.node.http.queries import CONSISTENCY, ID, LIMIT, STREAM, TIMEOUTS, Query, stream_of
 from allsource.node.http.submission import ServiceRoutes
-from allsource.storage.model.errors import HistoryChanged, UpgradeRequired
+from allsource.storage.model.errors import HistoryChanged
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.timers import PendingTimer
 from allsource.storage.model.times import rfc3339
@@ -72,7 +72,7 @@ class TimerRoutes(ServiceRoutes):
         "GET /v1/streams/{stream}/timers",
         "listStreamTimers",
         {200: Returns("The stream's pending timers.", TimersOfStream)},
-        errors=(*NEEDS_LEADER, HistoryChanged, UpgradeRequired),
+        errors=(*NEEDS_LEADER, HistoryChanged),
         parameters=(STREAM, ID, *CONSISTENCY, *TIMEOUTS),
     )
     async def stream_timers(self, request: web.Request) -> web.Response:
@@ -87,7 +87,7 @@ class TimerRoutes(ServiceRoutes):
         "GET /v1/timers",
         "listTimers",
         {200: Returns("The earliest timers.", EarliestTimers)},
-        errors=(*NEEDS_LEADER, UpgradeRequired),
+        errors=NEEDS_LEADER,
         parameters=(
             LIMIT._replace(about=f"The maximum number of timers, capped at {LISTED_MAX}."),
             CONSISTENCY[0],

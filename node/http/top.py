@@ -104,8 +104,6 @@ class TopRoutes:
                 why = "its HTTP port is unreachable" if node["state"] == UP else f"it is {node['state']}"
             elif (status := sent[0].status) == HTTPStatus.OK:
                 return msgspec.json.decode(sent[1], type=ClusterLoad)
-            elif status == HTTPStatus.NOT_FOUND:
-                why = "it runs a release before 0.10"
             else:
                 why = f"it refused the request with HTTP status {status}"
         except (aiohttp.ClientError, OSError, msgspec.DecodeError) as error:  # including `TimeoutError`

@@ -30,7 +30,7 @@ class StubBackups(StubCheckpoints):
     """A stub with empty logs, which enables the backup routes."""
 
     async def page(self, partition: int, first: int, last: int) -> LogPage:
-        return LogPage([], 0, (), 0)
+        return LogPage([], 0, (), 0, (0, 0), keeps_errors=False)
 
     async def completed(self, age_s: float, *, ends_wait: bool) -> None: ...
 

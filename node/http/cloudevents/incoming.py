@@ -279,7 +279,7 @@ def _part_as_stored(part: AppendPart, stored: Mapping[bytes, Event]) -> AppendPa
         first = stored.get(id_)
         if first is None or _without_trace(first.metadata) != _without_trace(metadata):
             return None
-        # Release 0.2 stored the white space around a JSON body in binary mode.
+        # A stored JSON body may still have the white space that was around it in binary mode.
         if data not in (first.data, first.data.strip(rawjson.WHITE_SPACE) if encoding == JSON else None):
             return None
         events.append((id_, type_, first.data, first.metadata, encoding))

@@ -18,7 +18,7 @@ from aiohttp.test_utils import TestClient, TestServer
 from allsource.config.schema import Limits
 from allsource.node.http.app import Health, make_app
 from allsource.node.http.batches import APPENDS_MAX
-from allsource.node.http.bodies import COMPACT_RETRIES, MSGPACK, MSGPACK_VALUES
+from allsource.node.http.bodies import MSGPACK, MSGPACK_VALUES
 from allsource.node.http.clock import CLOCK_HEADER
 from allsource.storage.model.chunks import unpack_chunks
 from allsource.storage.model.errors import OutcomeUnknown, Overloaded, WrongExpectedVersion
@@ -145,14 +145,6 @@ async def test_a_batch_can_be_msgpack(service, settings, data) -> None:
         assert statuses(msgpack.unpackb(await answer.read())["outcomes"]) == [400, 201]
     ((_, _, stored, _, _),) = unpack_chunks(service.seen[0].parts[0].chunks)
     assert stored == (b'{"n":1}' if settings else data)
-
-
-async def test_a_retry_is_also_compared_as_the_first_release_stored_it(service) -> None:
-    event = {"id": str(UUID(int=1)), "type": "T", "data": {"n": 1}}
-    async with served(service, COMPACT_RETRIES) as http:
-        await http.post(PATH, data=json.dumps({"appends": [item("a", event)]}, separators=(",", ":")))
-        outcomes = await send(http, item("a", event), item("a", event | {"data": 2}), item("a"))
-    assert statuses(outcomes) == [200, 409, 201]
 
 
 async def test_an_append_waits_only_for_the_previous_one_to_its_stream(http, service) -> None:

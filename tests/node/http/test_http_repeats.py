@@ -22,7 +22,6 @@ from allsource.cluster.consumer_groups import coordinator
 from allsource.cluster.membership.changes import leave
 from allsource.cluster.protocol.requests import ClusterView
 from allsource.config.admin_key import signed_headers
-from allsource.node.admission import pipeline
 from allsource.node.admission.authorization import refusal
 from allsource.node.admission.grants import Grant
 from allsource.node.admission.users import User
@@ -32,13 +31,10 @@ from allsource.node.http.groups import joins
 from allsource.node.http.guards import preflight_response
 from allsource.node.http.identity import Identity
 from allsource.node.http.submission import ServiceRoutes
-from allsource.node.requests.service import Service
-from allsource.storage.model.appends.append import AppendRequest, deletion_request
+from allsource.storage.model.appends.append import AppendRequest
 from allsource.storage.model.appends.priority import Priority, priority_of
 from allsource.storage.model.appends.receipts import Outcome, Receipt, ReceiptKey
-from allsource.storage.model.deletion import deletions
 from allsource.storage.model.entry import Mark
-from allsource.storage.model.errors import UpgradeRequired
 from allsource.storage.model.partition import RECEIPT_MARKS, partition_of
 from allsource.storage.model.stream_names import groups
 from tests.support import cluster_routes, http_app
@@ -367,22 +363,7 @@ REJECTED = [
 ]
 
 
-@pytest.fixture(params=["0.5", "0.4"])
-def any_leader(request, monkeypatch):
-    """A leader of release 0.4 rejects an append with a receipt's key."""
-    accept = Service.accept
-
-    def as_in_0_4(self, asked, now_us, timeout_ms, forwarded, reply, *others):
-        if getattr(asked, "receipt", None):
-            reply(UpgradeRequired("unknown field"))
-        else:
-            accept(self, asked, now_us, timeout_ms, forwarded, reply, *others)
-
-    if request.param == "0.4":
-        monkeypatch.setattr(Service, "accept", as_in_0_4)
-
-
-async def test_a_keyed_append_that_expects_a_version_is_stored_once(scene, without_memory, any_leader):
+async def test_a_keyed_append_that_expects_a_version_is_stored_once(scene, without_memory):
     await scene.append()
     alone = f"{scene.stream}/events", {"events": [EVENT], "expected_version": 1}
     batch = {"appends": [{"stream": scene.name, "append": {"events": [EVENT], "expected_version": 2}}]}
@@ -396,7 +377,7 @@ async def test_a_keyed_append_that_expects_a_version_is_stored_once(scene, witho
 
 @pytest.mark.parametrize(("events", "status", "method", "path", "body"), REJECTED)
 async def test_a_rejected_removal_stays_rejected_at_any_node(
-    scene, without_memory, any_leader, *, events, status, method, path, body
+    scene, without_memory, *, events, status, method, path, body
 ):
     if events:
         await scene.append()
@@ -494,14 +475,6 @@ async def test_a_late_copy_of_a_join_does_not_create_its_deleted_group(scene, wi
     before = await scene.ends()
     status, _ = await _keyed(scene, *join)
     assert (status, (await _keyed(scene, "GET", scene.group))[0], await scene.ends()) == (201, 404, before)
-
-
-def test_the_attempt_that_an_older_leader_cannot_take_is_not_audited(monkeypatch):
-    monkeypatch.setattr(pipeline, "_audit_deletion", record := Mock())
-    asked = deletion_request(deletions.deletion("s", False, "any"), bytes(16), PARTITIONS)
-    for request in (asked._replace(receipt=ReceiptKey(1, 2, 3)), asked):
-        pipeline._auditing(Mock(), "ada", "", request, Mock())(UpgradeRequired("too old"))
-    assert record.call_count == 1
 
 
 async def test_the_copy_of_a_batch_does_not_cancel_the_timer_that_it_has_set(scene, without_memory):

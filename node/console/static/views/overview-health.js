@@ -294,7 +294,7 @@ function damagedReplicas(cluster, partitions) {
   });
 }
 
-/** The warnings that the nodes have decided on, each once. A node of release 0.6 has none. */
+/** The warnings that the nodes have decided on, each once. */
 function reported({ warnings = [] }, partitions, { memberWarnings = [] }) {
   const byMessage = new Map([...warnings, ...memberWarnings].map(({ message, advice }) => [message, advice]));
   return [...byMessage].map(([title, text]) => ({ level: "warn", title, steps: [{ text }] }));
@@ -333,7 +333,7 @@ function security(cluster) {
 }
 
 function holds(cluster) {
-  return (cluster.retention_holds ?? []).map(({ group, prefix, events, by_parked: byParked = 0 }) => ({
+  return (cluster.retention_holds ?? []).map(({ group, prefix, events, by_parked: byParked }) => ({
     level: "warn",
     title: `Consumer group “${group}” holds back ${plural(events, "expired event")}${prefix ? ` under “${prefix}”` : ""}`,
     steps: [

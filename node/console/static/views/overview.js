@@ -10,7 +10,6 @@ import { closeUp, incidentsOf } from "../lib/incidents.js";
 import { href } from "../lib/router.js";
 import { can, cluster, nodeColor, onCluster } from "../lib/session.js";
 import { badge, card, copyButton, errorBox, icon, loading, nodeLabel, notice, page, table, update } from "../lib/ui.js";
-import { listed } from "../lib/words.js";
 import { movesSummary } from "./operations/moves.js";
 import { followChecks } from "./overview-checks.js";
 import { disksCard } from "./overview-disks.js";
@@ -175,14 +174,7 @@ function trafficCharts(seconds) {
 function trafficRemark(history, error) {
   if (error && !(history && error.code === "unreachable")) return errorBox(error);
   if (!history) return card(null, loading());
-  if (history.redacted) return notice("muted", "Traffic, disk use and replica lag are hidden. They need the role ops or admin.");
-  // A node that has just started has not reported yet, so only a longer silence is worth a remark.
-  const recent = history.samples.slice(-5);
-  const isSilent = (id) => recent.length === 5 && recent.every((sample) => !Object.hasOwn(sample.nodes, id));
-  const upFor = (id) => history.now - (history.nodes.get(id)?.at(-1).time ?? history.now);
-  const silent = cluster().nodes.filter(({ id, state }) => state === "up" && isSilent(id) && upFor(id) > 5 * history.interval);
-  return silent.length > 0 &&
-    notice("info", `The charts leave out ${listed(silent.map((node) => node.id))}. Nodes of an older release do not report their traffic.`);
+  return history.redacted && notice("muted", "Traffic, disk use and replica lag are hidden. They need the role ops or admin.");
 }
 
 function nodeTable(status, partitions, history, checks) {

@@ -17,7 +17,7 @@ export function movesSummary(status) {
 
 /** The totals, and a row for each move. */
 export function movesInDetail(status) {
-  if (!status.rebalance) return card(TITLE, empty(`${status.node} does not report moves`, "It has not joined yet, or runs a release before 0.11."));
+  if (!status.rebalance) return card(TITLE, empty(`${status.node} does not report moves`, "It has not joined yet."));
   const { moves, under_replicated: lacking } = status.rebalance;
   const columns = ["Partition", "From", "To", "State", "Progress", { label: "Left to copy", numeric: true }];
   return card(TITLE, h("div", { class: "stack" },

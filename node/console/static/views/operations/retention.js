@@ -183,16 +183,13 @@ function effects(dryRun) {
   const sum = (key) => dryRun.effects.reduce((total, effect) => total + effect[key], 0);
   const [events, held, byParked] = [sum("events"), sum("held"), sum("held_by_parked")];
   const when = dryRun.suspended ? "once retention is resumed" : "now";
-  // After a failover, the response may come from an older node, which examines only its own replicas.
-  const { warnings = [], partitions_examined: examined } = dryRun;
-  const isPartial = examined < cluster().partitions.length;
-  return notice(events || held || isPartial || warnings.length ? "warn" : "info",
+  const { warnings = [] } = dryRun;
+  return notice(events || held || warnings.length ? "warn" : "info",
     h("strong", null, events
       ? `Saving deletes ${dryRun.is_upper_bound ? "at most " : ""}${plural(events, "event")} of ${plural(sum("streams"), "stream")} ${when}.`
       : `Saving deletes no events ${when}.`),
     warnings.map((warning) => ` Note that ${warning}.`).join(""),
     held > 0 && ` It deletes ${count(held)} more when the consumer groups have handled them.`,
     byParked > 0 && ` Of those, ${count(byParked)} wait for a replay of parked events.`,
-    isPartial && ` This counts only the ${examined} of ${cluster().partitions.length} partitions on this node.`,
     events > 0 && " This cannot be undone.");
 }

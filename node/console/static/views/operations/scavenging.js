@@ -37,8 +37,7 @@ export function renderScavenging(root, params, signal) {
 
   const header = {
     title: "Scavenging",
-    hint: "Nodes remove deleted events from their files in the background. Start it now if you must know that the data is gone. "
-      + "Afterwards, the cluster cannot be rolled back to release 0.2.",
+    hint: "Nodes remove deleted events from their files in the background. Start it now if you must know that the data is gone.",
     actions: button("Scavenge now", start, { kind: "primary" }),
   };
   root.append(skipped, card(header, reports), problems);

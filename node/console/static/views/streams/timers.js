@@ -40,9 +40,7 @@ export function followTimers(element, path, query, draw, signal) {
       if (!isPaused()) update(element, draw(found, now));
     } catch (error) {
       if (error.name !== "ApiError") throw error;
-      // A cluster accepts no timers until all its nodes are upgraded.
-      if (error.code === "upgrade_required") update(element, draw({ timers: [], complete: true }));
-      else update(element, notice("warn", `The timers did not load: ${error.message}`));
+      update(element, notice("warn", `The timers did not load: ${error.message}`));
     }
   }, POLL_MS, signal);
 }
