@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 from functools import partial
-from http import HTTPStatus
 from itertools import starmap
 from typing import NamedTuple
 
@@ -27,8 +26,6 @@ class CutSearch(NamedTuple):
     """The commit index of each partition at one instant; None if no cut was found."""
     failure: str
     """Why none was found."""
-    outdated: frozenset[str]
-    """The nodes whose release does not support cuts."""
     leaders: tuple[str, ...] = ()
     """For each partition, the node that reported its index."""
 
@@ -40,7 +37,6 @@ class _Reading(NamedTuple):
     """By partition, for those that a leader has confirmed."""
     answered: dict[str, str]
     """The address of each node that answered."""
-    outdated: frozenset[str]
     leaders: dict[int, str]
     failures: dict[str, str]
     """By node, a sentence that says why it has reported nothing."""
@@ -65,15 +61,15 @@ async def find_cut(
             second = await read(first.answered, hold=False)
             if len(first.indexes) == partitions and first.indexes == second.indexes:
                 leaders = tuple(first.leaders[p] for p in range(partitions))
-                return CutSearch([first.indexes[p] for p in range(partitions)], "", probe.outdated, leaders)
+                return CutSearch([first.indexes[p] for p in range(partitions)], "", leaders)
             failure = "in every attempt, a leader changed or appends could not be paused"
             reasons = first.failures | second.failures
         if reasons:
             failure += f" ({'; '.join(reasons[node] for node in sorted(reasons))})"
         attempts += 1
-        is_hopeless = bool(missing) and (bool(probe.outdated) or not probe.answered)
+        is_hopeless = bool(missing) and not probe.answered
         if is_hopeless or (attempts >= ATTEMPTS_MIN and loop.time() >= end):
-            return CutSearch(None, failure, probe.outdated)
+            return CutSearch(None, failure)
         await asyncio.sleep(_PAUSE_S)
 
 
@@ -88,19 +84,13 @@ async def _read(
 ) -> _Reading:
     """Ask every node. `wait_s`: the time for a request that may have to open its connection."""
     indexes: dict[int, int] = {}
-    answered, outdated, leaders, failures = {}, set(), {}, {}
+    answered, leaders, failures = {}, {}, {}
 
     async def ask(node: str, address: str) -> None:
         try:
             body = await admin.request_json("POST", address, path, {"hold": hold}, max(wait_s, _RESPONSE_S))
         except AdminError as error:  # its partitions have other leaders, or are reported as missing
-            if error.status == HTTPStatus.NOT_FOUND:
-                outdated.add(node)
-                failures[node] = f"upgrade {node} first"
-            else:
-                failures[node] = (
-                    f"{node} {'refuses' if error.status else 'does not respond'}: {error.message}"
-                )
+            failures[node] = f"{node} {'refuses' if error.status else 'does not respond'}: {error.message}"
             return
         answered[node] = address
         for partition, index in enumerate(body["commit_indexes"]):
@@ -109,4 +99,4 @@ async def _read(
                 indexes[partition], leaders[partition] = index, node
 
     await ask_together(starmap(ask, addresses.items()), lambda: len(indexes) == partitions, _RESPONSE_S)
-    return _Reading(indexes, answered, frozenset(outdated), leaders, failures)
+    return _Reading(indexes, answered, leaders, failures)

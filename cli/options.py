@@ -114,7 +114,7 @@ class ShorthandGroup(click.Group):
         if index is None:
             if {"-h", "--help"}.intersection(args) or (not args and self.no_args_is_help):
                 return super().make_context(info_name, ["--help"] if args else [], parent, **extra)
-        elif not self._has_shorthand_option(args):
+        else:
             word, others = args[index], [*args[:index], *args[index + 1 :]]
             if word == "help":
                 return super().make_context(info_name, ["--help"], parent, **extra)
@@ -142,11 +142,6 @@ class ShorthandGroup(click.Group):
             else:
                 is_value = argument in options and not options[argument].is_flag
         return None
-
-    def _has_shorthand_option(self, args: Sequence[str]) -> bool:
-        """Whether an option of no subcommand settles the meaning, as in `checkpoint list --remove`."""
-        own = _options_of(self.shorthand).keys() - _options_of(*self.commands.values()).keys()
-        return not own.isdisjoint(args)
 
 
 def _options_of(*commands: click.Command) -> dict[str, click.Option]:

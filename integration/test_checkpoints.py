@@ -115,7 +115,7 @@ def _ended(cluster: ClusterProcess, node_id: str) -> Callable[[], Awaitable[bool
 async def test_a_hung_node_does_not_block_checkpoints_of_the_others(clusters: Clusters) -> None:
     cluster = await clusters.start(3)
     cluster.nodes["n1"].pause()
-    for wish in (["monday"], [], ["monday", "--remove"]):
+    for wish in (["monday"], [], ["remove", "monday"]):
         asked = await allsource("checkpoint", "--config", cluster.config, *wish, "--json", "--timeout", 5)
         answers = {one["node"]: one for one in json.loads(asked.stdout)["nodes"]}
         assert [answers[node_id]["ok"] for node_id in cluster.ids] == [False, True, True]

@@ -1,94 +1,71 @@
-"""Removals in a cluster with a node of release 0.4, which cannot read archived erasures, and cannot
-transfer the ids of deleted events."""
+"""Removals in a store of release 0.4, which has no archived erasures, and no ids of deleted events."""
 
 from __future__ import annotations
 
 import asyncio
-import sys
 from pathlib import Path
 
 import pytest
 
 from allsource.cli.control.cluster import ClusterProcess
-from allsource.client import Client, NewEvent, TooLarge, UpgradeRequired
-from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters, ask, end
+from allsource.client import Client
+from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters, end
 from tests.releases.builds import FORMAT_4, build_of, upgrade
-from tests.storage.timer_contract import event, timer
+from tests.support.checkpoint_commands import allsource
 
 pytestmark = pytest.mark.tooling
 
-STREAMS = [f"sign-ins-{number}" for number in range(6)]
+FILL = """
+import sys
+from datetime import timedelta
+from allsource import BlockingClient, NewEvent, Timer
+
+with BlockingClient(sys.argv[1], secret=sys.argv[2], timeout_s=60) as client:
+    client.append("sign-ins", [NewEvent.json("T", number) for number in range(2003)])
+    client.erase("sign-ins", range(1, 2000, 2))
+    client.append("truncated", NewEvent.json("T", 1))
+    client.append("truncated", NewEvent.json("T", 2))
+    client.truncate("truncated", 2)
+    timer = Timer("t", timedelta(days=1), NewEvent.json("Due"), labels=["ada"])
+    client.append("timed", NewEvent.json("T"), labels=["ada"], timers=[timer])
+    client.append("timed", [], cancel_timers=["t"])
+"""
 
 
-async def test_more_ranges_than_a_record_holds_wait_for_the_last_upgrade(clusters: Clusters) -> None:
-    cluster = await clusters.adopt(clusters.config(3, partitions=3))
-    build_of(FORMAT_4).put_into(cluster, "n3")
+@pytest.fixture
+async def old(clusters: Clusters) -> ClusterProcess:
+    """A running node of release 0.4, which that release's client has filled."""
+    cluster = await clusters.adopt(clusters.config(1, "old", partitions=1))
+    build_of(FORMAT_4).put_into(cluster)
     await cluster.start_all()
-    async with Client(cluster.addresses, secret=CLIENT_SECRET, timeout_s=PATIENCE_S) as client:
-        for stream in STREAMS:  # n3 leads some of them
-            await client.append(stream, [NewEvent.json("T", number) for number in range(2003)])
-            await client.erase(stream, range(1, 2000, 2))
-            with pytest.raises((UpgradeRequired, TooLarge)):
-                await client.erase(stream, [2001])
-
-        assert await end(cluster, "n3") == 0
-        upgrade(cluster, "n3")
-        cluster.start("n3")
-        await cluster.settled()
-        for stream in STREAMS:
-            await client.erase(stream, [2001])
-            token = (await client.erase(stream, [2003])).token
-            _, page = await ask(
-                cluster, "n3", f"/v1/streams/{stream}/events?consistency=local&token={token}"
-            )
-            assert [event.get("erased", False) for event in page["events"][:4]] == [True, False] * 2
-    assert (await ask(cluster, "n3", "/v1/cluster"))[1]["has_format_5"]
+    await asyncio.to_thread(build_of(FORMAT_4).run, "-c", FILL, cluster.addresses[0], CLIENT_SECRET)
+    return cluster
 
 
-async def test_a_node_of_release_04_leaves_out_the_ids_of_deleted_events_with_a_warning(
-    clusters: Clusters, tmp_path: Path
-) -> None:
-    old, new = [await clusters.adopt(clusters.config(1, name, partitions=1)) for name in ("old", "new")]
-    build_of(FORMAT_4).put_into(old, "n1")
-
-    async def run(verb: str, name: str, cluster: ClusterProcess) -> str:
-        words = (
-            "-m",
-            "allsource.node.cli",
-            verb,
-            f"{tmp_path / name}.jsonl",
-            "--config",
-            str(cluster.config),
-        )
-        command = await asyncio.create_subprocess_exec(
-            sys.executable, *words, stderr=asyncio.subprocess.PIPE
-        )
-        printed = (await command.communicate())[1].decode()
-        assert command.returncode == 0, printed
-        return printed
-
-    for cluster, stream in ((old, "old"), (new, "new")):
-        await cluster.start_all()
-        async with Client(cluster.addresses, secret=CLIENT_SECRET, timeout_s=PATIENCE_S) as client:
-            await client.append(stream, NewEvent.json("T", 1))
-            await client.append(stream, NewEvent.json("T", 2))
-            await client.truncate(stream, 2)
-        assert ("before 0.5" in await run("export", stream, cluster)) == (cluster is old)
-    assert "left out" not in await run("import", "old", new)
-    assert "such as 'new', are left out, because a node runs" in await run("import", "new", old)
+async def test_the_upgraded_store_takes_further_erasures(old: ClusterProcess) -> None:
+    assert await end(old, "n1") == 0
+    upgrade(old)
+    await old.start_all()
     async with Client(old.addresses, secret=CLIENT_SECRET, timeout_s=PATIENCE_S) as client:
-        assert [each.version for each in (await client.read_stream("new")).events] == [2]
-
-
-async def test_an_erasure_by_label_with_ended_timers_works_beside_release_04(clusters: Clusters) -> None:
-    cluster = await clusters.adopt(clusters.config(3, partitions=3))
-    build_of(FORMAT_4).put_into(cluster, "n3")
-    await cluster.start_all()
-    async with Client(cluster.addresses, secret=CLIENT_SECRET, timeout_s=PATIENCE_S) as client:
-        for stream in STREAMS:
-            await client.append(stream, event(), labels=["ada"], timers=[timer("t", labels=["ada"])])
-            await client.append(stream, [], cancel_timers=["t"])
+        await client.erase("sign-ins", [2001])  # more ranges than one record holds
+        await client.erase("sign-ins", [2003])
+        assert [each.erased async for each in client.stream("sign-ins")] == [True, False] * 1001 + [True]
         erased = await client.erase_by_label(["ada"])
-        assert (erased.events, erased.skips_ended_timers) == (len(STREAMS), True)
-    words = ("-m", "allsource.node.cli", "scavenge", "--wait", "--config", str(cluster.config))
-    assert await (await asyncio.create_subprocess_exec(sys.executable, *words)).wait() == 0
+        assert (erased.events, erased.skips_ended_timers) == (1, False)
+    assert (await allsource("scavenge", "--wait", "--config", old.config)).returncode == 0
+
+
+async def test_an_export_without_the_ids_of_deleted_events_is_imported(
+    old: ClusterProcess, clusters: Clusters, tmp_path: Path
+) -> None:
+    file = tmp_path / "old.jsonl"
+    await asyncio.to_thread(build_of(FORMAT_4).allsource, "export", file, "--config", old.config)
+    new = await clusters.adopt(clusters.config(1, "new", partitions=1))
+    await new.start_all()
+    for _ in range(2):
+        done = await allsource("import", file, "--config", new.config)
+        assert done.returncode == 0, done.stderr
+        assert "left out" not in done.stderr
+    async with Client(new.addresses, secret=CLIENT_SECRET, timeout_s=PATIENCE_S) as client:
+        assert [each.version async for each in client.stream("truncated")] == [2]
+        assert (await client.stream_info("sign-ins")).current_version == 2003

@@ -1,4 +1,4 @@
-"""`import` continues a file of release 0.4, and checks its options, while nodes still run that release."""
+"""`import` continues a file that release 0.4 has imported, and checks its options."""
 
 from __future__ import annotations
 
@@ -9,19 +9,18 @@ from pathlib import Path
 import pytest
 
 from allsource.client import Client
-from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters
-from tests.releases.builds import FORMAT_4, build_of
+from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters, end
+from tests.releases.builds import FORMAT_4, build_of, upgrade
 
 pytestmark = pytest.mark.tooling
 
-TODAY = [sys.executable, "-m", "allsource.node.cli"]
+TODAY = [sys.executable, "-m", "allsource"]
 NAMED = ["--stream", "who", "--type", "what"]
 DATED = [*NAMED, "--time", "at", "--time-format", "%Y-%j"]
 
 
-@pytest.mark.parametrize("nodes", [1, 3], ids=["only 0.4", "mixed"])
-async def test_other_options_store_no_row_twice(clusters: Clusters, tmp_path: Path, nodes: int) -> None:
-    cluster = await clusters.adopt(clusters.config(nodes, partitions=3))
+async def test_other_options_store_no_row_twice(clusters: Clusters, tmp_path: Path) -> None:
+    cluster = await clusters.adopt(clusters.config(1, partitions=3))
     release = build_of(FORMAT_4)
     release.put_into(cluster, "n1")
     await cluster.start_all()
@@ -33,6 +32,9 @@ async def test_other_options_store_no_row_twice(clusters: Clusters, tmp_path: Pa
         return await (await asyncio.create_subprocess_exec(*command, *words)).wait()
 
     assert await load(release.command, range(100, 102), *DATED) == 0
+    assert await end(cluster, "n1") == 0
+    upgrade(cluster)
+    await cluster.start_all()
     assert await load(TODAY, range(100, 102), *NAMED) == 1
     assert await load(TODAY, range(100, 103), *DATED) == 0
     assert await load(TODAY, range(200, 202), *DATED, "--new-times") == 0

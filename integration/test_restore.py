@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 from pathlib import Path
@@ -12,7 +13,7 @@ from allsource.cli.control.ports import free_ports
 from allsource.cli.drill.readback import read_back
 from integration.harness import Clusters, append_body, ask, end, shell, written_to
 from tests.examples import fenced, page
-from tests.releases.builds import FORMAT_2, build_of, upgrade
+from tests.releases.builds import FORMAT_2, build_of
 from tests.support.checkpoint_commands import allsource, copy_of
 from tests.support.example_programs import EXAMPLE
 
@@ -61,18 +62,13 @@ async def test_a_restored_cluster_has_every_event_at_its_position(clusters: Clus
     ] == 201
 
 
-async def test_a_backup_during_a_rolling_upgrade_is_restored_without_a_cut(clusters: Clusters) -> None:
+async def test_the_checkpoints_of_release_0_2_are_restored_without_a_cut(clusters: Clusters) -> None:
     old = await clusters.adopt(clusters.config(2, "old", partitions=4))
-    build_of(FORMAT_2).put_into(old)
+    release = build_of(FORMAT_2)
+    release.put_into(old)
     await old.start_all()
-    assert await end(old, "n1") == 0
-    upgrade(old, "n1")
-    old.start("n1")
-    await old.settled()
     assert (await ask(old, "n1", "/v1/streams/kept/events", append_body()))[0] == 201
-    made = await allsource("checkpoint", "--config", old.config, "last", "--json")
-    assert (made.returncode, json.loads(made.stdout)["cut"]) == (0, None)
-    assert "n2" in made.stderr
+    await asyncio.to_thread(release.allsource, "checkpoint", "--config", old.config, "last")
 
     copies = [copy_of(old, node_id, "last") for node_id in old.ids]
     done = await allsource("restore", *copies, "--into", clusters.config(1, "new", partitions=4), "--json")

@@ -147,7 +147,7 @@ async def test_erased_data_is_in_no_file_of_a_node_that_was_down_or_joins_later(
         assert status == 1
         for node in nodes.values():
             assert (node["problems"], [one["name"] for one in node["checkpoints"]]) == ([], ["old"])
-        assert (await allsource("checkpoint", "old", "--remove", "--config", config)).returncode == 0
+        assert (await allsource("checkpoint", "remove", "old", "--config", config)).returncode == 0
         assert (await scavenge())[0] == 0
         assert erased.below(cluster.config.parent) == set()
 

@@ -187,7 +187,7 @@ def _periods_ahead(log: RestoredLog, until_us: int, taken_us: int) -> list[Perio
     if not later:
         return []
     periods = [period for segment in later for period in segment.ahead if period.log_us > until_us]
-    # Release 0.4 records no periods, but an entry that is dated later than the backup copied it is
+    # A manifest may lack the periods, but an entry that is dated later than the backup copied it is
     # evidence too. A segment's `cut` has the time of that copy.
     first = later[0]
     copied_us = min(taken_us, first.cut.timestamp_us) if first.cut else taken_us

@@ -461,7 +461,7 @@ def _summary(manifest: Manifest) -> dict[str, Any]:
         "cluster_id": manifest.cluster_id,
         "chain": manifest.chain,
         "positions": manifest.events,
-        "events": manifest.events,  # the older key for `positions`, which scripts may still read
+        "events": manifest.events,  # a documented alias
         "size_bytes": sum(segment.size for segment in manifest.segments()),
     }
 

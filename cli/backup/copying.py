@@ -110,8 +110,7 @@ class Nodes:
 
     async def report(self, age_s: float, *, ends_wait: bool) -> None:
         """Tell the nodes that a backup is complete (rule 118). One that accepts is enough."""
-        # A node of 0.9 rejects the field, and so does not end the wait either.
-        body = {"age_s": age_s} if ends_wait else {"age_s": age_s, "ends_wait": False}
+        body = {"age_s": age_s, "ends_wait": ends_wait}
         requests = [self._request(node, "/done", body) for node in self._addresses]
         results = await asyncio.gather(*requests, return_exceptions=True)
         if all(isinstance(result, BaseException) for result in results):
@@ -128,8 +127,6 @@ class Nodes:
         except AdminError as error:
             if error.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
                 raise
-            if error.status == HTTPStatus.NOT_FOUND:
-                raise _NodeFailed(f"{node} runs a release without backups; upgrade it") from None
             raise _NodeFailed(f"{node}: {error.reason}") from None
 
 
@@ -273,7 +270,7 @@ class LogCopier:
 
 def _cleared_before(page: LogPage) -> Moment:
     """The page holds no data that was deleted before the result."""
-    # A node that `keeps_errors`, as in release 0.4, leaves errors that quote deleted events (rule 107).
+    # With `keeps_errors`, the stored errors of groups may still quote deleted events (rule 107).
     return LOG_START if page.keeps_errors and _has_stored_errors(page) else Moment(*page.cleared_before)
 
 

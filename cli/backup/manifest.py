@@ -82,7 +82,7 @@ class Segment(msgspec.Struct, frozen=True, omit_defaults=True):
     """The file holds no data that was deleted before this. `LOG_START` promises nothing."""
     cut: Moment | None = None
     """The time and this partition's index of the cut for which the file was copied. That time is by the
-    clock of the machine that ran the backup. Release 0.4 does not record it."""
+    clock of the machine that ran the backup. A manifest may lack it."""
     ahead: tuple[PeriodAhead, ...] = ()
     """The periods in which the log's timestamps were ahead of the leader's clock."""
 
@@ -138,7 +138,7 @@ class Manifest(msgspec.Struct):
         return sum(self.end(partition).next_position - 1 for partition in range(len(self.logs)))
 
     def is_of(self, cluster_id: str, founding_id: str) -> bool:
-        """Whether this is a backup of that cluster. A cluster of an older release has no founding id."""
+        """Whether this is a backup of that cluster. A manifest may have no founding id."""
         return self.cluster_id == cluster_id and (
             self.founding_id == founding_id or not (self.founding_id and founding_id)
         )
@@ -200,7 +200,7 @@ def _clean_before(segment: Segment, backup_id: str, backup_cut: Moment, ahead: s
     clean_us, uncleared_index = segment.cleared_before
     is_from_this_backup = backup_id in segment.name
     if segment.cut or is_from_this_backup:
-        copied = segment.cut or backup_cut  # release 0.4 records no cut in a segment
+        copied = segment.cut or backup_cut  # a segment may have no cut of its own
         is_ahead = clean_us > copied.timestamp_us or any(
             period.clock_us < clean_us < period.log_us for period in ahead
         )

@@ -4,7 +4,7 @@
     verified/ID-TIME      every file of the backup ID was read at or after TIME, in microseconds since 1970
 
 Each fact is the name of a file, so concurrent commands overwrite nothing, and one listing reads all facts.
-The content is only for people. Releases before 0.10 ignore both folders.
+The content is only for people.
 """
 
 from __future__ import annotations

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import Counter
-from http import HTTPStatus
 from typing import Any, NamedTuple
 
 from allsource.cli.admin import AdminClient, AdminError
@@ -38,7 +37,7 @@ class Waiting(NamedTuple):
 
 async def newest_backup_age(target: Target, cluster: ClusterStatus) -> tuple[float | None, dict[str, str]]:
     """The age of the newest backup in seconds, if any, and the errors by node. The lowest reported age
-    counts, because a node of release 0.8 never learns of a backup that was taken while it was down."""
+    counts, because a node may not have learned of the newest backup yet."""
     ages: list[float] = []
     failures: dict[str, str] = {}
 
@@ -68,8 +67,7 @@ async def waiting_deletions(target: Target, cluster: ClusterStatus) -> Waiting:
         try:
             reports.append(await admin.request_json("GET", address, "/v1/backup/deletions"))
         except AdminError as error:
-            is_outdated = error.status == HTTPStatus.NOT_FOUND
-            failures[node] = "it runs 0.8 or older" if is_outdated else error.message
+            failures[node] = error.message
 
     async with AdminClient(target.web, target.timeout_s, cluster.founding_id) as admin:
         await asyncio.gather(*(ask(n.id, n.http_address) for n in cluster.nodes if n.state != DOWN))

@@ -294,7 +294,7 @@ def _echo_state(state: GroupState) -> None:
         if failure.position and first < failure.position:
             say(
                 f"  fix the handler. A skip would also pass over the events from position {first} on, so"
-                " run a member of release 0.5 or later before that"
+                " let a member handle those first"
             )
         elif failure.position:
             command = to_type("groups", "skip", name, str(failure.partition), str(failure.position))

@@ -42,7 +42,6 @@ from allsource.storage.model.errors import (
     AllsourceError,
     NotFound,
     StreamDeleted,
-    UpgradeRequired,
     WrongExpectedVersion,
 )
 from allsource.storage.model.expected import NEVER_MET, Expectation
@@ -474,9 +473,8 @@ async def _pending_timers(client: Client, selection: StreamSelection) -> Counter
     """The number of pending timers of each selected stream that has any, and that the user may read. A
     named stream has the number 0 if its timers have all ended."""
     streams: list[str] = []
-    # A cluster has no timers until every member is upgraded. A user who may not read gets an error from
-    # the listing of the streams, or has named the one stream.
-    with suppress(UpgradeRequired, AccessDenied):
+    # A user who may not read gets an error from the listing of the streams, or has named the one stream.
+    with suppress(AccessDenied):
         if selection.stream is not None:
             streams = [timer.stream for timer in await client.timers(selection.stream)]
             if not streams and await _has_ended_timers(client, selection.stream):

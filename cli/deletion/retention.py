@@ -37,7 +37,7 @@ from allsource.storage.model.deletion.retention import (
     policy_for,
     scope_warnings,
 )
-from allsource.storage.model.errors import AccessDenied, InvalidRequest, NotFound, UpgradeRequired
+from allsource.storage.model.errors import AccessDenied, InvalidRequest, NotFound
 from allsource.storage.model.printable import pluralize
 
 SUSPENSION = (
@@ -232,7 +232,7 @@ def _change(
             preview["suspended"] = old.suspended and new is not None
         else:
             preview = run_loop(_preview(target, ClusterStatus.read(old.view), new))
-        _show(preview, len(old.view["partitions"]))
+        _show(preview)
     except _NoPreview as error:
         if asks or dry_run:
             raise
@@ -255,17 +255,14 @@ def _change(
     return True
 
 
-def _show(preview: dict[str, Any], partitions: int) -> None:
-    """A node of release 0.3 examines only its own replicas, and reports fewer fields."""
-    effects, examined = preview["effects"], preview.get("partitions_examined", partitions)
+def _show(preview: dict[str, Any]) -> None:
+    effects = preview["effects"]
     events, streams, held, parked = (
-        sum(effect.get(key, 0) for effect in effects)
-        for key in ("events", "streams", "held", "held_by_parked")
+        sum(effect[key] for effect in effects) for key in ("events", "streams", "held", "held_by_parked")
     )
-    bound = "at most " if preview.get("is_upper_bound") else ""
+    bound = "at most " if preview["is_upper_bound"] else ""
     when = "once retention is resumed" if preview.get("suspended") else "now"
-    where = f", in the {examined} of {partitions} partitions examined" if examined < partitions else ""
-    say(f"this deletes {bound}{pluralize(events, 'event')} of {pluralize(streams, 'stream')} {when}{where}")
+    say(f"this deletes {bound}{pluralize(events, 'event')} of {pluralize(streams, 'stream')} {when}")
     if len(effects) > 1:
         for row in effects:
             say(f"  policy for {row['prefix']!r}: {pluralize(row['events'], 'event')}")
@@ -306,7 +303,7 @@ async def _preview(
                 failures.append(f"{node.id}: it has stopped responding")
                 continue
             except AdminError as error:
-                if error.code in (AccessDenied.code, UpgradeRequired.code):
+                if error.code == AccessDenied.code:
                     raise
                 failures.append(f"{node.id}: {error.reason}")
                 continue

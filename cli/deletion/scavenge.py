@@ -6,7 +6,6 @@ import asyncio
 import time
 from collections.abc import Awaitable
 from dataclasses import dataclass, field
-from http import HTTPStatus
 from typing import Any
 
 import click
@@ -48,9 +47,8 @@ def scavenge(target: Target, wait: bool, yes: bool, dry_run: bool, as_json: bool
     """Remove deleted and erased data from the nodes' files.
 
     Nodes also do this in the background. This command makes them do all of it now: apply the retention
-    policies, rewrite their logs, prune old moves of marks, and purge their files. The first scavenge raises
-    the log format, even if nothing was deleted, which can prevent the rollback of an upgrade. Deletions
-    that wait for a backup become final; --dry-run says how many.
+    policies, rewrite their logs, prune old moves of marks, and purge their files. Deletions that wait
+    for a backup become final; --dry-run says how many.
 
     With --wait, the exit status is 0 only if no file of any node holds what was deleted before the call.
     Otherwise it is 1, and the report names the nodes and checkpoints that may still hold it. Backups,
@@ -204,8 +202,7 @@ class _Node:
         except AdminError as error:
             if not error.status:
                 return f"it is down or unreachable at {self.address}: {error.reason}"
-            is_outdated = error.status == HTTPStatus.NOT_FOUND
-            return "its release cannot scavenge; upgrade it" if is_outdated else error.message
+            return error.message
         return ""
 
     async def begin(self, admin: AdminClient, *, starts: bool) -> None:
@@ -227,10 +224,7 @@ class _Node:
 async def _run(target: Target, *, starts: bool, waits: bool) -> tuple[list[_Node], Waiting]:
     """Returns the nodes, and the deletions that waited for a backup."""
     async with target.connect() as client:
-        described = await client.cluster()
-        status = ClusterStatus.read(described)
-        if not described.get("has_deletions"):
-            note("note: after a scavenge, the cluster cannot be rolled back to release 0.2")
+        status = ClusterStatus.read(await client.cluster())
         waiting = await waiting_deletions(target, status)
         if number := waiting.describe():
             note(

@@ -23,7 +23,7 @@ from allsource.storage.subscriptions.searches import ERASURE_LOG, remaining_time
 
 _ENDED_TIMERS_SKIPPED = (
     "warning: `scavenge --wait` and `backup prune` will not report copies of cancelled and replaced timers."
-    " Repeat this command with the role delete, when all nodes run release 0.5 or later"
+    " Repeat this command with the role delete"
 )
 PREVIEW_STREAMS = 20
 """How many streams the preview of a removal lists, except with `--dry-run`."""

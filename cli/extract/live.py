@@ -65,8 +65,6 @@ class LivePartition:
 
     async def load(self, partition: int) -> None:
         await self.deletions.refresh(partition)
-        if self.deletions.is_denied:
-            raise InvalidRequest("this user may not read the deletion records")
 
     async def expiries(self, partition: int, since_us: int) -> list[DeletionRecord]:
         """Each stream's last record before that time and its newest, if retention has written them."""

@@ -81,12 +81,9 @@ def remove_(name: str, **options: Any) -> int:
 @click.command()
 @_options
 @click.argument("name", required=False)
-@click.option("--remove", is_flag=True, hidden=True)  # the earlier spelling of the subcommand
-def _shorthand(name: str | None, remove: bool, **options: Any) -> int:
+def _shorthand(name: str | None, **options: Any) -> int:
     """Create the checkpoint NAME, or list the checkpoints."""
-    if remove and name is None:
-        raise click.UsageError("--remove needs the NAME of a checkpoint")
-    return _run(_Request(name, remove), **options)
+    return _run(_Request(name, remove=False), **options)
 
 
 checkpoint.shorthand = _shorthand  # runs if no subcommand is named
@@ -197,9 +194,8 @@ async def _watch(admin: AdminClient, address: str, timeout_s: float | None) -> s
 async def _ask(
     target: Target, request: _Request, wanted: tuple[str, ...]
 ) -> tuple[list[_Response], CutSearch | None]:
-    """Send the request to the `wanted` nodes, by default all. A creation first searches for a cut, and
-    sends it to each node whose release supports cuts. Returns the responses, and the result of that
-    search."""
+    """Send the request to the `wanted` nodes, by default all. A creation first searches for a cut.
+    Returns the responses, and the result of that search."""
     async with target.connect() as client:
         status = ClusterStatus.read(await client.cluster())
     nodes = status.nodes
@@ -211,13 +207,12 @@ async def _ask(
         if request.creates:
             addresses = {node.id: node.http_address for node in nodes}
             search = await find_cut(admin, addresses, "/v1/cut", len(status.partitions), target.timeout_s)
-        responses = []
-        for node in nodes:  # one at a time: each node stalls briefly at the end of its copy
-            if not wanted or node.id in wanted:
-                node_request = request
-                if search is not None and node.id not in search.outdated:
-                    node_request = request._replace(cut=search.indexes)
-                responses.append(await _ask_one(admin, node.id, node.http_address, node_request))
+            request = request._replace(cut=search.indexes)
+        responses = [  # one at a time: each node stalls briefly at the end of its copy
+            await _ask_one(admin, node.id, node.http_address, request)
+            for node in nodes
+            if not wanted or node.id in wanted
+        ]
         return responses, search
 
 

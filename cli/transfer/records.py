@@ -47,8 +47,6 @@ async def read_records(
 
     For each stream that the user may read, the result has the newest record, and also the earlier erasures,
     which `import --undelete` needs (rule 114).
-
-    Raises `AccessDenied` if a node of release 0.3 or older serves a user without the role `ops`.
     """
     name = deletions_stream(partition, partitions)
     try:
@@ -140,7 +138,7 @@ def with_erasures_merged(records: list[DeletionRecord]) -> list[DeletionRecord]:
 
 
 async def read_timer_record(client: Client, stream: str, partitions: int) -> TimersPage:
-    """A stream's pending and ended timers. Raises `UpgradeRequired` at a node of release 0.4."""
+    """A stream's pending and ended timers."""
     # `fired_after=0` asks for the ended timers too.
     return await anext(
         timer_pages(client, ReadTimers(partition_of(stream, partitions), stream, fired_after=0))

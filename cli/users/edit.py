@@ -40,7 +40,7 @@ class UsersDocument(NamedTuple):
 
     def without(self, user: User) -> UsersDocument:
         """Remove a user. Comments above it stay. A blank file gets a comment, because a node would not
-        reload it, and 0.8 cannot add a user to an empty list."""
+        reload it."""
         number = self.users.index(user)
         left = self.users[:number] + self.users[number + 1 :]
         if number >= len(spans := _spans(self.text)):

@@ -145,6 +145,14 @@ def test_two_spellings_mean_the_same(earlier: str, today: str) -> None:
     assert parse(earlier) == parse(today)
 
 
+@pytest.mark.parametrize(
+    "line", ["checkpoint monday --remove", "checkpoint list --remove", "append s 1 --expected 0"]
+)
+def test_a_removed_option_is_not_taken_for_another(line: str) -> None:
+    with pytest.raises(click.NoSuchOption):
+        parse(line)
+
+
 def test_the_config_file_is_named_once() -> None:
     with pytest.raises(click.UsageError):
         parse("config check c.yaml --config c.yaml")
@@ -167,7 +175,7 @@ def test_a_query_is_a_subcommand_wherever_its_options_stand(line: str) -> None:
 
 @pytest.mark.parametrize("name", ["monday", "list", "status"])
 def test_any_checkpoint_can_be_created_and_removed(name: str) -> None:
-    for line in (f"create {name}", f"remove {name}", f"{name} --remove"):
+    for line in (f"create {name}", f"remove {name}"):
         assert parse(f"checkpoint {line}")[1]["name"] == name
 
 

@@ -11,7 +11,7 @@ from allsource.cli.transfer.exporter import export
 from allsource.cli.transfer.stream_state.timers import InputTimers
 from allsource.storage.model.partition import DELETIONS
 from tests.node.users import grant
-from tests.releases.builds import FORMAT_4, build_of
+from tests.releases.builds import PREVIOUS, build_of
 from tests.storage.timer_contract import event, timer
 from tests.support.transfers import starting
 
@@ -57,11 +57,11 @@ def test_an_erasure_over_http_stores_a_barrier_that_a_first_import_omits(start):
 
 
 @pytest.mark.tooling
-def test_release_04_exports_a_cluster_with_a_barrier(start):
+def test_the_previous_release_exports_a_cluster_with_a_barrier(start):
     source, target = with_replaced_timer(start()), start()
     assert source.run("erase", "--label", "ada", "--yes")[0] == 0
     options = ("--node", source.node.address, "--secret-file", str(source.file.with_name("key")))
-    build_of(FORMAT_4).allsource("export", str(source.file), *options)
+    build_of(PREVIOUS).allsource("export", str(source.file), *options)
     target.load()
     assert (records(target), len(target.db.timers("a"))) == (0, 1)
 

@@ -61,8 +61,8 @@ from allsource.storage.model.times import rfc3339
 
 FORMAT = 1
 _CONTINUES = "..."
-"""The suffix of the cursor at which a run was not finished. It is not a field of its own, because the
-`import` of 0.2 rejects unknown fields."""
+"""The suffix of the cursor at which a run was not finished. `import` rejects unknown fields, so the
+format has none for this."""
 
 
 class Header(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -93,7 +93,7 @@ class Header(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
 def new_export_id(founding_id: str) -> str:
     """A random UUID of version 8 that ends in a digest of `founding_id`, the unique id of the source
-    cluster. The header has no field for that id, because the `import` of 0.2 rejects unknown fields."""
+    cluster. The header has no field for that id."""
     drawn = str(uuid4())
     if not founding_id:
         return drawn
@@ -243,8 +243,7 @@ class SectionEnd(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, omit_
     count: int
     """The number of events since the start of the export."""
     deletions: int = 0
-    """The number of `DeletionLine` and `DeletedEventsLine` objects since the start. It is omitted if 0, so
-    that older releases can read the export."""
+    """The number of `DeletionLine` and `DeletedEventsLine` objects since the start."""
     deletion_cursor: DeletionCursor = {}
     timers: int = 0
     """The number of timer lines in this section."""

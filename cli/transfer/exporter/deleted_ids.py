@@ -16,16 +16,10 @@ from allsource.cli.transfer.export_format.lines import DeletedEventsLine
 from allsource.client import AccessDenied, Client, Event
 from allsource.cluster.protocol.requests import DeletedPage, ReadDeleted
 from allsource.storage.concurrency.tasks import for_each
-from allsource.storage.model.errors import UpgradeRequired
 from allsource.storage.model.partition import KEPT_IDS_MARK
 from allsource.storage.model.reads.subscriptions import Cursor, EventSource, Selection
 from allsource.storage.model.stream_names.prefixes import prefix_fields
 
-_LEFT_OUT = (
-    "allsource: the ids of deleted events are left out, because a node runs a release before 0.5. After an"
-    " import, a consumer group may store its deleted outputs again. To include the ids, upgrade all nodes"
-    " and export into a new file"
-)
 _KEPT = (
     "allsource: this store keeps the ids of imported events. If later imports into the new store may"
     " repeat these events, import this file with --keep-ids"
@@ -38,7 +32,6 @@ class DeletedIds:
     def __init__(self, client: Client, partitions: int, selection: Selection) -> None:
         self._cluster = Destination(client, partitions)
         self._selection = selection
-        self._has_warned = False
 
     async def advise(self, sources: Iterable[EventSource]) -> None:
         """Recommend `import --keep-ids` if the cluster keeps some ids beyond the deduplication window
@@ -81,12 +74,7 @@ class DeletedIds:
         else:
             request = ReadDeleted(source.partition, first, last, tag=source.name)
         cluster, pages = self._cluster, list[DeletedPage]()
-        try:
-            while request.first:  # `next_from` is 0 on the last page
-                pages.append(await cluster.retrying(cluster.client._fetch, request, DeletedPage, CALL_S))
-                request = request._replace(first=pages[-1].next_from)
-        except UpgradeRequired:
-            if not self._has_warned:
-                note(_LEFT_OUT)
-            self._has_warned = True
+        while request.first:  # `next_from` is 0 on the last page
+            pages.append(await cluster.retrying(cluster.client._fetch, request, DeletedPage, CALL_S))
+            request = request._replace(first=pages[-1].next_from)
         return pages

@@ -69,7 +69,7 @@ from allsource.client import Client, Event, StoredBatch, Subscription
 from allsource.client.client import for_export
 from allsource.node.admission.redaction import HIDDEN_STREAM
 from allsource.storage.model.deletion.deletions import DeletionState
-from allsource.storage.model.errors import AccessDenied, HistoryChanged, InvalidRequest
+from allsource.storage.model.errors import HistoryChanged, InvalidRequest
 from allsource.storage.model.partition import SYSTEM_PREFIX, is_unlisted
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.reads.subscriptions import Selection, selection_of
@@ -80,7 +80,6 @@ SECTION_BYTES = 8 << 20
 """A section is ended and synced after this many bytes."""
 SECTION_S = 5.0
 """A section also ends after this time, which bounds the work repeated after a power cut."""
-_DELETIONS_DENIED = "allsource: deletions are not exported: this user can read them only on upgraded nodes"
 
 
 @click.command()
@@ -316,18 +315,14 @@ class Export:
                 self.timers = len(found.timers)
 
     async def _replace_deletions(self, client: Client, partitions: int, path: Path) -> None:
-        """Rewrite the file of deletions of a Parquet export, unless the user may not read them."""
+        """Rewrite the file of deletions of a Parquet export."""
         from allsource.cli.transfer.export_format.parquet import write_deletions
 
-        try:
-            states = {
-                record.stream: record.state
-                async for _, new in self._new_deletions(client, partitions)
-                for record in new.records
-            }
-        except AccessDenied:
-            note(_DELETIONS_DENIED)
-            return
+        states = {
+            record.stream: record.state
+            async for _, new in self._new_deletions(client, partitions)
+            for record in new.records
+        }
         try:
             await asyncio.to_thread(write_deletions, path, states)
         except OSError as error:
@@ -412,7 +407,7 @@ class Export:
         self, client: Client, partitions: int
     ) -> AsyncIterator[tuple[int, DeletionRecords]]:
         """Yield the records of the selected streams that the export lacks, for each partition.
-        Raises `AccessDenied`, and `HistoryChanged` if the cluster has lost one that the export has."""
+        Raises `HistoryChanged` if the cluster has lost one that the export has."""
         for _, partition, _ in self._selection.sources(partitions):
             version, time_us = self._deletion_cursor.get(partition, (0, 0))
             records, newest, removals = await read_records(client, partition, partitions, version)
@@ -513,22 +508,19 @@ class Export:
         """Write the deletions that the file lacks. Returns the streams in which a deletion may have
         cancelled some of the `timers` after they were read."""
         cancelled: set[str] = set()
-        try:
-            async for partition, (records, _, removals) in self._new_deletions(client, header.partitions):
-                self._update_barrier(partition, removals, timers)
-                if not records:
-                    continue
-                # With a filter, any of the truncations can be the first that deletes an exported event.
-                listed = with_erasures_merged(records) if header.has_whole_streams else records
-                lines = _deletion_lines(listed)
-                self._deletions_in_file += len(lines)
-                self._deletion_cursor[partition] = records[-1].version, records[-1].timestamp_us
-                self.deleted_from.update(record.stream for record in records)
-                output.write(b"".join(map(other_bytes, lines)))
-                read_at = timers.positions.get(partition, 0)
-                cancelled.update(one.stream for one in records if one.position > read_at and one.may_cancel)
-        except AccessDenied:
-            note(_DELETIONS_DENIED)
+        async for partition, (records, _, removals) in self._new_deletions(client, header.partitions):
+            self._update_barrier(partition, removals, timers)
+            if not records:
+                continue
+            # With a filter, any of the truncations can be the first that deletes an exported event.
+            listed = with_erasures_merged(records) if header.has_whole_streams else records
+            lines = _deletion_lines(listed)
+            self._deletions_in_file += len(lines)
+            self._deletion_cursor[partition] = records[-1].version, records[-1].timestamp_us
+            self.deleted_from.update(record.stream for record in records)
+            output.write(b"".join(map(other_bytes, lines)))
+            read_at = timers.positions.get(partition, 0)
+            cancelled.update(one.stream for one in records if one.position > read_at and one.may_cancel)
         return cancelled
 
     def _end_run(self, sink: Sink, cursor: str, found: ExportedTimers, *, force: bool) -> None:

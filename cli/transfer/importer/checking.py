@@ -288,7 +288,6 @@ class InputCheck:
 
     async def _note_later_deletion(self, destination: Destination, partition: int) -> None:
         """Note if a deletion has advanced the partition's time beyond a new event of the input."""
-        with suppress(AccessDenied):
-            records = (await destination.records(partition)).records
-            if records and records[-1].timestamp_us > self._first_new_us[partition]:
-                self._is_too_old = True
+        records = (await destination.records(partition)).records
+        if records and records[-1].timestamp_us > self._first_new_us[partition]:
+            self._is_too_old = True

@@ -54,14 +54,12 @@ class _IdLookup:
         self._destination, self._events, self._first_version = destination, events, first_version
         self.parts: dict[bytes, StoredPart] | None = None
         """The stored parts that begin with one of the events, by id; None until the lookup."""
-        self.is_exact = True
-        """Whether the lengths of all `parts` are reliable."""
 
     async def deleted_from(self, incoming: Stored) -> int:
         """The number of deleted events in the part that begins with this event, if there is one."""
         if self.parts is None:
-            self.parts = await self._destination.parts_from(self._events)
-            self.is_exact = all(part.is_exact for part in self.parts.values())
+            ids = (item.event.id for item in self._events)
+            self.parts = await self._destination.parts_from(incoming.stream, ids)
         part = self.parts.get(incoming.event.id)
         # The stream's versions below `_first_version` are deleted.
         return 0 if part is None else max(0, min(part.last + 1, self._first_version) - part.first)
@@ -118,14 +116,13 @@ class DeletedEvents:
         """For `incomplete` streams and snapshot streams, the last skipped version. It is dropped when the
         input deletes that version too."""
 
-    async def load(self, partition: int) -> bool:
-        """Read a partition's deletion records, once. Returns False if the user may not."""
+    async def load(self, partition: int) -> None:
+        """Read a partition's deletion records, once."""
         if partition not in self.records.read_until:
             await self.refresh(partition, ())
-        return not self.records.is_denied
 
-    async def load_all(self) -> bool:
-        return all(await asyncio.gather(*map(self.load, range(self._destination.partitions))))
+    async def load_all(self) -> None:
+        await asyncio.gather(*map(self.load, range(self._destination.partitions)))
 
     async def refresh(self, partition: int, streams: Sequence[str]) -> None:
         """Read the partition's new deletion records, and expect new events in these streams."""
@@ -314,7 +311,7 @@ class DeletedEvents:
             if follows_counted and forgotten:
                 forgotten.check_after_counted(incoming)  # an inserted row may have shifted the count
             return 0
-        if forgotten and forgotten.disputes_count(incoming, is_exact=lookup.is_exact):
+        if forgotten and forgotten.is_too_late(incoming):  # the count may include a new row
             return countdown.remaining if forgotten.counts_as_deleted(incoming, Verdict.DISPUTED) else 0
         countdown.was_last_counted = True
         return countdown.remaining

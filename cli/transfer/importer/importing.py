@@ -94,9 +94,7 @@ class Import:
             new_times=options.new_times,
             dates_exports=options.orders_causally,
         )
-        self._precautions = Precautions(
-            self._reading, assumptions, warn, keep_times=options.keep_times, undelete=options.undelete
-        )
+        self._precautions = Precautions(self._reading, assumptions, warn, undelete=options.undelete)
         self._later = LaterLines(notes_events=options.undelete)
         """Sees each line as early as possible, to know which events a later line erases."""
         self._first_pass = FirstPass(options, self._reading, self._reader, self._precautions, self._later)
@@ -342,9 +340,8 @@ class Import:
             part.size = len(record.text) + 1
             part.mark = ExportMark(client, header.export, partitions)
             part.resumes_after = await part.mark.read(again=options.again)
-            if part.resumes_after and not await storing.deleted.load_all():
-                # The user may not read the deletion records, so any stream may have lost events.
-                part.mark = part.resumes_after = None
+            if part.resumes_after:
+                await storing.deleted.load_all()
         if options.orders_causally:
             part.order = CausalOrder(header.partitions, partitions)
         return part

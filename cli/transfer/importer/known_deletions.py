@@ -9,13 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from allsource.cli.output import note
 from allsource.cli.transfer.destination import Destination, StreamMismatch, at_line
 from allsource.cli.transfer.export_format.lines import Stored
 from allsource.cli.transfer.records import DeletionRecord
 from allsource.cli.transfer.stream_state.erasures import Erasures, NamedErasures
 from allsource.cli.transfer.stream_state.later_lines import LaterLines
-from allsource.client import AccessDenied
 from allsource.storage.model.deletion.deletions import INTACT, DeletionState
 
 _MISSED_BY_LABEL = (
@@ -40,8 +38,6 @@ class KnownDeletions:
         """The streams that the cluster has deleted as a whole, or whose timers it has erased."""
         self.read_until: dict[int, int] = {}
         """By partition, the version up to which its deletion stream has been read."""
-        self.is_denied = False
-        """Whether the user may not read deletion records."""
         self.originals_until: dict[str, int] = {}
         """By stream, the version up to which no erased event is a copy of another event of the input."""
         self._destination, self._later, self._by_version = destination, later, by_version
@@ -63,17 +59,7 @@ class KnownDeletions:
     async def refresh(self, partition: int) -> list[str]:
         """Read the partition's new deletion records, and return their streams."""
         first = self.read_until.setdefault(partition, 0) + 1
-        if self.is_denied:
-            return []
-        try:
-            new = await self._destination.records(partition, first)
-        except AccessDenied:
-            if not self.is_denied:  # another partition may have reported it meanwhile
-                note(
-                    "allsource: this user cannot see which events are deleted until all nodes are upgraded"
-                )
-            self.is_denied = True
-            return []
+        new = await self._destination.records(partition, first)
         self.read_until[partition] = new.version
         self._add(new.records)
         return [record.stream for record in new.records]

@@ -84,7 +84,7 @@ class MovedGroup:
             position = Mark(mark_of_group(self._name), positions[partition], generation)
             # With the skip mark, this position counts as a reset, which scavenging keeps (rule 115).
             skip = Mark(skip_mark(self._name), 0, generation)
-            await self._cluster.move_marks(partition, (position, skip, *claim_marks), keep_times=True)
+            await self._cluster.move_marks(partition, (position, skip, *claim_marks))
 
         await for_each(range(len(positions)), set_in)
 

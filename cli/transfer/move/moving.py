@@ -203,7 +203,7 @@ class _Moving:
             marks.sort()  # a repeat must send the same appends
             for at in range(0, len(marks), MARKS_MAX):
                 # `keep_times`: the partition must still accept the old times of the events.
-                await self.cluster.move_marks(partition, tuple(marks[at : at + MARKS_MAX]), keep_times=True)
+                await self.cluster.move_marks(partition, tuple(marks[at : at + MARKS_MAX]))
         if names := source.marks_in_question(self.cluster.partitions):
             say(f"{pluralize(len(names), 'mark')} {'copied' if choice == 'copy' else 'dropped'}")
 

@@ -160,7 +160,7 @@ class DatedRows:
             raise rejection(stored_row.item, _CHANGED_IDS)
         if match.may_have_lost_rows:
             with suppress(AccessDenied):  # the append reports that with its line
-                await _check_deleted(destination, missing, is_sorted=self._is_sorted)
+                await _check_deleted(destination, stream, missing, is_sorted=self._is_sorted)
         if match.unmatched_ids and not self._new_events:
             await self._check_edits(destination, stream, EditedRows(missing), match.unmatched_ids)
 
@@ -230,10 +230,12 @@ async def _match_events(destination: Destination, stream: str, head: Head, rows:
     return _Match(missing_ids, unmatched_ids, candidates, derived_ids, has_lost, has_any_row=bool(found))
 
 
-async def _check_deleted(destination: Destination, rows: list[Row], *, is_sorted: bool) -> None:
+async def _check_deleted(
+    destination: Destination, stream: str, rows: list[Row], *, is_sorted: bool
+) -> None:
     """Reject a missing row that may be deleted, but that the import would store again."""
     # If a row has the first id of a deleted part of three events, the import skips it and the next two.
-    parts = await destination.parts_from([row.item for row in rows])
+    parts = await destination.parts_from(stream, (row.item.event.id for row in rows))
     skipped, last_part = 0, None
     while skipped < len(rows) and rows[skipped].item.event.id in parts:
         last_part = parts[rows[skipped].item.event.id]

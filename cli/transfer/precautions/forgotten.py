@@ -19,7 +19,6 @@ from __future__ import annotations
 import shlex
 import struct
 from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from itertools import dropwhile
@@ -28,7 +27,6 @@ from typing import NamedTuple
 from allsource.cli.transfer.destination import Destination, StreamMismatch, at_line
 from allsource.cli.transfer.export_format.lines import Stored
 from allsource.cli.transfer.stream_state.deletions import copy_key
-from allsource.client import AccessDenied
 from allsource.storage.concurrency.tasks import for_each
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.printable import pluralize
@@ -225,8 +223,8 @@ class _Evidence:
     def revised(self, verdict: Verdict, *, would_be_kept: bool) -> Verdict:
         """Adjust the verdict on a row in doubt after the cluster has failed to recognize its id.
 
-        If that id `would_be_kept`, the row is probably new. But kept ids can be missing too, as after a
-        rollback to 0.4. So the user must decide if anything else suggests a deletion or an erasure.
+        If that id `would_be_kept`, the row is probably new. But a store may have lost kept ids too.
+        So the user must decide if anything else suggests a deletion or an erasure.
         """
         if would_be_kept and verdict is not Verdict.PROBABLY_NEW:
             seems_deleted = verdict is not Verdict.UNDECIDED or self.loss.is_named_as_deleted
@@ -277,8 +275,7 @@ class Forgotten:
                     )
                     self.streams[name] = _Evidence(loss, lost_until_us=record.timestamp_us)
 
-        with suppress(AccessDenied):  # `KnownDeletions` reports that
-            await for_each(partitions, read)
+        await for_each(partitions, read)
 
     def add(self, item: Stored, number: int, time_us: int, *, is_derived: bool) -> None:
         """Collect a row of one of the `streams`, with its number in the input, and its time or 0."""
@@ -298,11 +295,6 @@ class Forgotten:
     def is_too_late(self, item: Stored) -> bool:
         """Whether an event that has its `verdict` is dated after all that its stream has lost."""
         return item.stream in self.streams and item.event.id in self.streams[item.stream].too_late
-
-    def disputes_count(self, item: Stored, *, is_exact: bool) -> bool:
-        """Whether a *counted* row may be new. If a row has the first id of a deleted part of three events,
-        the import counts the next two rows as deleted. `is_exact` says that this length is reliable."""
-        return self.is_too_late(item) or (not is_exact and item.stream in self.streams)
 
     def found_deleted(self, item: Stored) -> None:
         """Note that the cluster knows this event's id as a deleted one. If the event's time contradicts

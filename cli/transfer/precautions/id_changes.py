@@ -32,7 +32,7 @@ from allsource.cli.transfer.precautions.forgotten import ZONE_US
 from allsource.cli.transfer.stream_state.deleted_copies import COPY_KEY_BYTES
 from allsource.cli.transfer.stream_state.deletions import copy_key
 from allsource.cli.transfer.stream_state.erasures import Erasures
-from allsource.client import AccessDenied, Event, InvalidRequest, NewEvent
+from allsource.client import AccessDenied, Event, InvalidRequest
 from allsource.storage.concurrency.tasks import for_each
 
 _SAMPLES = 100
@@ -180,14 +180,14 @@ class IdChanges:
     async def _check_candidates(self, destination: Destination, erasures: Erasures, stream: str) -> None:
         """Reject a row that the stream has or had only under another id."""
         candidates = list(map(_Candidate._make, _CANDIDATE.iter_unpack(self._candidates.pop(stream, b""))))
-        known_ids = await _known(destination, stream, (each.id for each in candidates))
+        known_ids = await destination.parts_from(stream, (each.id for each in candidates))
         candidates = [each for each in candidates if each.id in known_ids]
         if candidates and (stored := await _read(destination, stream, self._field or "")) is not None:
             candidates = [each for each in candidates if not stored.has(each.row_id)]
             # `--undelete` lets a deleted row come back. If it may be erased, it also needs `--new-events`.
             if self._undelete and (self._new_events or not await erasures.may_concern(stream)):
                 candidates = [each for each in candidates if stored.has(each.id)]
-        known_row_ids = await _known(destination, stream, (each.row_id for each in candidates))
+        known_row_ids = await destination.parts_from(stream, (each.row_id for each in candidates))
         for candidate in candidates:
             if candidate.row_id not in known_row_ids:
                 field = list(self._field_numbers)[candidate.field_number]
@@ -229,13 +229,6 @@ async def _read(destination: Destination, stream: str, field: str) -> _StoredEve
                     stored.add(event)
             return stored
     return None
-
-
-async def _known(destination: Destination, stream: str, ids: Iterable[bytes]) -> set[bytes]:
-    """The ids among these that the stream has indexed, including those of deleted events."""
-    # The lookup uses only the stream and the id. The other values are placeholders.
-    items = [Stored(stream, 0, NewEvent("?", b"0", id=each), Place(0, 0)) for each in ids]
-    return set(await destination.parts_from(items))
 
 
 class _StoredEvents:

@@ -41,10 +41,10 @@ class InputMark:
     """The two marks of one input. One holds a digest of the options, and the other the most rows that the
     input has had. New options replace the digest only after that many rows were checked with them."""
 
-    def __init__(self, reading: Reading, warn: Callable[[str], object], *, keep_times: bool) -> None:
+    def __init__(self, reading: Reading, warn: Callable[[str], object]) -> None:
         # The digest lies above `_UNSET` and `_SEVERAL`.
         self._options = _SEVERAL + 1 + int.from_bytes(_digest(reading.options.encode(), 7))
-        self._reading, self.warn, self._keep_times = reading, warn, keep_times
+        self._reading, self.warn = reading, warn
         self.codec = codec_of(reading.encoding)
         self._first: Record | None = None
         """The first row, in the order before `--sort`."""
@@ -91,9 +91,7 @@ class InputMark:
         try:
             # A mark in partition 0 shows later imports that this field has served as `--id`.
             if (field := self._reading.id_field) is not None:
-                await destination.move_marks(
-                    0, (Mark(field_mark(field), position=1, generation=1),), keep_times=self._keep_times
-                )
+                await destination.move_marks(0, (Mark(field_mark(field), position=1, generation=1),))
             partition, options_mark, rows_mark = await self._read(destination)
         except (AccessDenied, InvalidRequest) as error:
             self._report(error)
@@ -111,7 +109,7 @@ class InputMark:
                 Mark(rows_mark.name, position=rows, generation=rows_mark.generation + 1),
             )
             try:
-                await destination.move_marks(partition, marks, keep_times=self._keep_times)
+                await destination.move_marks(partition, marks)
             except (AccessDenied, InvalidRequest) as error:
                 self._report(error)
         return old_rows if has_same_ids or old_options == _SEVERAL else 0
@@ -120,8 +118,7 @@ class InputMark:
         """Warn that the options could not be recorded, if they include one whose change may go unnoticed
         without the mark."""
         if self._reading.has_time_format or self._reading.encoding or self._reading.id_field:
-            is_old_node = isinstance(error, InvalidRequest)
-            self.warn(_NOT_RECORDED.format(reason="a node runs 0.4" if is_old_node else error.message))
+            self.warn(_NOT_RECORDED.format(reason=error.message))
 
     async def _read(self, destination: Destination) -> tuple[int, Mark, Mark]:
         """Read the marks, and return their partition too. Their names hash the first row's bytes in the

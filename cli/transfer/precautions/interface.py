@@ -49,14 +49,13 @@ class Precautions:
         assumptions: Assumptions,
         warn: Callable[[str], None],
         *,
-        keep_times: bool,
         undelete: bool,
     ) -> None:
         self.forgotten = Forgotten(assumptions, warn, undelete=undelete)
         """Judges the missing events of its `streams`, which have deletions. Each export gets a new one."""
-        self._mark = InputMark(reading, warn, keep_times=keep_times)
+        self._mark = InputMark(reading, warn)
         """Records in the cluster which options have read this input."""
-        self._assumptions, self._warn, self._keep_times = assumptions, warn, keep_times
+        self._assumptions, self._warn = assumptions, warn
         self._in_export = self._by_version = self._is_past_check = self._has_warned = False
 
     def resembling_rows(
@@ -82,7 +81,7 @@ class Precautions:
         it needs no precautions."""
         self._in_export, self._by_version = True, by_version
         self.forgotten = Forgotten(self._assumptions, self._warn, undelete=self.forgotten.undelete)
-        self._mark = InputMark(Reading(), self._warn, keep_times=self._keep_times)
+        self._mark = InputMark(Reading(), self._warn)
         if not by_version:
             await self.forgotten.load(destination, range(destination.partitions))
 

@@ -1,7 +1,7 @@
 """Lists the times that an earlier import, with an unknown `--time-format`, may have read in a row. Pure.
 
 The derived id of a row is a hash that includes the row's parsed time. The same row therefore gets another
-id under another format, and would be stored twice. Release 0.4 did not record its options, and a hash
+id under another format, and would be stored twice. Not every import has recorded its options, and a hash
 cannot be reversed. So `other_reading` derives the id again for each time that the row could have meant, and
 compares it with the stored one.
 

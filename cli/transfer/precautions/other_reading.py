@@ -2,7 +2,7 @@
 
 Suppose that a file was imported with `--time created`, and now with `--time updated`. Its rows get other
 derived ids, and would be stored twice. This check detects that even if the first import has not recorded
-its options. Release 0.4 records none.
+its options. Not every import has recorded them.
 
 - An event is the *wrapped* row if its data is the whole row, and the present options cannot give its id.
 - It is the *unwrapped* row if it has the row's `data`, and a guess of the earlier options gives its id. The

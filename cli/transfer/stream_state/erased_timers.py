@@ -23,13 +23,13 @@ from allsource.cluster.protocol.requests import ReadTimers
 from allsource.storage.model.appends.append import deletion_request
 from allsource.storage.model.appends.append_fields import UNDATED_US
 from allsource.storage.model.deletion.deletions import timer_barrier
-from allsource.storage.model.errors import AccessDenied, InvalidRequest, NotFound, UpgradeRequired
+from allsource.storage.model.errors import AccessDenied, InvalidRequest, NotFound
 from allsource.storage.model.events import new_event_id
 from allsource.storage.model.timer_state.timer_records import key_of
 
 _NO_BARRIER = (
     "allsource: the source may have erased timers, but `scavenge --wait` and `backup prune` will not report"
-    " their copies: {}. Repeat the import with the role delete, when all nodes run release 0.5 or later"
+    " their copies: {}. Repeat the import with the role delete"
 )
 
 
@@ -60,14 +60,14 @@ async def erasing_ended(
             request = request._replace(timestamp_us=UNDATED_US if keep_times else None)
             with suppress(NotFound):  # no timer has changed since the last barrier
                 await destination.retrying(destination.client._append_reserved, request, CALL_S)
-    except (AccessDenied, InvalidRequest, UpgradeRequired) as error:
+    except (AccessDenied, InvalidRequest) as error:
         note(_NO_BARRIER.format(error.message))
         return
     if partial:
         return
     with suppress(AccessDenied, InvalidRequest):  # the next import then applies them again
         for source, mark in marks.items():
-            await destination.move_marks(source % partition_count, (mark,), keep_times=keep_times)
+            await destination.move_marks(source % partition_count, (mark,))
 
 
 async def _new_marks(
@@ -91,7 +91,7 @@ async def _new_marks(
 
 
 async def _has_had_timers(destination: Destination, partition: int) -> bool:
-    """Whether a stream of the partition remembers a timer. True if the cluster does not say."""
+    """Whether a stream of the partition remembers a timer. True if the user may not ask."""
 
     async def read() -> bool:
         # With `fired_after=0`, `page.fired` lists every stream that remembers timers, fired or not.
@@ -100,6 +100,6 @@ async def _has_had_timers(destination: Destination, partition: int) -> bool:
                 return True
         return False
 
-    with suppress(AccessDenied, UpgradeRequired):
+    with suppress(AccessDenied):
         return await destination.retrying(read)
     return True

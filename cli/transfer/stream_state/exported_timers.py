@@ -24,16 +24,12 @@ from allsource.client import Client, PendingTimer
 from allsource.client.client import timer_pages
 from allsource.cluster.protocol.requests import ReadTimers, TimersPage
 from allsource.storage.concurrency.tasks import for_each
-from allsource.storage.model.errors import AccessDenied, UpgradeRequired
+from allsource.storage.model.errors import AccessDenied
 from allsource.storage.model.partition import tag_of
 from allsource.storage.model.reads.subscriptions import Cursor, EventSource, Selection
 from allsource.storage.model.timer_state.timer_records import key_of
 from allsource.storage.model.timers import KEY_BYTES
 
-ENDED_LEFT_OUT = (
-    "allsource: fired and cancelled timers are left out, because a node runs a release before 0.5. To"
-    " include them, upgrade all nodes and repeat the {}"
-)
 _CANCELLATIONS_DENIED = (
     "allsource: the cancellations of timers that consumer groups have made are left out, because this user"
     " may not read all streams with the export's prefix. After an import, start those groups at the end"
@@ -85,14 +81,7 @@ async def pending_at(
                 found.indexes[partition] = oldest_index
                 reaches.update({row.stream: (partition, row.reaches) for row in page.fired if row.reaches})
 
-    try:
-        await for_each(cursor, read)
-    except UpgradeRequired:
-        if ended_after is None:  # a cluster has no timers until every member runs 0.4
-            return ExportedTimers(timers=[], positions={}, unfinished=[], ended=[], indexes={}, changed={})
-        if (await client.cluster()).get("has_format_4"):  # the log format that can hold timers
-            note(ENDED_LEFT_OUT.format("export"))
-        return await pending_at(client, selection, cursor)
+    await for_each(cursor, read)
     found.timers.sort(key=lambda timer: timer.stream)
     found.ended.sort(key=lambda ended: ended.stream)
     if not found.unfinished:

@@ -1,9 +1,9 @@
 """Cancels imported timers whose originals have ended, where the cluster cannot match the two (rule 139).
 
 An imported timer is a *copy* of an *original* in the source. Normally the stream's timer history pairs
-them, but release 0.4 keeps and exports no history. This module pairs them by event id instead: a copy's id
-is derived from its original's. The import knows the original's id if that timer has fired, or if an earlier
-run of the export lists it.
+them, but the stores and exports of release 0.4 have no history. This module pairs them by event id
+instead: a copy's id is derived from its original's. The import knows the original's id if that timer has
+fired, or if an earlier run of the export lists it.
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ from typing import NamedTuple
 
 from allsource.cli.transfer.records import read_timer_record
 from allsource.client import Client, NewEvent, NotFound, PendingTimer, StreamDeleted, Timer, TimerFired
-from allsource.storage.model.errors import UpgradeRequired
 from allsource.storage.model.timer_state.timer_records import (
     StoredTimer,
     fingerprint_of,
@@ -86,16 +85,12 @@ async def possible_copies(client: Client, partitions: int, timers: Sequence[Pend
     the stream's history as `ended`, which includes pending timers unless an import or release 0.4 has set
     them. So a timer that appears there is not a copy."""
     stream = timers[0].stream
-    with suppress(UpgradeRequired):
-        page = await read_timer_record(client, stream, partitions)
-        set_here = {setting[:KEY_BYTES] for row in page.fired for setting in row.ended}
-        ids = {timer.event.id for timer in timers}
-        return [
-            each.name
-            for each in page.timers()
-            if each.event.id in ids and key_of(each.name) not in set_here
-        ]
-    return []
+    page = await read_timer_record(client, stream, partitions)
+    set_here = {setting[:KEY_BYTES] for row in page.fired for setting in row.ended}
+    ids = {timer.event.id for timer in timers}
+    return [
+        each.name for each in page.timers() if each.event.id in ids and key_of(each.name) not in set_here
+    ]
 
 
 async def _fired_original(client: Client, copy: PendingTimer) -> bytes | None:

@@ -41,16 +41,16 @@ from allsource.storage.model.deletion.deletions import (
     erasures,
     merged,
 )
-from allsource.storage.model.errors import TimerFired, UpgradeRequired
+from allsource.storage.model.errors import TimerFired
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.stream_names.snapshots import is_snapshot_stream
 
 _PARTS_BYTES = 32 << 10
 """The most bytes of deleted parts in one command. A larger part gets a command of its own."""
 _IDS_LEFT_OUT = (
-    "the ids of deleted events of {}, such as {!r}, are left out, because {}. A consumer group that handles"
-    " the imported events again may store its deleted outputs again, and repeat their changes of timers."
-    " Start such a group at the end"
+    "the ids of deleted events of {}, such as {!r}, are left out, because the import has not created the"
+    " gap at their versions. A consumer group that handles the imported events again may store its deleted"
+    " outputs again, and repeat their changes of timers. Start such a group at the end"
 )
 _IN_DOUBT = (
     "the input deletes the event that stream {stream!r} has at version {first}, but does not show whether"
@@ -69,10 +69,8 @@ _NOT_RECORDED = (
 )
 _ERASURE_NOT_RECORDED = (
     "cannot record this erasure of deleted events, so --undelete could bring their data back from an older"
-    " file. Repeat the import with the role delete, when all nodes run release 0.5 or later"
+    " file. Repeat the import with the role delete"
 )
-_TOO_OLD = "a node runs a release before 0.5"
-_NO_GAP = "the import has not created the gap at their versions"
 
 
 class Removing:
@@ -89,8 +87,8 @@ class Removing:
         self._undelete = undelete
         self.spared: dict[str, Removal] = {}
         """By stream, the input's deletion of the whole stream that `undelete` has left out."""
-        self._ids_left_out: dict[str, str] = {}
-        """By stream, why the cluster does not know the ids of its deleted events."""
+        self._ids_left_out: set[str] = set()
+        """The streams of which the cluster does not know the ids of the deleted events."""
         self._may_keep_deleted: set[str] = set()
         """The streams that may keep copies of deleted events."""
         self._may_keep_erased: set[str] = set()
@@ -108,9 +106,8 @@ class Removing:
             yield _MAY_REMAIN.format(pluralize(len(unsure), "stream"), min(unsure))
         if self._lacks_kept_mark:
             yield _NOT_RECORDED.format(min(self._lacks_kept_mark))
-        for why in sorted(set(self._ids_left_out.values())):
-            streams = [stream for stream, reason in self._ids_left_out.items() if reason == why]
-            yield _IDS_LEFT_OUT.format(pluralize(len(streams), "stream"), min(streams), why)
+        if streams := self._ids_left_out:
+            yield _IDS_LEFT_OUT.format(pluralize(len(streams), "stream"), min(streams))
 
     async def apply(self, removal: Removal, *, is_repeated: bool = False) -> bool:
         """Apply a removal, and return whether the cluster changed. With `is_repeated`, an earlier import
@@ -134,7 +131,7 @@ class Removing:
                 break
             except WrongExpectedVersion:  # somebody has appended
                 continue
-            except (InvalidRequest, AccessDenied, UpgradeRequired) as error:
+            except (InvalidRequest, AccessDenied) as error:
                 raise at_line(removal.place, error) from None
         return has_changed
 
@@ -152,7 +149,7 @@ class Removing:
                     await self._destination.remove(command, head, removal.timestamp_us)
             except WrongExpectedVersion:  # somebody has appended
                 continue
-            except (InvalidRequest, AccessDenied, UpgradeRequired) as error:
+            except (InvalidRequest, AccessDenied) as error:
                 raise at_line(removal.place, error) from None
             return True
         return False
@@ -225,29 +222,24 @@ class Removing:
     async def _send(
         self, command: Deletion, head: Head, removal: Removal, parts: Sequence[DeletedPart]
     ) -> None:
-        """Send one command with these deleted parts and the start of their window (rule 134). A node that
-        supports neither gets the command alone."""
+        """Send one command with these deleted parts and the start of their window (rule 134)."""
         time_us, window_start_us = removal.timestamp_us, 0
         # `time_us` comes from the events around the deletion, and may be too early to start the window.
         # It is 0 if the deletion gets the time of the import.
         if time_us and command.operation != "erase":
             now_us = time.time_ns() // 1000
             window_start_us = now_us if parts else min(removal.deleted_us, now_us)
-        if parts or window_start_us > time_us:
-            remembered = Remembered(tuple(parts), window_start_us)
-            with suppress(UpgradeRequired):
-                await self._destination.remove(command, head, time_us, remembered)
-                return
-        await self._destination.remove(command, head, time_us)
-        if parts:
-            self._ids_left_out[command.stream] = _TOO_OLD
+        remembered = (
+            Remembered(tuple(parts), window_start_us) if parts or window_start_us > time_us else None
+        )
+        await self._destination.remove(command, head, time_us, remembered)
 
     async def _warn_if_unknown(self, stream: str, part: DeletedPart) -> None:
         """Prepare a warning if the cluster lacks the id of a deleted part that no command has carried."""
         with suppress(AccessDenied):
             if await self._destination.first_known(stream, [part.first_id]) is not None:
                 return
-        self._ids_left_out.setdefault(stream, _NO_GAP)
+        self._ids_left_out.add(stream)
 
     # -- choosing the commands
 

@@ -12,10 +12,9 @@ from collections.abc import Sequence
 
 from allsource.cli.output import to_type
 from allsource.cli.transfer.destination import Destination, Head, StreamMismatch
-from allsource.cli.transfer.export_format.lines import Stored
 from allsource.cli.transfer.stream_state.deletions import Removal
 from allsource.cli.transfer.stream_state.stream_marks import stream_mark
-from allsource.client import Event, NewEvent
+from allsource.client import Event
 from allsource.storage.model.deletion.deleted_parts import DeletedPart
 
 _OTHER_EVENTS = (
@@ -119,16 +118,12 @@ class SameStreamCheck:
     async def _time_of(self, part: DeletedPart, later: Event) -> int:
         """When the cluster stored a part's first event, which it has deleted since; 0 if that is unknown.
         `later` is the first event that the stream still has."""
-        destination, place = self._destination, self._removal.place
+        destination = self._destination
         position = await destination.append_with(later.stream, part.first_id)
         if position is not None and position == await destination.append_with(later.stream, later.id):
             return later.timestamp_us
-        # The lookup takes a whole event, so b"0" stands in for the unknown data. Only a node of release 0.4
-        # compares the data, and only until it has physically removed the deleted event's data.
-        first = NewEvent(part.types[0], b"0", id=part.first_id)
-        wanted = Stored(later.stream, version=0, event=first, place=place, labels=later.labels)
-        stored = await destination.parts_from([wanted])
-        return stored[first.id].timestamp_us if stored else 0
+        stored = await destination.parts_from(later.stream, [part.first_id])
+        return stored[part.first_id].timestamp_us if stored else 0
 
     def _mismatch(self) -> StreamMismatch:
         """The error. It advises a truncation, because deleting the stream would cancel its timers."""

@@ -76,7 +76,7 @@ async def _advance(destination: Destination, removal: Removal, moves: list[tuple
     if moved := tuple(Mark(mark.name, to, mark.generation + 1) for mark, to in moves if mark.position < to):
         partition = partition_of(removal.stream, destination.partitions)
         try:
-            await destination.move_marks(partition, moved, keep_times=bool(removal.timestamp_us))
+            await destination.move_marks(partition, moved)
         except (AccessDenied, InvalidRequest):
             return False
     return True

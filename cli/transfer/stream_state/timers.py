@@ -9,9 +9,9 @@ Each run of `export` ends with two kinds of line:
   has *reaches*: the last events for which groups have changed the timers. A group that handles the imported
   events again then repeats no change.
 
-A repeated import sets nothing twice, because a stream remembers its imported timers. A node of release
-0.4 does not, and only recognizes the retry of a whole append. So each timer gets an append of its own,
-which stays the same when the export grows.
+A repeated import sets nothing twice, because a stream remembers its imported timers. A stream may also have
+copies without that history, and then recognizes only the retry of a whole append. So each timer gets an
+append of its own, which stays the same when the export grows.
 
 A stream's history is an `EndedTimers` in a file, and a `FiredTimers` in a request. Despite these names,
 both cover fired, cancelled and pending timers. They hold a timer's name as a short hash, its *key*.
@@ -45,7 +45,6 @@ from allsource.cli.transfer.export_format.lines import (
 )
 from allsource.cli.transfer.progress import ProgressLine
 from allsource.cli.transfer.stream_state.erased_timers import erasing_ended
-from allsource.cli.transfer.stream_state.exported_timers import ENDED_LEFT_OUT
 from allsource.cli.transfer.stream_state.old_copies import (
     Original,
     cancel_copies,
@@ -64,7 +63,6 @@ from allsource.storage.model.errors import (
     StreamDeleted,
     TimerFired,
     Unavailable,
-    UpgradeRequired,
 )
 from allsource.storage.model.labels import labels_of
 from allsource.storage.model.partition import check_name, check_stream_id
@@ -234,8 +232,6 @@ class InputTimers:
         """By source partition, its newest deletion record that may have erased timers."""
         self._timer_lines = self._history_lines = 0
         """The numbers of lines in the current section."""
-        self._is_cluster_too_old = False
-        """Whether the cluster cannot take the ended timers."""
 
     def add(self, record: Record, events: int) -> None:
         """Collect a line of either kind, which follows this many `events`. Raises `InvalidRequest`."""
@@ -307,7 +303,7 @@ class InputTimers:
         async def store_stream(stream: str) -> None:
             if gone := self._lists.gone_without_successor(stream):
                 await cancel_copies(client, stream, gone)
-            if stream in self._histories and not self._is_cluster_too_old:
+            if stream in self._histories:
                 history = self._histories[stream]
                 request = self._with_cancelled(history.request)._replace(source=self._source)
                 # Cancel the unlisted timers whose originals have fired.
@@ -325,8 +321,6 @@ class InputTimers:
                 await for_each(streams, store_stream)
             finally:
                 progress.end()
-        if self._is_cluster_too_old:
-            note(ENDED_LEFT_OUT.format("import"))
         remaining = await self._unlisted(client) if unlisted else {}
         for stream, timers in unlisted.items():
             self.ended += len(set(timers).difference(remaining.get(stream, ())))
@@ -363,11 +357,10 @@ class InputTimers:
         """For the streams in `_histories`, the cluster's pending timers that have no timer line."""
         found: dict[str, list[PendingTimer]] = {}
         if self._histories:
-            with suppress(UpgradeRequired):
-                async for timer in client.scan_timers():
-                    is_listed = timer.name in self._lists.pending_names(timer.stream)
-                    if timer.stream in self._histories and not is_listed:
-                        found.setdefault(timer.stream, []).append(timer)
+            async for timer in client.scan_timers():
+                is_listed = timer.name in self._lists.pending_names(timer.stream)
+                if timer.stream in self._histories and not is_listed:
+                    found.setdefault(timer.stream, []).append(timer)
         return found
 
     async def _warn_of_copies(
@@ -420,8 +413,6 @@ class InputTimers:
         request = AppendRequest((), timestamp_us=UNDATED_US if keep_times else None, fired_timers=ended)
         try:
             await destination.retrying(destination.client._append_reserved, request, CALL_S)
-        except UpgradeRequired:
-            self._is_cluster_too_old = True
         except Rejected as error:
             raise at_line(place, error) from None
 
@@ -484,7 +475,7 @@ async def _not_fired(
     destination: Destination, stream: str, timers: list[PendingTimer]
 ) -> list[PendingTimer]:
     """The timers whose events the stream does not have yet. A later export can have brought such an event
-    without the timer's history, if release 0.4 wrote that export, or if it was imported without timers."""
+    without the timer's history, if that export has no histories, or was imported without timers."""
     now_us = time.time_ns() // 1000
     due = {timer.event.id for timer in timers if timer.due_us <= now_us}
     ids, fired = list(due), set()
@@ -508,6 +499,4 @@ async def _append_imported(
         cancelled_timers=tuple(cancellations_of(stream, names)),
         fired_timers=origin,
     )
-    with suppress(UpgradeRequired):
-        return await client._append_reserved(request, None)
-    return await client.append(stream, [], timers=new, cancel_timers=names)
+    return await client._append_reserved(request, None)

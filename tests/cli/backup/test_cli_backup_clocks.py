@@ -211,7 +211,7 @@ async def test_prune_does_not_vouch_for_the_stored_error_of_an_erased_event(site
         await anext(aiter(links))
     member.stop()
     await working
-    with patch.object(errors, "_refusal", lambda: UpgradeRequired("a node runs 0.4")):
+    with patch.object(errors, "_refusal", lambda: UpgradeRequired("a member cannot store the format")):
         await site.client.erase("s")
         erased_at = now()
         site.scavenge()

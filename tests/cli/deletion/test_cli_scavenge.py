@@ -26,7 +26,7 @@ from allsource.config.load import load_settings
 from allsource.config.schema import NodeSettings
 from allsource.node.checkpoints import ScavengeControl
 from allsource.node.replica.scavenger import Scavenger
-from allsource.storage.model.errors import NoOwner, UpgradeRequired
+from allsource.storage.model.errors import NoOwner
 from allsource.storage.model.events import BINARY
 from tests.node.members import streams_in
 from tests.storage.timer_contract import timer
@@ -153,29 +153,12 @@ async def test_a_partition_that_moved_away_is_erased_from_its_old_node(nodes, tm
     assert holders() == set()
 
 
-async def test_the_command_says_when_it_ends_the_option_to_roll_back(nodes, capsys):
-    for option in ("--dry-run", "--wait"):
-        assert await allsource(nodes, "scavenge", option) == 0
-        assert "release 0.2" in capsys.readouterr().err
-    await erase_a_marker(nodes)
-    assert await allsource(nodes, "scavenge", "--wait") == 0
-    assert "release 0.2" not in capsys.readouterr().err
-
-
 async def test_a_dry_run_and_bad_arguments_start_nothing(nodes, capsys):
     assert await allsource(nodes, "scavenge", "--dry-run", "--wait") == 2
     assert (await nodes.http("n1", "/v1/scavenge", {"wait": True}))[0] == 400
     assert await allsource(nodes, "scavenge", "--dry-run", "--json") == 0
     (report,) = json.loads(capsys.readouterr().out)["nodes"]
     assert report["requested"] == 0
-
-
-async def test_nothing_starts_until_every_member_is_upgraded(nodes, capsys, monkeypatch):
-    scavenger = nodes.running["n1"].parts.participation.member.tasks.scavenger
-    monkeypatch.setattr(scavenger, "_refusal", lambda: UpgradeRequired("n2 is too old"))
-    assert await allsource(nodes, "scavenge") == 1
-    assert f"[{UpgradeRequired.code}]" in capsys.readouterr().err
-    assert scavenger.report()["requested"] == 0
 
 
 async def test_a_node_that_restarts_is_asked_again(nodes, monkeypatch):

@@ -2,12 +2,10 @@
 
 from datetime import UTC, datetime, timedelta
 from random import Random
-from unittest.mock import Mock
 from uuid import UUID
 
 import pytest
 
-from allsource.storage.model.errors import UpgradeRequired
 from allsource.storage.model.partition import partition_of
 from tests.support.imports import Commands, event, joining, lines, refused, remove
 from tests.support.samples import slow_after
@@ -338,16 +336,6 @@ def test_a_new_row_before_stored_ones_is_not_skipped(in_window):
     assert in_window.load(only_ids(1, 2))[0] == 0
     remove(in_window, "truncate", 2)
     assert "--assume-new" in refused(in_window, only_ids(3, 2), "--skip-deleted")
-
-
-def test_a_node_that_looks_up_one_id_at_a_time_suffices(in_window, monkeypatch):
-    monkeypatch.setattr("allsource.storage.model.appends.append_results._answer_to_probe", lambda *_: {})
-    unknown = Mock(side_effect=UpgradeRequired("no such request", nodes=[]))
-    monkeypatch.setattr("allsource.storage.reading.reader.ids_page", unknown)
-    assert in_window.load(only_ids(1, 2, 3, 4, 5))[0] == 0
-    remove(in_window, "delete")
-    assert "--assume-new" in refused(in_window, only_ids(2, 6), "--skip-deleted")
-    assert (in_window.load(only_ids(2, 5, 6, 7), "--skip-deleted")[0], in_window.data()) == (0, [6, 7])
 
 
 def test_rows_that_repeat_far_apart_are_stored_once(in_window, monkeypatch):
