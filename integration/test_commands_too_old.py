@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from allsource.cli.control.cluster import ClusterProcess
+from allsource.cli.control.status import NodeTooOld
 from allsource.config.version import too_old
 from integration.harness import Clusters, ask
 from tests.releases.builds import PREVIOUS, RELEASE_0_11, build_of
@@ -34,3 +36,7 @@ async def test_only_the_previous_release_is_served(clusters: Clusters, tmp_path:
             assert done.returncode == 1, words
             assert too_old("n1", version) in done.stderr
             assert not done.stdout
+    if commit != PREVIOUS:
+        async with ClusterProcess(cluster.config, nodes={}) as running:  # as `drill` and `bench` see it
+            with pytest.raises(NodeTooOld):
+                await running.status("n1")

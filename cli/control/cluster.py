@@ -256,7 +256,10 @@ class ClusterProcess:
         if answer[0] != 200:
             self._refusals[node_id] = str(answer[1])
             return None
-        status = msgspec.convert(answer[1], ClusterStatus)  # a process of any version can be controlled
+        if isinstance(self.nodes.get(node_id), NodeProcess):  # the caller has chosen its version
+            status = msgspec.convert(answer[1], ClusterStatus)
+        else:
+            status = ClusterStatus.read(answer[1])
         if status.map_version > self._map_version:
             self._map_version = status.map_version
             self._replicas = tuple(part.wanted for part in status.partitions)

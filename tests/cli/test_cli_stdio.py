@@ -33,6 +33,15 @@ def test_a_command_needs_none_of_its_standard_streams(closed: str) -> None:
             assert len(client.read_stream("s").events) == 1
 
 
+@pytest.mark.parametrize("source", ["<&-", "</dev/null"])
+def test_a_type_without_data_stores_nothing(source: str) -> None:
+    with MemoryNode(partitions=1) as node:
+        asked = f"{ALLSOURCE} append s --type T --node {node.address} {source} 2>&1 | grep 'missing DATA'"
+        assert status_of(asked, ALLSOURCE_SECRET=node.secret) == 0
+        with node.blocking_client() as client:
+            assert not list(client.scan())
+
+
 def test_data_cannot_come_from_an_input_that_is_closed() -> None:
     asked = f"{ALLSOURCE} append s - --node 127.0.0.1:1 <&-"
     assert status_of(asked, ALLSOURCE_SECRET="any") == 2

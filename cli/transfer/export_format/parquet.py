@@ -128,7 +128,7 @@ class Dataset:
         sections = _files_by_section(directory)
         self._last_number = max(sections, default=0)
         self._columns = SCHEMA.names
-        """The columns of the oldest file. Earlier releases wrote fewer."""
+        """The columns of the oldest file. It may lack some of today's."""
         if sections:
             self._resume(sections)
             oldest_files = sections[min(sections)]

@@ -5,8 +5,10 @@ import json
 import os
 import shlex
 import shutil
+import subprocess
 from datetime import UTC, date, datetime, timedelta
 from pathlib import Path
+from types import SimpleNamespace
 
 import duckdb
 import polars as pl
@@ -16,10 +18,10 @@ import pytest
 from allsource.cli.transfer.export_format import parquet
 from allsource.cli.transfer.exporter import export
 from allsource.cli.transfer.exporter.selection import EndPositions
-from allsource.client import BINARY, AccessDenied, NewEvent
+from allsource.client import BINARY, AccessDenied, BlockingClient, NewEvent
 from allsource.testing.node import MemoryNode
 from tests.examples import commands, fenced, page
-from tests.releases.builds import FORMAT_3, FORMAT_4, build_of
+from tests.releases.builds import FORMAT_3, FORMAT_4, PREVIOUS, build_of
 from tests.support.imports import Commands, cli
 
 pytestmark = pytest.mark.long
@@ -325,8 +327,25 @@ def test_a_mount_point_without_unnamed_files_can_be_exported_into(cli, client, m
     assert not list(Path().rglob("*.unfinished"))
 
 
+@pytest.fixture
+def previous(tmp_path, capsys, monkeypatch):
+    """The commands and a client for a node of the previous release, which still serves release 0.3."""
+    monkeypatch.chdir(tmp_path)
+    program = (
+        "from allsource.testing.node import MemoryNode\n"
+        "with MemoryNode() as node: print(node.address, node.secret, flush=True); open(0).read()"
+    )
+    line = [*build_of(PREVIOUS).python, "-c", program]
+    with subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+        address, secret = process.stdout.readline().split()
+        with BlockingClient(address, secret=secret, timeout_s=60) as client:
+            yield Commands(SimpleNamespace(address=address, secret=secret), tmp_path, capsys), client
+
+
 @pytest.mark.tooling
-def test_the_exports_of_release_0_3_are_continued(cli, client):
+def test_the_exports_of_release_0_3_are_continued(previous):
+    cli, client = previous
+
     def released():
         Path("key").write_text(cli.node.secret)
         target = ["--node", cli.node.address, "--secret-file", "key"]
@@ -366,7 +385,7 @@ def test_an_export_of_release_0_4_keeps_its_columns(cli, client):
     assert found_by_the_guide() == [("s", 1)]
     assert pl.scan_parquet("events").collect().height == len(pq.read_table("events")) == 3
     in_its_place = "(metadata ->> '$.schema_version')::BIGINT"
-    assert in_its_place in GUIDE
+    assert in_its_place in page("reference/old-data")
     assert query(fenced(GUIDE, "sql")[2].replace("schema_version", in_its_place)) == [("a", 10.5), ("b", 7)]
     released("newer")
     assert pl.scan_parquet("newer", missing_columns="insert").collect().height == 3
@@ -418,7 +437,7 @@ def test_the_guide_leaves_out_what_was_removed_after_its_export(cli, client, mon
         raise AccessDenied("not on this node")
 
     monkeypatch.setattr(export, "read_records", deny)
-    assert "not exported" in exported(cli)  # the known deletions stay
+    assert cli("export", "--format", "parquet", "events")[0] == 1  # the known deletions stay
     found = query(fenced(GUIDE, "sql")[1])
     assert sorted(found) == [("a", 2, "1"), ("c", 1, "0"), ("c", 2, "1"), ("c", 3, "2")]
 
