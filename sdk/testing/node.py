@@ -52,7 +52,7 @@ class MemoryNode:
     def __init__(self, *, partitions: int = 32, users_file: str | Path = "") -> None:
         self.address = ""
         self.http = ""
-        self.secret = secrets.token_hex(16)  # so that a client of an earlier node cannot connect
+        self.secret = secrets.token_hex(16)  # so that no client of another test connects
         self._partitions = partitions
         self._users_file = str(users_file)
         self._thread = LoopThread()

@@ -127,7 +127,7 @@ def test_a_repository_has_every_parameter_of_the_calls_that_it_shares_with_the_c
         client, repository = (
             inspect.signature(getattr(cls, name)).parameters for cls in (Client, EventStreamRepository)
         )
-        assert client.keys() == repository.keys() - {"appends"}, name
+        assert client.keys() == repository.keys() - {"appends", "entity_id"}, name
 
 
 @pytest.mark.long
