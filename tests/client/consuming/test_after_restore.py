@@ -47,7 +47,13 @@ class Cluster:
         name, (port, http_port) = f"c{self._number}", free_ports(2)
         node = {"id": "n1", "host": "127.0.0.1", "port": port, "http_port": http_port, "data_dir": name}
         self._file, self._address = self._directory / f"{name}.yaml", f"127.0.0.1:{port}"
-        cluster = {"cluster_name": name, "secret": "not a secret", "partitions": 1, "nodes": [node]}
+        cluster = {
+            "cluster_name": name,
+            "secret": "for nodes",
+            "client_secret": "not a secret",
+            "partitions": 1,
+            "nodes": [node],
+        }
         self._file.write_text(json.dumps(cluster))
 
     async def start(self):
