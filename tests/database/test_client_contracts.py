@@ -28,6 +28,7 @@ class Backend:
     def _store(self, url, **options):
         store = Store(url, **options)
         store._limits = self._limits or store._limits
+        store._request_limits = self._limits or store._request_limits
         if self._clock is not None:
             store._clock_us, store._server_us = self._clock, AsyncMock(side_effect=self._clock)
         return store
