@@ -10,7 +10,7 @@ Commands, by package:
 - `drill`, `bench`
 
 Shared code:
-- `app` dispatches and reports errors; `loop` runs the event loop; `__main__` starts the command
+- `app` dispatches and reports errors; `loop` runs the event loop
 - `options` has the conventions that all commands follow; `config_file` finds the config file
 - `targets` and `web` connect to a cluster, and `admin` calls its HTTP API
 - `database` queries a store in PostgreSQL; `database_rules` says which commands work on one
