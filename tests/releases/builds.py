@@ -63,6 +63,7 @@ RELEASES = (
     RELEASE_0_9,
     RELEASE_0_10,
     RELEASE_0_11,
+    PREVIOUS,
 )
 WITH_TABLES = RELEASES[RELEASES.index(FORMAT_5) :]
 """The releases that have an outbox."""
