@@ -98,7 +98,21 @@ class TagSequence(EventSequence):
 
 
 class PageBuilder:
-    """A page being built. It holds at most `limit` events, and skips the parts that `wanted` excludes."""
+    """A page being built. It holds at most `limit` events, and skips the parts that `wanted` excludes.
+
+    A page is built in one or more steps, and is in one of three states::
+
+        open     not `is_full`    the only state in which events are added
+        paused   `can_resume`     the step has done its work, and the page has room
+        ended    otherwise        the page has reached a limit
+
+        open -> paused   `_pause`
+        paused -> open   `resume`
+        open -> ended    `events_left`, `bytes_left` or `_work_left` is used up, or `_end_before_chunk`
+
+    A page that pauses without room has ended. A method that leaves the open state returns fewer events than
+    it was asked for, or the caller checks `is_full` before it adds more.
+    """
 
     __slots__ = (
         "_deletions",
@@ -109,7 +123,6 @@ class PageBuilder:
         "_limits",
         "_partition",
         "_passed_bytes",
-        "_paused_bytes",
         "_step_end",
         "_taken_before",
         "_wanted",
@@ -119,6 +132,7 @@ class PageBuilder:
         "deleted",
         "events_left",
         "has_holes",
+        "is_paused",
         "labels",
         "matches_all",
         "paused_at",
@@ -135,71 +149,99 @@ class PageBuilder:
         deletions: DeletionView | None = None,
         has_holes: bool = False,
     ) -> None:
-        """`has_holes`: scavenging may have removed index rows, so a missing number is not corruption."""
-        self.slices: list[ChunkSlice] = []
-        self.labels: list[tuple[int, tuple[str, ...]]] = []
-        """As in `pages.SliceLabels`."""
-        self.deleted = 0
-        """How many deleted events the page has passed over."""
-        self.has_holes = has_holes
-        self._deletions = deletions
-        self._step_end = STEP_WORK if deletions is None else deletions.end_of_step()
-        self._taken_before = self._passed_bytes = 0
-        self._paused_bytes = 0
-        """During a pause, the value that `bytes_left` had."""
-        self.after_events = 0, 0
-        """For a search: the number that follows the page's last event, and that event's time."""
-        self.paused_at = 0
-        """For a search: the number at which it has paused, if `next_from` does not disclose it."""
+        # -- constant
         self._entries = entries
-        self._limits = limits
         self._partition = partition
-        self.events_left = min(limit, limits.read_events_max)
-        self.bytes_left = min(limits.read_bytes_max, PAGE_BYTES_MAX)
-        self._work_left = WORK_BYTES_MAX if wanted.matches_all else WORK_BYTES_MAX // _FILTERED_SHARE
+        self._limits = limits
         self._wanted = wanted
         self.matches_all = wanted.matches_all
+
+        # -- the page, over all steps (`copy`)
+        self.slices: list[ChunkSlice] = []
+        """In reading order. It only grows."""
+        self.labels: list[tuple[int, tuple[str, ...]]] = []
+        """As in `pages.SliceLabels`: one item for each slice that has labels to send."""
+        self.deleted = 0
+        """How many deleted events the page has passed over."""
+        self.events_left = min(limit, limits.read_events_max)
+        """`events_left + sum(each.take for each in slices)` is constant."""
+        self.bytes_left = min(limits.read_bytes_max, PAGE_BYTES_MAX)
+        """The limit, minus the sizes of the chunks and labels; 0 once a chunk did not fit. It can be
+        negative, because labels are always added, and so is the first chunk."""
+        self._passed_bytes = 0
+        """The memory of the entries that the page has left behind. It resumes below `WORK_BYTES_MAX`."""
+        self.after_events = 0, 0
+        """For a search: the number that follows the page's last event, and that event's time."""
+
+        # -- the current step (`resume`)
+        self._deletions = deletions
+        """None if the step need not look up deletions."""
+        self.has_holes = has_holes
+        """Whether scavenging may have removed index rows, so that a missing number is not corruption."""
+        self._step_end = STEP_WORK if deletions is None else deletions.end_of_step()
+        """The step has done its work once `_deletions.work` (0 without a view) exceeds this. Work that the
+        view does not count lowers it."""
+        self._taken_before = 0
+        """`len(slices) + deleted` when the step began. The step has advanced once that sum is higher."""
+        self.is_paused = False
+        """Whether the step has stopped because it has done its work."""
+        self.paused_at = 0
+        """For a search: the number at which it has paused, if `next_from` does not disclose it; else 0."""
+        self._work_left = WORK_BYTES_MAX if wanted.matches_all else WORK_BYTES_MAX // _FILTERED_SHARE
+        """The entry memory that the step may still fetch."""
         self._fetched = self._fetched_bytes = 0
+        """The number and the cost of the entries that `fetch` got. Their ratio sizes its next batch."""
         self._last_fetched: Entry | None = None
-        """It can hold a thousand slices of the page, and be too large for the cache."""
+        """The last of them. It can hold a thousand slices of the page, and be too large for the cache."""
 
     @property
     def is_full(self) -> bool:
-        """Whether the page has reached one of its limits."""
-        return self.events_left <= 0 or self.bytes_left <= 0 or self._work_left <= 0
+        """Whether the page has ended or paused."""
+        if self.events_left <= 0 or self.bytes_left <= 0 or self._work_left <= 0:
+            return True
+        return self.is_paused
 
     @property
     def can_resume(self) -> bool:
         """Whether the page has paused, and has reached none of its own limits."""
-        return self._paused_bytes > 0 and self.events_left > 0 and self._passed_bytes < WORK_BYTES_MAX
+        return (
+            self.is_paused
+            and self.events_left > 0
+            and self.bytes_left > 0
+            and self._passed_bytes < WORK_BYTES_MAX
+        )
 
     def pauses(self) -> bool:
-        """Make the page full until `resume`, if this step has done its work."""
+        """Pause if this step has done its work. Returns whether it has."""
         if (0 if self._deletions is None else self._deletions.work) <= self._step_end:
             return False
         self._pause()
         return True
 
     def _pause(self) -> None:
-        if self.bytes_left > 0:
-            self._paused_bytes, self.bytes_left = self.bytes_left, 0
+        """open -> paused."""
+        self.is_paused = True
+
+    def _end_before_chunk(self) -> None:
+        """open -> ended, because the next chunk does not fit. A smaller one must not follow the gap."""
+        self.bytes_left = 0
 
     def copy(self) -> PageBuilder:
         """A copy of a paused page, without what `resume` sets."""
         other = PageBuilder(self._entries, self._partition, self._limits, self.events_left, self._wanted)
         other.slices, other.labels = self.slices.copy(), self.labels.copy()
         other.deleted, other.after_events = self.deleted, self.after_events
-        other._passed_bytes, other._paused_bytes = self._passed_bytes, self._paused_bytes
+        other.bytes_left, other._passed_bytes = self.bytes_left, self._passed_bytes
         return other
 
     def resume(self, deletions: DeletionView | None, has_holes: bool) -> None:
-        """Begin the next step. It gets a new limit on entries, because it fetches some of them again."""
+        """paused -> open. The new step gets a new limit on entries, because it fetches some again."""
         self._deletions, self.has_holes = deletions, has_holes
         self._step_end = STEP_WORK if deletions is None else deletions.end_of_step()
-        self._work_left = WORK_BYTES_MAX if self.matches_all else WORK_BYTES_MAX // _FILTERED_SHARE
         self._taken_before = len(self.slices) + self.deleted
-        self.bytes_left = self._paused_bytes
-        self._paused_bytes = self.paused_at = self._fetched = self._fetched_bytes = 0
+        self.is_paused = False
+        self._work_left = WORK_BYTES_MAX if self.matches_all else WORK_BYTES_MAX // _FILTERED_SHARE
+        self.paused_at = self._fetched = self._fetched_bytes = 0
         self._last_fetched = None
 
     def covers(self, entry: Entry, located: LocatedPart) -> bool:
@@ -468,15 +510,17 @@ class PageBuilder:
         events were added, in reading order. If that is not all, the page is full."""
         size = head.raw_size if head.raw_size > head.stored_size else head.stored_size
         if self.slices and size > self.bytes_left:
-            self.bytes_left = 0
+            self._end_before_chunk()
             return 0
-        chunk, wanted = entry.chunk(head, at), take
+        chunk = entry.chunk(head, at)
         if self._deletions is not None:
             chunk = self.state_of(part.stream).blanked(chunk, part.first_version + first)
             if part.stream.startswith(GROUPS) and PARKED in part.types:
                 if self._pauses_after_progress():
                     return 0
                 chunk = self._links(self._deletions, chunk, skip, take, forward)
+                if chunk.count < take:
+                    self._pause()
                 first += skip if forward else skip + take - chunk.count
                 skip, take, size = 0, chunk.count, chunk.raw_size
         first_number = part.first_tag_number
@@ -495,8 +539,6 @@ class PageBuilder:
         self.events_left -= take
         if type(part) is LabelledPart:
             self._add_labels(part, position + first, part.first_version + first + skip, take)
-        if take < wanted:
-            self._pause()
         return take
 
     def _links(self, deletions: DeletionView, chunk: Chunk, skip: int, take: int, forward: bool) -> Chunk:

@@ -93,7 +93,7 @@ class LabelSearch:
             number = self._add(entry, row, number)
             if page.events_left < events_left:
                 page.after_events = number, time_us
-            if page.events_left <= 0 or page.bytes_left <= 0:
+            if page.events_left <= 0 or page.bytes_left <= 0 or page.is_paused:
                 return (number, time_us) if 1 <= number <= last else _END
         return _END
 
