@@ -1,7 +1,8 @@
 """Finds how many bytes of a table or a blob file belong to each partition.
 
 rocksdict cannot measure a range of keys. But both kinds of files are sorted by key, so a few reads find
-where each partition begins. No checksum is verified: a corrupt file yields wrong sizes, or any exception.
+where each partition begins. A file in a format that this module does not know raises `ValueError`. No
+checksum is verified, so a corrupt file can raise any exception.
 """
 
 from __future__ import annotations
@@ -19,9 +20,14 @@ from typing import NamedTuple
 from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.database import BlobFile, Database
 
-_FOOTER = struct.Struct("<13xI24xI8x")
-"""The end of a table: the size of the block that lists its other blocks, and the format version."""
-_TABLE_FORMAT, _TRAILER_BYTES, _LZ4 = 6, 5, 4
+_FOOTER = struct.Struct("<13xI24xIQ")
+"""The end of a table: the size of the block that lists its other blocks, the format version, and the magic
+number."""
+_TABLE_FORMAT, _TABLE_MAGIC, _TRAILER_BYTES = 6, 0x88E241B785F4CFF7, 5
+_UNCOMPRESSED, _LZ4 = 0, 4
+_BLOB_HEADER = struct.Struct("<II5xB16x")
+"""The start of a blob file: the magic number, the format version, and the compression."""
+_BLOB_FORMAT = 0x248F37, 1, _LZ4
 _INDEX = b"rocksdb.index"
 _BLOB = re.compile(rb"\x0a\0{7}(.{4})\0{12}.{8}(.{10})(.{5})", re.DOTALL)
 """A record's header with the size of its value, its key, and the start of its value."""
@@ -41,17 +47,22 @@ def table_shares(path: Path, partitions: range) -> dict[int, int]:
         @cache
         def block(offset: int, length: int) -> bytes:
             stored = os.pread(descriptor, min(length, size) + 1, offset)
+            if stored[-1] not in (_UNCOMPRESSED, _LZ4):
+                raise ValueError(f"unknown compression {stored[-1]}")
             return _decompressed(stored[:-1]) if stored[-1] == _LZ4 else stored[:-1]
 
-        length, version = _FOOTER.unpack(os.pread(descriptor, _FOOTER.size, size - _FOOTER.size))
-        if version != _TABLE_FORMAT:
-            raise ValueError(f"{path} has table format {version}")
+        length, version, magic = _FOOTER.unpack(os.pread(descriptor, _FOOTER.size, size - _FOOTER.size))
+        if (version, magic) != (_TABLE_FORMAT, _TABLE_MAGIC):
+            raise ValueError(f"unknown table format {version}, with the magic number {magic:#x}")
         names = block(size - _FOOTER.size - _TRAILER_BYTES - length, length)
         top = block(*_two_varints(names, names.index(_INDEX) + len(_INDEX))[:2])
-        prefixes = map(keys.partition_prefix, partitions[1:])
-        starts = [_seek(block(*_seek(top, prefix)), prefix)[0] for prefix in prefixes]
+        prefixes = [b"", *map(keys.partition_prefix, partitions[1:])]
+        bounds = [_seek(block(*_seek(top, prefix)), prefix)[0] for prefix in prefixes]
         end = sum(_seek(block(*_seek(top, keys.LAST)), keys.LAST))
-    spans = zip(partitions, pairwise([0, *starts, end]), strict=True)
+    bounds.append(end)
+    if bounds[0] != 0 or bounds != sorted(bounds) or end > size:
+        raise ValueError("unknown layout of the index")
+    spans = zip(partitions, pairwise(bounds), strict=True)
     return {partition: (stop - start) * size // end for partition, (start, stop) in spans if stop > start}
 
 
@@ -114,9 +125,11 @@ class _Record(NamedTuple):
 def blob_shares(database: Database, file: BlobFile) -> dict[int, int]:
     """Divide a blob file's live bytes. RocksDB does not say whose its garbage is, so that is sampled."""
     with file.path.open("rb", buffering=0) as opened:
+        if (found := _BLOB_HEADER.unpack(opened.read(_BLOB_HEADER.size))) != _BLOB_FORMAT:
+            raise ValueError(f"unknown magic number, version or compression of a blob file: {found}")
         records = _bisect(opened.fileno(), file.size // _SAMPLES if file.garbage else file.size)
-    if len(records) == 1:
-        raise ValueError(f"{file.path} has no record")
+    if records[0].start != _BLOB_HEADER.size:
+        raise ValueError("unknown layout of a blob record")
     shares: Counter[int] = Counter()
     for record, following in pairwise(records):
         if not file.garbage or _is_live(database, record):

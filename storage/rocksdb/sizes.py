@@ -2,18 +2,27 @@
 
 A thread measures each file once (`file_shares`), in rounds that the callers start when the files have
 changed. Nothing is stored, so the result does not depend on which release wrote the directory.
+
+Sizes only guide plans, so no failure stops a node. Two failures are expected, and the next round corrects
+them: a compaction has removed a file, or a repair has closed a family. Any other one is logged as a
+warning. A file that cannot be parsed still counts with its whole size, which is divided like the others.
 """
 
 from __future__ import annotations
 
+import logging
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
+from threading import main_thread
 from time import monotonic, thread_time
 from typing import NamedTuple
 
+from rocksdict import DbClosedError
+
+from allsource.storage.model.printable import pluralize
 from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.database import BlobFile, Database
 from allsource.storage.rocksdb.file_shares import blob_shares, table_shares
@@ -25,6 +34,8 @@ ROUND_S = 0.5
 """A round reads files for so long, and extrapolates to the others."""
 REST = 30
 """After a round, the thread rests for this multiple of the CPU time that it has used."""
+WARNING_INTERVAL_S = 3600.0
+"""A failure that lasts is logged again after this time."""
 _FIRST_WAIT_S = 0.05
 _BYTES_MIN = 1 << 10
 """For a replica that fills no block of a table."""
@@ -32,6 +43,8 @@ _ROW_BYTES, _STORED_ROW_SHARE = 50, 0.6
 """A typical index row in a batch, and how much of that a table needs."""
 _UNEXPLAINED_MAX = 1.05
 """A blob file is measured again if its shares exceed its live bytes by this factor."""
+
+_log = logging.getLogger("allsource.storage")
 
 
 class _Measured(NamedTuple):
@@ -58,6 +71,8 @@ class _Files:
         """By file name; None if the file is unreadable."""
         self._garbage: dict[str, int] = {}
         """What each blob file had when it was measured."""
+        self.unreadable: dict[str, str] = {}
+        """By the name of a live file, why it has no shares."""
 
     def forget(self, partitions: Iterable[int]) -> None:
         for partition in partitions:
@@ -68,19 +83,26 @@ class _Files:
         """Returns whether the time was enough for all files."""
         self._shares = {name: s for name, s in self._shares.items() if name in tables or name in blobs}
         self._garbage = {name: size for name, size in self._garbage.items() if name in blobs}
+        self.unreadable = {name: why for name, why in self.unreadable.items() if name in self._shares}
         due = [name for name in tables if name not in self._shares]
         due += [name for name, file in blobs.items() if self._is_due(name, file)]
         # First the tables that need no read. By hash, the next files are a sample of all ages.
         due.sort(key=lambda name: (name in blobs or len(self._span(tables[name])) > 1, hash(name)))
         end = monotonic() + ROUND_S
         for name in due:
-            self._shares[name] = None
-            with suppress(Exception):  # a compaction has removed it, or a read will report the corruption
+            try:
                 if name in blobs:
                     self._garbage[name] = blobs[name].garbage
                     self._shares[name] = blob_shares(self._database, blobs[name])
                 else:
                     self._shares[name] = self._of_table(name, tables[name])
+            except FileNotFoundError:  # a compaction has removed it; `file_watch` reports a lost file
+                self._shares[name] = None
+            except DbClosedError:  # the file is not at fault, so it stays due
+                self._shares.pop(name, None)
+                raise
+            except Exception as error:
+                self._shares[name], self.unreadable[name] = None, repr(error)
             if monotonic() > end:
                 return False
         return True
@@ -132,6 +154,9 @@ class ReplicaSizes:
         """Of the column families and the checkpoints, when the last round began."""
         self._dropped: set[int] = set()
         """Since then."""
+        self._is_closed = False
+        self._quiet_until: dict[str, float] = {}
+        """By the template of a warning, when it may be logged again."""
 
     def dropped(self, partition: int) -> None:
         """Stop counting what the partition has stored so far."""
@@ -141,8 +166,9 @@ class ReplicaSizes:
 
     def of(self, held: Collection[int]) -> dict[int, int]:
         """The bytes of each partition that the store holds."""
-        with suppress(Exception):  # the store is closed, or the process is exiting
-            self._refresh(held)
+        if not self._is_closed:
+            with self._reporting_errors():
+                self._refresh(held)
         files, flushed_entries, flushed_rows, *_ = self._measured or _Measured(Counter())
         sizes = Counter({p: size for p, size in files.items() if p not in self._dropped})
         sizes += self._entries.since(flushed_entries)
@@ -151,7 +177,7 @@ class ReplicaSizes:
 
     def unowned(self, held: Collection[int]) -> int:
         """The bytes of the files and write buffers that belong to none of these partitions."""
-        with suppress(Exception):  # the store is closed
+        with self._reporting_errors():
             files = self._sum(keys.BY_PARTITION, "total-sst-files-size")
             files += self._sum([keys.EVENTS], "total-blob-file-size", "obsolete-sst-files-size")
             entries, rows = self._buffered()
@@ -172,7 +198,25 @@ class ReplicaSizes:
 
     def close(self) -> None:
         """Wait for the thread, which uses the database."""
+        self._is_closed = True
         self._thread.shutdown(cancel_futures=True)
+
+    @contextmanager
+    def _reporting_errors(self) -> Iterator[None]:
+        """End the block at an error, and log it unless it is expected."""
+        try:
+            yield
+        except DbClosedError:
+            pass  # the store is closed, or a repair has replaced a family
+        except Exception as error:
+            if main_thread().is_alive():  # a process that exits refuses to start a round
+                self._warn("the sizes of the replicas in %s may be out of date: %s", repr(error))
+
+    def _warn(self, template: str, *values: object) -> None:
+        """Log a template whose first field is the path. It gets no exception, which would keep handles."""
+        if monotonic() >= self._quiet_until.get(template, 0.0):
+            self._quiet_until[template] = monotonic() + WARNING_INTERVAL_S
+            _log.warning(template, self._database.path, *values)
 
     def _refresh(self, held: Collection[int]) -> None:
         if self._measured is None:
@@ -209,13 +253,20 @@ class ReplicaSizes:
         """One round, in the thread."""
         began_s, database, files = thread_time(), self._database, self._files
         files.forget(dropped)
-        with suppress(Exception):  # a repair has replaced a family; the next round finds the new one
+        with self._reporting_errors():
             checkpoints = self._checkpoints_version()
             blobs = {file.path.name: file for file in database.blob_files()}
             tables: dict[str, Table] = {}
             for role in keys.BY_PARTITION:
                 tables |= tables_by_name(database.families[role])
             is_complete = files.measure(tables, blobs)
+            if files.unreadable:
+                self._warn(
+                    "the sizes of the replicas in %s are rough, because %s cannot be parsed, such as %s:"
+                    " %s. Their sum is right. Run `allsource verify`; if it finds no damage, report this",
+                    pluralize(len(files.unreadable), "file"),
+                    *min(files.unreadable.items()),
+                )
             sizes = files.total({name: table.size for name, table in tables.items()}, held)
             sizes += files.total({name: file.size - file.garbage for name, file in blobs.items()}, held)
             is_checkpointed = self.has_checkpoints() and 2 * self._kept_bytes(tables, blobs) > sizes.total()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import shutil
 from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
@@ -9,6 +10,7 @@ from pathlib import Path
 from random import Random
 from threading import Event
 from time import monotonic, sleep
+from unittest.mock import Mock
 
 import pytest
 
@@ -18,7 +20,7 @@ from allsource.storage.model.entry import EVENTS, Entry, make_entry
 from allsource.storage.model.log import PartitionWrite
 from allsource.storage.rocksdb import reclaim, sizes
 from allsource.storage.rocksdb.copying.sending import Source
-from allsource.storage.rocksdb.file_shares import table_shares
+from allsource.storage.rocksdb.file_shares import blob_shares, table_shares
 from allsource.storage.rocksdb.options import RocksOptions
 from allsource.storage.rocksdb.storage import RocksStorage
 from allsource.storage.rocksdb.tables import tables_by_name
@@ -234,15 +236,69 @@ def test_unreadable_files_still_count_and_raise_nothing(tmp_path, logs, truth, d
             file.write_bytes(Random(2).randbytes(file.stat().st_size if damage == "random" else 9))
             if damage == "deleted":
                 file.unlink()
-        storage.replica_bytes()
-        storage._sizes._thread.submit(lambda: None).result(60)
-        assert sum(storage.replica_bytes().values()) == pytest.approx(sum(truth.values()), rel=0.05)
+        assert sum(measure_once(storage).values()) == pytest.approx(sum(truth.values()), rel=0.05)
     assert storage.replica_bytes().keys() == truth.keys()
     assert storage.reclaimable_bytes() == 0
 
 
+def measure_once(storage: RocksStorage) -> dict[int, int]:
+    storage.replica_bytes()
+    storage._sizes._thread.submit(lambda: None).result(60)
+    return dict(storage.replica_bytes())
+
+
+def problems(caplog) -> list[str]:
+    return [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
+
+
+@pytest.mark.parametrize(
+    ("suffix", "offset"),
+    [(".sst", -12), (".sst", -1), (".sst", -58), (".blob", 0), (".blob", 4), (".blob", 13), (".blob", 30)],
+    ids=["version", "magic", "compression", "blob magic", "blob version", "blob compression", "record"],
+)
+def test_a_file_of_an_unknown_format_is_reported_once_and_still_counts(
+    tmp_path, caplog, logs, truth, suffix, offset
+) -> None:
+    with closing(opened(tmp_path)) as storage:
+        fill(storage, logs)
+        file = max(tmp_path.glob(f"db/*{suffix}"), key=lambda each: each.stat().st_size)
+        with file.open("r+b") as changed:
+            changed.seek(offset % file.stat().st_size)
+            changed.write(b"\x07")
+        wait_for(lambda: bool(measure_once(storage) and problems(caplog)), lambda: "no warning")
+        storage.write([PartitionWrite(5, entries=log_of(5, [b"1"]))])
+        storage.database.ids.flush(wait=True)
+        assert sum(measure_once(storage).values()) == pytest.approx(sum(truth.values()), rel=0.05)
+    (warning,) = problems(caplog)
+    assert file.name in warning
+
+
+def test_a_removed_file_and_a_closed_store_are_not_reported(tmp_path, caplog, logs) -> None:
+    with closing(opened(tmp_path)) as storage:
+        fill(storage, {p: logs[p] for p in (HUGE, MIXED)})
+        next(tmp_path.glob("db/*.blob")).unlink()
+        measure_once(storage)
+    assert storage.replica_bytes().keys() == {HUGE, MIXED}
+    assert problems(caplog) == []
+
+
+@pytest.mark.parametrize("failing", ["tables_by_name", "property_of"], ids=["thread", "caller"])
+def test_an_unexpected_error_is_reported_once_and_measuring_goes_on(
+    tmp_path, monkeypatch, caplog, logs, truth, failing
+) -> None:
+    with closing(opened(tmp_path)) as storage:
+        fill(storage, logs)
+        with monkeypatch.context() as patch:
+            patch.setattr(sizes, failing, Mock(side_effect=TypeError("a bug")))
+            for _ in range(3):
+                assert measure_once(storage).keys() == truth.keys()
+        shows(storage, truth)
+    (warning,) = problems(caplog)
+    assert "a bug" in warning
+
+
 def test_each_file_is_read_once_also_if_that_takes_many_rounds(tmp_path, monkeypatch, logs, truth) -> None:
-    read, blob_shares = [], sizes.blob_shares
+    read = []
     monkeypatch.setattr(sizes, "ROUND_S", 0)
     monkeypatch.setattr(
         sizes, "blob_shares", lambda db, file: read.append(file.path) or blob_shares(db, file)
@@ -282,3 +338,5 @@ def test_the_files_of_earlier_releases_are_divided_among_their_partitions(tmp_pa
         for name, table in tables_by_name(storage.database.events).items():
             shares = table_shares(storage.database.path / name, every)
             assert sum(shares.values()) == pytest.approx(table.size, abs=len(every))
+        for file in storage.database.blob_files():
+            assert sum(blob_shares(storage.database, file).values()) == pytest.approx(file.size, abs=64)
