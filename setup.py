@@ -23,8 +23,8 @@ class PerhapsCompiled(Distribution):
 
 
 class CleanBuild(build_py):
-    """Setuptools packs everything in `build/lib`, including the files of earlier builds. A module that has
-    moved since then would return in its old form, and hide its alias in config/compat.py."""
+    """Setuptools packs everything in `build/lib`, including the files of earlier builds. A module that was
+    moved or deleted since then would return."""
 
     def run(self) -> None:
         package = Path(self.build_lib, "allsource")

@@ -191,8 +191,7 @@ class Storage(Protocol):
 
     @property
     def has_deletions(self) -> bool:
-        """Whether the store has ever held a record of log format 3 (`Entry.needs_deletions`). Older
-        releases refuse to open it from then on."""
+        """Whether the store has ever held a record of log format 3 (`Entry.needs_deletions`)."""
         ...
 
     @property
@@ -239,7 +238,7 @@ class Storage(Protocol):
         Each of `entries` replaces all stored entries of its indexes. The index rows that it lacks are
         removed (`index_rows.removed_rows`); an event id's row only if it still points there. Like `write`,
         the call is atomic, ordered and visible at once, but not durable. It may use reserved disk space.
-        Only RocksDB accepts an entry with another timestamp (`embedded.undated`).
+        Only RocksDB accepts an entry with another timestamp (`migration.undated`).
         """
         ...
 

@@ -26,9 +26,9 @@ from allsource.config.text_file import padding_of
 from allsource.storage.embedded.log_repository import LogRepository
 from allsource.storage.embedded.scavenging import DEDUPLICATION_WINDOW_S
 from allsource.storage.embedded.stream_repository import EventStreamRepository
-from allsource.storage.embedded.undated import repair_undated
 from allsource.storage.files.format import STANDALONE
 from allsource.storage.interface import Storage
+from allsource.storage.migration.undated import repair_undated
 from allsource.storage.model.arguments import text
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.open import check_rocksdb_can_run, open_storage

@@ -44,7 +44,6 @@ MAY_IMPORT = {
     "allsource.storage": (
         "allsource.storage",
         "allsource.config.schema",
-        "allsource.config.compat",
         "allsource.config.connection_string",
         "allsource.config.placeholders",
         "allsource.config.resources",
@@ -55,7 +54,6 @@ MAY_IMPORT = {
         "allsource.storage",
         "allsource.config.addresses",
         "allsource.config.schema",
-        "allsource.config.compat",
         "allsource.config.pipes",
         "allsource.config.text_file",
     ),
@@ -80,7 +78,6 @@ MAY_IMPORT = {
         "allsource.cluster.protocol",
         "allsource.cluster.sockets",
         "allsource.config.addresses",
-        "allsource.config.compat",
         "allsource.config.connection_string",
         "allsource.config.pipes",
         "allsource.config.text_file",
@@ -201,6 +198,14 @@ def test_the_core_does_not_import_the_periphery() -> None:
 def test_no_package_has_an_import_cycle() -> None:
     """Imports under `TYPE_CHECKING` and inside functions count too."""
     assert {folder: found for folder in folders() if (found := cycles(folder))} == {}
+
+
+def test_the_migrations_load_no_driver() -> None:
+    """The backends call them at open, and pass in what needs a driver."""
+    migrations = [module.name for module in modules() if within(module.name, "allsource.storage.migration")]
+    line = f"import sys, {', '.join(migrations)}; print(*sys.modules)"
+    loaded = subprocess.run([sys.executable, "-c", line], capture_output=True, text=True, check=True).stdout
+    assert {"asyncpg", "rocksdict"} & set(loaded.split()) == set()
 
 
 def test_the_import_uses_its_precautions_through_their_interface() -> None:
@@ -397,6 +402,7 @@ def test_the_wheel_holds_allsource_and_nothing_else(tmp_path: Path) -> None:
     assert "allsource/node/console/static/index.html" in inside
     assert {f"allsource/{path.as_posix()}" for path in console} <= set(inside)
     assert "allsource/storage/postgres/migrations/0001_events.sql" in inside
+    assert "allsource/storage/migration/format1_schema.sql" in inside
     assert "allsource/storage/rocksdb/OPTIONS-000001" in inside
     assert {imported_as(package).replace(".", "/") + "/py.typed" for package in TOP_FOLDERS} <= set(inside)
 
@@ -405,11 +411,6 @@ def test_the_wheel_holds_allsource_and_nothing_else(tmp_path: Path) -> None:
     builds = loading.place(), loading.place(tmp_path / "installed" / "allsource")
     here, there = [sorted(path.name for path in build.glob("*")) for build in builds]
     assert there == here, "the installed wheel contains the compiled modules"
-
-    line = "import inspect; from allsource.storage.events import Event; print(inspect.getfile(Event))"
-    installed = ["env", f"PYTHONPATH={tmp_path / 'installed'}", sys.executable, "-c", line]
-    found = subprocess.run(installed, capture_output=True, text=True, check=True).stdout
-    assert found.startswith(str(tmp_path / "installed")), "an old module path works from the wheel"
 
 
 def test_nothing_imports_a_test_module() -> None:

@@ -1,7 +1,7 @@
 """The client of `bench.py contexts`, in a process of its own.
 
 It reads a number of appends and a variant from each input line, and prints the microseconds of CPU time for
-an append. Another checkout's Python runs this file too, so the plain variant must work with release 0.5.
+an append. The previous release's Python runs this file too, so the plain variant must work there.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """One system of `bench.py embedded`, in a process of its own.
 
 It reads the name of a workload from each input line, and prints the events per second and the p99 of the
-queries. Another checkout's Python runs this file too, so it uses only what release 0.3 has.
+queries. Another checkout's Python runs this file too, so it uses only what the previous release has.
 """
 
 from __future__ import annotations

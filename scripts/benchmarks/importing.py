@@ -2,7 +2,7 @@
 
 A file has `--rows` orders of 1,000 customers. It is imported twice without ids, and into another cluster
 twice with `--id`. History is `--history` rows of one stream that keep their times. The CPU time is the
-command's, without its start. `--python` names another interpreter for the command, such as an older
+command's, without its start. `--python` names another interpreter for the command, such as the previous
 release's.
 """
 

@@ -345,7 +345,7 @@ def _explained(target: Path) -> Iterator[None]:
 #
 # A cluster's checkpoints are taken one after another, so each holds more than the cut. A restore that ends
 # every log at the cut gets a state that the cluster really had. The file is separate from FORMAT because
-# earlier releases reject unknown fields there, and ignore unknown files.
+# `read_format` rejects unknown fields, whereas an unknown file is ignored.
 
 CUT = "CUT"
 

@@ -131,7 +131,7 @@ class DataDirectory:
         self._write_format(raised)
 
     def note_backlog(self, *, has_backlog: bool) -> None:
-        """Durably record whether label rows may be missing, which earlier releases would not notice."""
+        """Durably record whether label rows may be missing."""
         if has_backlog != self.format.has_backlog:
             self._write_format(replace(self.format, has_backlog=has_backlog))
 

@@ -39,15 +39,12 @@ _FEATURES = (
 """Newest first: a field of `Format`, what it adds, and the highest number without it and the newer ones."""
 _MAGIC = "allsource"
 FORMAT, FORMAT_NEW = "FORMAT", "FORMAT.new"
-MIGRATED = "MIGRATED"
-"""An empty file in a node's directory that was migrated from log format 1. It can be checked without
-opening the database."""
 STANDALONE = "standalone"
 """Cluster and node id of a store that belongs to no cluster."""
 
 
 class Layout(Enum):
-    """What the database in a directory holds (see `storage.rocksdb.migration`)."""
+    """What the database in a directory holds (see `storage.migration.format1_directory`)."""
 
     CURRENT = "log format 2"
     FORMAT_1 = "log format 1"
@@ -81,7 +78,7 @@ class Format:
     layout: Layout = Layout.CURRENT
     """Stored as part of the `format` field."""
     has_deletions: bool = False
-    """Also part of the `format` field, so that older releases refuse the store."""
+    """Also part of the `format` field, so that a process that cannot read deletions refuses the store."""
     has_format_4: bool = False
     """Likewise."""
     has_format_5: bool = False

@@ -7,7 +7,6 @@ Shared modules
     failures       imports asyncpg lazily, and translates errors
     migrations/    the schema, as versioned SQL files
     migrate        creates or upgrades a schema, and rejects a foreign one
-    format1        migrates a schema of log format 1
     tables         writes the query tables `events`, `event_streams` and `marks`
     deleting       applies deletions to the query tables
     purging        removes deleted data from the files of `events`

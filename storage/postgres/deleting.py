@@ -9,8 +9,8 @@ parts in `deleted_parts`, and the highest deleted number of each tag in a mark. 
 forgotten together, once all its events have been deleted for the deduplication window.
 
 `deleted_parts` also lists superseded records, which are removed after the window. The record of an erasure
-may have to stay (rule 114). Listing and removing both check that, because a process of 0.8 may do either
-step, and checks nothing.
+may have to stay (rule 114). It is then not listed. Removal checks the rule again, because stored rows can
+list such a record.
 """
 
 from __future__ import annotations

@@ -11,8 +11,6 @@ process records the fork, so such a connection compares the record again with ev
 A logical replica accepts writes, but a fork there would lie before the events that still arrive, and any
 other row could conflict with theirs. Its connections are therefore read-only until the switchover: the
 subscription is disabled, or the application appends there.
-
-Releases up to 0.6 ignore the row, and stay in the founding history.
 """
 
 from __future__ import annotations
@@ -161,7 +159,7 @@ async def load_histories(connection: Any, target: Target, intent: Intent = "writ
     transaction has committed."""
     if not await connection.fetchval("SELECT has_table_privilege('meta', 'SELECT')"):
         _log.warning(_UNDETECTED, target.description, "SELECT, INSERT and UPDATE on the table meta")
-        return Histories()  # the first releases did not need this privilege
+        return Histories()
     meta = f"{quoted(target.schema)}.meta"
     record_sql = f"coalesce((SELECT value FROM {meta} WHERE name = '{_ROW}'), '')"
     tables_sql = f"{_DATABASE} || '/' || {literal(meta)}::regclass::oid"

@@ -1,8 +1,7 @@
 """How a repository keeps the ids of imported events (`model.appends.kept_ids`).
 
 A row of `marks` flags each append with `keeps_ids`. When its deduplication window ends, its rows of
-`deleted_parts` get the time `FOR_GOOD`, so no scavenging run examines them again. This needs no migration,
-which would lock out release 0.7.
+`deleted_parts` get the time `FOR_GOOD`, so no scavenging run examines them again.
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
--- Labels and timers. This is not a migration, because older releases work beside these objects until their first use raises
--- `store.log_format` (migrate.py). It rewrites no table, so its duration does not depend on their size.
+-- Labels and timers. This is not recorded as a migration: the first label or timer raises `store.log_format` instead
+-- (migrate.py). It rewrites no table, so its duration does not depend on their size.
 
 ALTER TABLE events ADD COLUMN labels text[];
 ALTER TABLE events ALTER COLUMN labels SET STATISTICS 0;
@@ -19,7 +19,6 @@ ALTER TABLE event_labels ALTER COLUMN label SET STATISTICS 0;
 CREATE INDEX event_labels_by_tag ON event_labels (tag, label, tag_number) WHERE tag IS NOT NULL;
 COMMENT ON TABLE event_labels IS 'The index of events.labels: a row for each label of each event. Triggers keep it.';
 
--- Triggers also cover a process of an older release that opened the schema earlier.
 CREATE FUNCTION index_labels() RETURNS trigger
 LANGUAGE plpgsql VOLATILE AS $$
 DECLARE

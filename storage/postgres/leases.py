@@ -5,7 +5,7 @@ It needs no session, so it works behind a pooler, and a suspended holder keeps n
 from the value that the writer has read.
 
 A lease only saves work. The work must be correct if two processes do it at once, because a holder may
-continue after its lease has expired, and releases up to 0.8 ignore the row. So no commit waits for a disk.
+continue after its lease has expired. So no commit waits for a disk.
 """
 
 from __future__ import annotations

@@ -57,7 +57,7 @@ _TERMS = f"""
 """
 STORED_FORMAT_MAX = FORMAT_WITH_LABELS + 2
 """`store.log_format` is 2, plus 1 once the schema has deletions, plus 2 once it has labels. It is 6 once a
-node's log has format 5. Each makes older releases refuse the schema."""
+node's log has format 5. A process refuses a schema with a higher number than it knows."""
 HAS_FORMAT_5 = f"log_format = {STORED_FORMAT_MAX}"
 _RAISE_TO_FORMAT_5 = f"UPDATE store SET log_format = {STORED_FORMAT_MAX}"
 HAS_DELETIONS = f"log_format NOT IN ({FORMAT}, {FORMAT_WITH_LABELS})"
@@ -165,6 +165,25 @@ async def write(connection: Any, incarnation: int, layer: Layer, log_ids: Mappin
         await connection.execute(_RAISE_TO_FORMAT_5)
     if layer.rewritten_size:
         await _rewrite(connection, layer, log_ids)
+
+
+class Loader:
+    """Fills the empty logs of a schema, in the open transaction. See `migration.format1_schema.NewLog`."""
+
+    def __init__(self, connection: Any, incarnation: int) -> None:
+        self._connection, self._incarnation = connection, incarnation
+        self._last_terms: dict[int, int] = {}
+
+    async def append(self, partition: int, hard: HardState | None, entries: Sequence[Entry]) -> None:
+        layer = Layer()
+        layer.of(partition).hard = hard
+        for entry in entries:
+            layer.of(partition).append(entry, opens_term=entry.term != self._last_terms.get(partition))
+            self._last_terms[partition] = entry.term
+        await write(self._connection, self._incarnation, layer, {partition: partition})
+
+    async def put_meta(self, values: Mapping[str, bytes]) -> None:
+        await write(self._connection, self._incarnation, Layer(meta=dict(values)), {})
 
 
 async def _write_labels(connection: Any, layer: Layer, log_ids: Mapping[int, int]) -> None:

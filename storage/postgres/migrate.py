@@ -3,15 +3,16 @@
 Migrations are SQL files, `migrations/NNNN_name.sql`. They are applied in order and recorded in one
 transaction, so a schema is never between versions. An advisory lock makes a second process wait for the
 first. Never change a released file; add a new one. A schema of log format 1 is migrated in the same
-transaction (`format1`).
+transaction (`migration.format1_schema`).
 
-A release refuses a schema with a migration that it does not know. `revision.sql` therefore holds the
-changes that only make version `REVISED_VERSION` faster. It is optional, and is recorded under a negative
-number, which older releases ignore.
+A process refuses a schema with a migration that it does not know, so a new migration prevents a rollback.
+Three changes are applied in other ways:
 
-For the same reason, migration `DELETION_VERSION` waits for the schema's first deletion (`allow_deletions`).
-It applies the revision first if that is missing. `labels.sql` is not recorded at all: older releases work
-beside its tables until the first label raises `store.log_format`.
+* `revision.sql` only makes version `REVISED_VERSION` faster. It is optional, and is recorded under a
+  negative number, which does not count as a version.
+* Migration `DELETION_VERSION` waits for the schema's first deletion (`allow_deletions`). It applies the
+  revision first if that is missing.
+* `labels.sql` is not recorded at all. The first label raises `store.log_format`.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from importlib import resources
 from typing import Any
 from uuid import uuid4
 
+from allsource.storage.migration import format1_schema
 from allsource.storage.model.entry import FORMAT, FORMAT_WITH_DELETIONS, FORMAT_WITH_LABELS
 from allsource.storage.model.errors import (
     DirectoryInUse,
@@ -35,11 +37,11 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.history import FOUNDED, Fork, Lineage, history_id
 from allsource.storage.model.identity import Identity
-from allsource.storage.postgres import format1, planner_statistics
+from allsource.storage.postgres import planner_statistics
 from allsource.storage.postgres.deleting import HAS_TYPES
 from allsource.storage.postgres.driver import IS_WRITABLE, is_subscribed, quoted
 from allsource.storage.postgres.failures import driver, explain
-from allsource.storage.postgres.log_tables import RAISE_FORMAT, STORED_FORMAT_MAX
+from allsource.storage.postgres.log_tables import RAISE_FORMAT, STORED_FORMAT_MAX, Loader
 from allsource.storage.postgres.target import Target
 
 REPOSITORY, NODE = "repository", "node"
@@ -83,7 +85,7 @@ _SCHEMA = """
 _VERSION = "SELECT coalesce(max(version), 0) FROM allsource_migrations"
 _IS_OWNER = "SELECT pg_has_role(relowner, 'USAGE') FROM pg_class WHERE oid = 'events'::regclass"
 _ADD_TYPES = "ALTER TABLE deleted_parts ADD COLUMN event_types text[]"
-"""No migration, because 0.3 works with the column, and would refuse a migration."""
+"""The column is optional, and no migration records it."""
 HAS_LABEL_TABLES = """EXISTS (
     SELECT FROM pg_attribute WHERE attrelid = 'events'::regclass AND attname = 'labels')"""
 """Whether `labels.sql` was applied. If not, another process may apply it at any time."""
@@ -156,11 +158,12 @@ async def _prepare(
             _check_owner(owner, target, wanted)
             if wanted.kind == NODE:
                 await take_schema(connection, target, lock_timeout_s)
-            progress = await format1.alter_schema(connection, target.description)
+            progress = await format1_schema.alter_schema(connection, target.description)
         await connection.execute(f"SET LOCAL allsource.partitions = {wanted.partitions:d}")
         await _migrate(connection, DELETION_VERSION - 1)
         if progress is not None:
-            await format1.convert_data(connection, progress, is_node=wanted.kind == NODE)
+            log = Loader(connection, await connection.fetchval("SELECT incarnation FROM store"))
+            await format1_schema.convert_data(connection, progress, log if wanted.kind == NODE else None)
         identity = await _owner(connection, target, wanted)
         if not only_reads and await connection.fetchval(
             f"SELECT {IS_WRITABLE} AND NOT {is_subscribed(target)}"
@@ -302,8 +305,7 @@ async def _log_format(connection: Any, target: Target) -> int:
 
 
 async def allow_deletions(connection: Any, target: Target) -> None:
-    """Apply migration `DELETION_VERSION` in the open transaction, before it takes any other lock. Older
-    releases refuse the schema once it commits."""
+    """Apply migration `DELETION_VERSION` in the open transaction, before it takes any other lock."""
     if await connection.fetchval(_VERSION) >= DELETION_VERSION:
         return
     await connection.execute(_LOCK, target.schema)
@@ -365,7 +367,7 @@ async def _prepare_for_labels(connection: Any, target: Target) -> None:
 
 
 async def _keep_deleted_types(connection: Any, target: Target) -> None:
-    """Add the optional column to a schema in which 0.3 made the first deletion."""
+    """Add the optional column to a schema that has deletions, but lacks it."""
     if await connection.fetchval(HAS_TYPES) is not False:
         return
     try:
@@ -480,7 +482,7 @@ async def _owner(connection: Any, target: Target, wanted: SchemaOwner) -> Identi
 
 
 async def repository_lineage(connection: Any) -> Lineage:
-    """The fork with which a repository begins. It is empty if an earlier release created the schema."""
+    """The fork with which a repository begins. It is empty if the schema records no history id."""
     history = await connection.fetchval("SELECT value FROM meta WHERE name = $1", _HISTORY)
     return () if history is None else (Fork(0, int(history), FOUNDED),)
 

@@ -1,7 +1,7 @@
 """The guard with which `allsource move` makes a repository read-only, and the record of its progress.
 
 Every append updates its row of `partitions`, so one trigger there stops events, marks, deletions and the
-firing of timers, in the processes of any release. Creating the trigger waits for the appends in progress.
+firing of timers, in every process. Creating the trigger waits for the appends in progress.
 The trigger is enabled while the record exists, and a dump has both. A `connection` needs a transaction.
 """
 

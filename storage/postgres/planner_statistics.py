@@ -1,7 +1,7 @@
 """Keeps the content of events out of the planner's statistics, which store sample values.
 
-The columns that hold content collect no statistics (`stop_collecting`). That is not a migration, so older
-releases still open the schema. It skips a column that already has statistics, because they would then never
+The columns that hold content collect no statistics (`stop_collecting`). That happens at every open, and is
+not a migration. It skips a column that already has statistics, because they would then never
 be replaced, and only a superuser can delete them.
 
 Such columns, expression indexes and extended statistics are sampled again before a purge (`replace`).

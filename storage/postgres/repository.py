@@ -210,7 +210,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
         )
         self._scavenger.turn = self._scavenging.turn
         self._firing_lease: Lease | None = None
-        """None for a role that may not write `meta`, which the first releases did not need."""
+        """None for a role that may not write `meta`."""
         self._turns, self._turn_timeout_s = PartitionTurns(), acquire_timeout_s
         """Connections reach a partition's lock in any order, so this process's appends queue here."""
         self._next_timer_us = 0

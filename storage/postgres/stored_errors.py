@@ -5,7 +5,7 @@ without a deletion record.
 
 A link is in the partition of its event. It loses its error in the transaction that removes the event, or
 in its own if it comes later. Scavenging covers failures and retries, which can be in any partition, and the
-deletions of retention and of earlier releases. It checks each new error, and all errors after a deletion.
+deletions that left errors behind, as retention does. It checks each new error, and all after a deletion.
 It also removes the errors of resolved failures (`groups.resolved_errors`).
 """
 

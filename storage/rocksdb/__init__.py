@@ -31,7 +31,7 @@ Modules
     copying/    copies a partition from a checkpoint to a running store
     log_copy    copies one log of a restore, and saves its progress
     restoring   builds the data directories of a new cluster from checkpoints
-    migration   converts a directory of log format 1 when it is opened
+    loading     fills a new database for `storage.migration`
     metrics     RocksDB's properties, for /metrics
 
 Constraints

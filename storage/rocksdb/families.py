@@ -6,8 +6,8 @@ A family (`keys`) is stored under its role's name until `repair` replaces it wit
     events -> events.1
 
 An inactive family is left over from an interrupted repair. If it holds `CURSOR`, the repair continues with
-it. Otherwise it is dropped at the next open. Releases before 0.10 drop every inactive family before they
-write, and the cursor with it, so a copy that has a cursor has missed no write.
+it. Otherwise it is dropped at the next open. No process writes to a database without mirroring the
+write into such a copy or dropping the copy, so a copy that has a cursor has missed no write.
 """
 
 from __future__ import annotations

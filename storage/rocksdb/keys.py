@@ -20,8 +20,7 @@ Column families and their rows, with big-endian numbers::
 Names (of streams, tags and marks) are UTF-8 without control characters, so a 0x00 can only be the end of
 one: the slices of `a` and `a1` never mix, and those of a stream are adjacent, ascending by version.
 
-The rows of labels share the family `tags`, because older releases cannot open a database with another
-family. No UTF-8 contains 0xFF, so they follow the partition's tags.
+The rows of labels share the family `tags`. No UTF-8 contains 0xFF, so they follow the partition's tags.
 
 Index rows are never overwritten. The last slice or move gives the newest state of a stream, tag or mark,
 and a truncation deletes rows.

@@ -4,7 +4,7 @@ One append can have 65,536 label rows. Hashing and inserting them takes a third 
 holds the GIL meanwhile, so no thread can help. Such an entry is written with a marker instead of these
 rows. Each step adds some rows, and the last one removes the marker. RocksDB recovers a prefix of its
 writes, so after a crash, and in a checkpoint, the markers name all entries whose rows may be missing.
-Release 0.4 knows no markers, so the directory has a higher format from the first one until it is closed.
+From the first marker until the store is closed, FORMAT says that a start must look for them.
 
 Until its last step, an entry stays in memory and answers lookups itself, so no reader sees a difference.
 """

@@ -179,7 +179,7 @@ class Restore(ABC):
         """
         check_empty([path for _, path in places], cluster_id)
         digest = self._digest(cluster_id, replicas)
-        # Release 0.9 has another plan, because it cannot continue a log of ingested tables.
+        # An interrupted restore continues only under the same plan, which includes how it writes its logs.
         plan = hashlib.sha256(digest + json.dumps([voters, _TABLES]).encode()).hexdigest().encode()
         with ExitStack() as undo:
             nodes = {place.node_id: self._open(place, cluster_id, plan, undo) for place in places}

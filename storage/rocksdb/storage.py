@@ -24,6 +24,7 @@ from allsource.storage.files.directory import CHECKPOINTS, DataDirectory, claim_
 from allsource.storage.files.disk_full import disk_ran_full, means_full
 from allsource.storage.files.format import STANDALONE
 from allsource.storage.interface import Refusal
+from allsource.storage.migration.format1_directory import ConvertedCopy, migrated
 from allsource.storage.model.entry import (
     FORMAT_WITH_ARCHIVES,
     Configuration,
@@ -54,8 +55,8 @@ from allsource.storage.rocksdb.contiguity import count_keys, find_holes
 from allsource.storage.rocksdb.database import Batch, Database, fault_of, named_faults, noted_fault
 from allsource.storage.rocksdb.file_watch import FileWatch
 from allsource.storage.rocksdb.label_backlog import BEHIND_LABELS, LABELS_AT_ONCE, LABELS_MAX, LabelBacklog
+from allsource.storage.rocksdb.loading import RocksEngine
 from allsource.storage.rocksdb.metrics import database_metrics, unflushed_bytes
-from allsource.storage.rocksdb.migration import ConvertedCopy, migrated
 from allsource.storage.rocksdb.opening import open_database, with_missing_bytes
 from allsource.storage.rocksdb.options import RocksOptions
 from allsource.storage.rocksdb.pressure import Pressure, free_bytes
@@ -109,7 +110,7 @@ class RocksStorage(RocksReader):
         self._defers_indexing = False
         options = replace(options or RocksOptions(), compacts=not directory.is_suspect)
         try:
-            self._directory = migrated(directory, options, read_only=read_only)
+            self._directory = migrated(directory, RocksEngine(options), read_only=read_only)
             self.has_deletions = self._directory.format.has_deletions
             self.has_format_4 = self._directory.format.has_format_4
             self.has_format_5 = self._directory.format.has_format_5
@@ -197,7 +198,7 @@ class RocksStorage(RocksReader):
             self._clear_backlog()
 
     def _clear_backlog(self) -> None:
-        """Write all label rows, and let earlier releases open the store again."""
+        """Write all label rows, and record that the next start need not look for markers."""
         self._backlog.finish()
         self._sync()
         if not self._backlog.marked():  # a corrupt entry keeps its marker

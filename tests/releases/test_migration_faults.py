@@ -44,7 +44,6 @@ def check_opens(directory, recorded):
     with closing(open_node("c", data_dir=directory)) as storage:
         check_log(storage, recorded)
     assert not (directory / "db" / "migration").exists()
-    assert (directory / "MIGRATED").exists()
 
 
 @contextmanager

@@ -1,5 +1,4 @@
--- A partition that is dropped goes on with a log under another number (storage/postgres/erasing.py). An older
--- version of allsource would look for it under the first one, so it must not open this schema any more.
+-- A partition that is dropped goes on with a log under another number (storage/postgres/erasing.py).
 
 COMMENT ON COLUMN log.partition_id IS
     'The partition, plus 2048 for each time that it was dropped. The newest number counts (meta, "log id/...").';

@@ -1,5 +1,5 @@
--- Deletion. Older releases refuse a schema with this migration, so it is applied only with the schema's first
--- deletion (migrate.py). It changes no existing table, so its duration does not depend on their size.
+-- Deletion. It is applied only with the schema's first deletion (migrate.py).
+-- It changes no existing table, so its duration does not depend on their size.
 
 CREATE VIEW stream_states AS
 SELECT s.stream_id,
@@ -139,8 +139,7 @@ END
 $$;
 
 -- A repository's usual append writes before it decides (appending.py). This check runs under the partition's
--- lock, with a snapshot of its own, and makes such an append start again with `lock_for_append`. It also stops a
--- process of an older release that opened the schema earlier.
+-- lock, with a snapshot of its own, and makes such an append start again with `lock_for_append`.
 CREATE FUNCTION respect_deletions() RETURNS trigger
 LANGUAGE plpgsql VOLATILE AS $$
 BEGIN

@@ -1,4 +1,4 @@
--- Changes a schema of log format 1 into what migration 0001 creates for log format 2 (see format1.py).
+-- Changes a schema of log format 1 into what migration 0001 creates for log format 2 (see format1_schema.py).
 -- The tables that users query are altered in place, so their views, grants and indexes stay.
 
 ALTER TABLE store ADD COLUMN log_format integer NOT NULL DEFAULT 2;

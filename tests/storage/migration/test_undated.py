@@ -8,7 +8,8 @@ import pytest
 
 from allsource import RetentionPolicy, open_repository
 from allsource.storage import repository
-from allsource.storage.embedded import log_repository, undated
+from allsource.storage.embedded import log_repository
+from allsource.storage.migration import undated
 from allsource.storage.model.partition import partition_of
 from tests.storage.timer_contract import event, timer
 
