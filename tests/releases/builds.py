@@ -16,7 +16,8 @@ import subprocess
 import sys
 import tempfile
 import tomllib
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -65,6 +66,10 @@ RELEASES = (
     RELEASE_0_11,
     PREVIOUS,
 )
+WITH_EXPORTS = RELEASES[RELEASES.index(FORMAT_2) :]
+"""The releases that have `allsource export`."""
+WITH_BACKUPS = RELEASES[RELEASES.index(FORMAT_3) :]
+"""The releases that have `allsource backup` and deletion."""
 WITH_TABLES = RELEASES[RELEASES.index(FORMAT_5) :]
 """The releases that have an outbox."""
 WITH_COMMANDS = RELEASES[RELEASES.index(RELEASE_0_6) :]
@@ -148,6 +153,15 @@ class Build:
 
         if self.commit != PREVIOUS:  # the cluster waits for its nodes by today's status
             cluster.get = get_completed  # type: ignore[method-assign]
+
+    @asynccontextmanager
+    async def running(self, config: Path) -> AsyncIterator[ClusterProcess]:
+        """A ready cluster whose nodes all run this release."""
+        async with ClusterProcess(config) as cluster:
+            self.put_into(cluster)
+            cluster.start()
+            await cluster.ready(timeout_s=120)
+            yield cluster
 
 
 def oldest_and_newest(commits: Sequence[str]) -> list[Any]:

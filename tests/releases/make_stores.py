@@ -2,7 +2,7 @@
 
     python -m tests.releases.make_stores COMMIT...
 
-Run it once for each new release. The archives of earlier releases never change. An archive holds:
+Run it once for each new release. It never changes an archive that exists. An archive holds:
 
     repository/, checkpoint/   a RocksDB repository and its checkpoint
     cluster-N/NODE/            the data directories of N nodes after kill -9, each with checkpoints/backup
@@ -30,6 +30,13 @@ Since release 0.8, it also holds:
 
     operated/NODE/, operated/backup/     three nodes, of which one is cordoned, and their backup. A stream
                                          was written and deleted after that backup.
+
+Since release 0.2, `archives/copies/COMMIT.tar.xz` holds the exports and backups of single nodes:
+
+    plain.json                           what the release read from a node (`programs/write_store.py`)
+    plain.jsonl                          its export
+    plain/                               since 0.3: two backups, between which a stream was deleted
+    node-commands.jsonl, node-commands/  since 0.6: an export and a backup of the store of that name
 """
 
 from __future__ import annotations
@@ -42,6 +49,7 @@ import subprocess
 import sys
 import tarfile
 import tempfile
+from collections.abc import Callable, Coroutine
 from pathlib import Path
 
 from allsource.cli.control.cluster import ClusterProcess, write_config
@@ -50,9 +58,11 @@ from tests.releases.builds import (
     FORMAT_1,
     PROGRAMS,
     ROOT,
+    WITH_BACKUPS,
     WITH_COMMANDS,
     WITH_CORDONS,
     WITH_DATABASE,
+    WITH_EXPORTS,
     WITH_TABLES,
     Build,
     build_of,
@@ -61,10 +71,12 @@ from tests.releases.stores import (
     ARCHIVES,
     BRANCH_TOKEN,
     CLUSTERS,
+    DELETED,
     SETTINGS,
     UNACKNOWLEDGED,
     config_with_users,
     reach,
+    unpack,
 )
 from tests.storage.postgres_server import PostgresServer, find_binaries
 
@@ -97,13 +109,28 @@ async def make(build: Build, out: Path) -> None:
         await make_operated(build, out / "operated")
 
 
+async def make_copies(build: Build, out: Path) -> None:
+    with tempfile.TemporaryDirectory() as scratch:
+        commands = [["export", out / "plain.jsonl"]]
+        if build.commit in WITH_BACKUPS:
+            backup = ["backup", out / "plain"]
+            commands += backup, ["delete", DELETED, "--yes"], backup
+        async with build.running(write_config(Path(scratch), CLUSTERS[1], **SETTINGS)) as cluster:
+            written = build.run(PROGRAM, "cluster", cluster.settings.client_secret, *cluster.addresses)
+            (out / "plain.json").write_text(written)
+            for words in commands:
+                build.allsource(*words, "--config", cluster.config)
+        if build.commit in WITH_COMMANDS:
+            config = config_with_users(unpack(build.commit, "node-commands", Path(scratch)))
+            async with build.running(config):
+                build.allsource("export", out / "node-commands.jsonl", "--config", config)
+                build.allsource("backup", out / "node-commands", "--config", config)
+
+
 async def make_operated(build: Build, out: Path) -> None:
     with tempfile.TemporaryDirectory() as scratch:
         config = write_config(Path(scratch), CLUSTERS[3], **SETTINGS, suspicion_timeout="3s")
-        async with ClusterProcess(config) as cluster:
-            build.put_into(cluster)
-            cluster.start()
-            await cluster.ready(timeout_s=120)
+        async with build.running(config) as cluster:
             for words in (
                 ["append", "kept", "1", "--type", "Noted"],
                 ["cluster", "cordon", "b"],
@@ -145,10 +172,7 @@ async def make_commands(build: Build, server: PostgresServer, out: Path) -> None
     fill("postgres-commands", f"{server.dsn}&schema=commands")
     (out / "postgres-commands.sql").write_text(dump(server, "commands"))
     with tempfile.TemporaryDirectory() as scratch:
-        async with ClusterProcess(config_with_users(Path(scratch))) as cluster:
-            build.put_into(cluster)
-            cluster.start()
-            await cluster.ready(timeout_s=120)
+        async with build.running(config_with_users(Path(scratch))) as cluster:
             fill("node-commands", *reach(cluster.settings), BRANCH_TOKEN)
             cluster.kill()
         shutil.move(cluster.settings.nodes[0].data_dir, out / "node-commands" / CLUSTERS[1][0])
@@ -157,10 +181,7 @@ async def make_commands(build: Build, server: PostgresServer, out: Path) -> None
 async def run_application(build: Build, out: Path, url: str) -> None:
     await asyncio.to_thread(out.mkdir)
     with tempfile.TemporaryDirectory() as scratch:
-        async with ClusterProcess(write_config(Path(scratch), CLUSTERS[1], **SETTINGS)) as cluster:
-            build.put_into(cluster)
-            cluster.start()
-            await cluster.ready(timeout_s=120)
+        async with build.running(write_config(Path(scratch), CLUSTERS[1], **SETTINGS)) as cluster:
             secret = cluster.settings.client_secret
             build.run(PROGRAMS / "use_tables.py", "begin", url, secret, *cluster.addresses)
             cluster.kill()
@@ -171,11 +192,8 @@ async def run_cluster(build: Build, directory: Path, size: int, dsn: str = "") -
     """Fill a cluster, checkpoint it and kill it. Returns the JSON of what it holds."""
     storage = {"storage": {"backend": "postgres", "dsn": dsn}} if dsn else {}
     config = write_config(directory, CLUSTERS[size], **SETTINGS, **storage, suspicion_timeout="3s")
-    async with ClusterProcess(config) as cluster:
+    async with build.running(config) as cluster:
         secret = SETTINGS["secret"] if build.commit == FORMAT_1 else cluster.settings.client_secret
-        build.put_into(cluster)
-        cluster.start()
-        await cluster.ready(timeout_s=120)
         found = json.loads(build.run(PROGRAM, "cluster", secret, *cluster.addresses))
         await asyncio.sleep(1)  # for the followers to learn the commit indexes
         if not dsn:
@@ -224,14 +242,22 @@ def portable(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
     return member
 
 
+def record(build: Build, file: Path, maker: Callable[[Build, Path], Coroutine]) -> None:
+    if file.exists():
+        return
+    file.parent.mkdir(exist_ok=True)
+    with tempfile.TemporaryDirectory() as out:
+        asyncio.run(maker(build, Path(out)))
+        with tarfile.open(file, "w:xz", preset=9) as archive:
+            for path in sorted(Path(out).iterdir()):
+                archive.add(path, path.name, filter=portable)
+
+
 def main(commits: list[str]) -> None:
-    ARCHIVES.mkdir(exist_ok=True)
     for commit in commits:
-        with tempfile.TemporaryDirectory() as out:
-            asyncio.run(make(build_of(commit), Path(out)))
-            with tarfile.open(ARCHIVES / f"{commit}.tar.xz", "w:xz", preset=9) as archive:
-                for path in sorted(Path(out).iterdir()):
-                    archive.add(path, path.name, filter=portable)
+        record(build_of(commit), ARCHIVES / f"{commit}.tar.xz", make)
+        if commit in WITH_EXPORTS:
+            record(build_of(commit), ARCHIVES / "copies" / f"{commit}.tar.xz", make_copies)
 
 
 if __name__ == "__main__":

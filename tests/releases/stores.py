@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+import subprocess
+import sys
 import tarfile
 from collections import Counter
 from collections.abc import AsyncIterator
@@ -31,6 +34,9 @@ UNACKNOWLEDGED = "unacknowledged-"
 BRANCH_TOKEN = token_of("branch").text
 """The token of the user in `config_with_users`."""
 
+DELETED = "order-1"
+"""The stream that was deleted between the two backups of `plain`."""
+
 TAGS = {
     "cart-{anna}": "anna",
     "wallet-{anna}": "anna",
@@ -51,6 +57,11 @@ def unpack(commit: str, name: str, into: Path) -> Path:
         assert members, f"{commit} has no {name}"
         archive.extractall(into, members, filter="data")
     return into / name
+
+
+def unpack_copy(commit: str, name: str, into: Path) -> Path:
+    """The same for an export or a backup that the release made of one of its stores."""
+    return unpack(f"copies/{commit}", name, into)
 
 
 class Recorded:
@@ -147,6 +158,16 @@ async def running(config, *node_ids) -> AsyncIterator[tuple[Nodes, Client]]:
             yield nodes, client
     finally:
         await nodes.stop()
+
+
+async def outcome_of(*arguments):
+    line = [sys.executable, "-m", "allsource.cli", *map(str, arguments)]
+    return await asyncio.to_thread(subprocess.run, line, capture_output=True, text=True, timeout=120)
+
+
+async def command(*arguments):
+    done = await outcome_of(*arguments)
+    assert done.returncode == 0, done.stdout + done.stderr
 
 
 async def execute(url, script):

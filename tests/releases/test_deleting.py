@@ -1,8 +1,9 @@
-"""Stores of the released commits can be deleted from, and the previous release opens a store until then."""
+"""Stores of the released commits can be deleted from. A store's format rises only with what it holds."""
 
 from __future__ import annotations
 
 import asyncio
+import json
 from datetime import timedelta
 
 import pytest
@@ -15,26 +16,11 @@ from allsource.storage.model.events import JSON
 from allsource.storage.model.partition import is_system_stream
 from allsource.storage.postgres.repository import PostgresEventStreamRepository
 from allsource.storage.repository import open_repository
-from tests.releases.builds import FORMAT_2, FORMAT_4, RELEASE_0_8, RELEASES, build_of, oldest_and_newest
-from tests.releases.stores import Recorded, acknowledged, contents, unpack
+from tests.releases.builds import RELEASE_0_8, RELEASES, build_of, oldest_and_newest
+from tests.releases.stores import Recorded, acknowledged, unpack
 from tests.support.postgres import sql
 
 pytestmark = pytest.mark.long
-
-OPEN = """
-import asyncio, sys
-from allsource.storage.model.errors import StorageFault
-from allsource.storage.repository import open_repository
-
-async def main():
-    try:
-        async with open_repository(sys.argv[1]) as events:
-            print(len(await events.read_stream("order-1")))
-    except StorageFault as error:
-        print(type(error).__name__, error)
-
-asyncio.run(main())
-"""
 
 
 @pytest.mark.parametrize("window_s", [86_400, 0])
@@ -70,32 +56,35 @@ async def test_a_released_store_is_deleted_from_and_scavenged(commit, window_s, 
                 assert appended.streams[0].last_version == len(events) + 1
 
 
-async def test_the_previous_release_opens_a_store_until_its_first_deletion(tmp_path):
-    previous, address = build_of(FORMAT_2), f"rocksdb://{tmp_path}"
-    async with open_repository(address) as store:
+async def test_the_format_rises_with_the_first_record_that_needs_it(tmp_path):
+    """The numbers are stored, and make a release refuse what it cannot read."""
+
+    def number():
+        return json.loads((tmp_path / "FORMAT").read_text())["format"]
+
+    async with open_repository(f"rocksdb://{tmp_path}") as store:
         for position in (1, 2):
             await store.append("order-1", NewEvent.json("Placed"), marks=[Mark("reader", position, 0)])
         await store.set_retention([RetentionPolicy("order-", max_age=timedelta(days=1))])
         await store.scavenge()
-    assert previous.run("-c", OPEN, address).split() == ["2"]
-    async with open_repository(address) as store:
+        assert number() == 3
         await store.truncate("order-1", 2)
-    before = contents(tmp_path)
-    assert previous.run("-c", OPEN, address).split()[0] == "FormatTooNew"
-    assert contents(tmp_path) == before
+        assert number() == 5
+        await store.append("order-2", [NewEvent.json("Placed") for _ in range(2001)], labels=["x"])
+        await store.erase("order-2", range(1, 2000, 2))
+        assert number() == 9
+        await store.erase("order-2", [2001])
+        assert number() == 17
 
 
-async def test_release_0_4_opens_a_store_until_it_archives_erasures(tmp_path):
-    previous, address = build_of(FORMAT_4), f"rocksdb://{tmp_path}"
-    async with open_repository(address) as store:
-        await store.append("order-1", [NewEvent.json("Placed") for _ in range(2001)])
-        await store.erase("order-1", range(1, 2000, 2))
-    assert previous.run("-c", OPEN, address).split() == ["1000"]
-    async with open_repository(address) as store:
-        await store.erase("order-1", [2001])
-    assert previous.run("-c", OPEN, address).split()[0] == "FormatTooNew"
+APPEND = """
+import sys
+from allsource import BlockingClient, NewEvent
 
-
+with BlockingClient(sys.argv[1], timeout_s=60) as client:
+    for stream in "abc":
+        client.append(stream, [NewEvent.json("T", number) for number in (1, 2, 3)])
+"""
 ERASE_AND_DELETE = """
 import sys
 from allsource import BlockingClient
@@ -118,13 +107,13 @@ def test_a_database_keeps_the_erasures_that_0_8_has_superseded(postgres_url, tmp
             await events.scavenge()
 
     target = [str(tmp_path / "export"), "--node", postgres_url, "--timeout", "60"]
+    old = build_of(RELEASE_0_8)
+    old.run("-c", APPEND, postgres_url)
+    old.allsource("export", *target)
+    old.run("-c", ERASE_AND_DELETE, postgres_url)
+    asyncio.run(forget())
+    assert run(["import", *target, "--undelete"]) == 0
     with BlockingClient(postgres_url, timeout_s=60) as client:
-        for stream in "abc":
-            client.append(stream, [NewEvent.json("T", number) for number in (1, 2, 3)])
-        assert run(["export", *target]) == 0
-        build_of(RELEASE_0_8).run("-c", ERASE_AND_DELETE, postgres_url)
-        asyncio.run(forget())
-        assert run(["import", *target, "--undelete"]) == 0
         readable = [(each.stream, each.json()) for each in client.scan() if each.type == "T" and each.data]
     assert sorted(readable) == [("b", 3), ("c", 3)]
     # Each stream keeps its last erasure, and two keep the deletion after it.

@@ -1,63 +1,57 @@
-"""Exports of indented JSON between release 0.6, which wrote it as base64, and today's code."""
+"""An export of release 0.6, which wrote indented JSON as base64, is continued and imported."""
 
 import json
-import os
-import subprocess
-import sys
-from datetime import UTC, datetime
+import pickle
 
 import pytest
 
-from allsource.client import NewEvent, Timer
-from allsource.testing.node import MemoryNode
+from allsource.cli.control.cluster import write_config
+from allsource.client import NewEvent
 from tests.releases.builds import RELEASE_0_6, build_of
+from tests.releases.stores import CLUSTERS, SETTINGS, command, running
+from tests.support.nodes import _quiet  # noqa: F401
 
-pytestmark = pytest.mark.tooling
+pytestmark = pytest.mark.process
 
-TODAY = [sys.executable, "-m", "allsource.cli"]
+APPEND = """
+import pickle, sys
+from datetime import UTC, datetime
+from allsource import BlockingClient, NewEvent, Timer
+
+first, later = [NewEvent(*fields) for fields in pickle.loads(bytes.fromhex(sys.argv[3]))]
+with BlockingClient(sys.argv[1], secret=sys.argv[2], timeout_s=60) as client:
+    client.append("s", first, timers=[Timer("t", datetime(2200, 1, 1, tzinfo=UTC), later)])
+"""
 
 
 def indented(number):
     return NewEvent("Counted", b'{\n  "n": %d\n}' % number, b'{\r\n\t"by": "me"\r\n}')
 
 
-def run(command, action, file, node):
-    line = [*command, action, file, "--node", node.address, "--timeout", "60"]
-    environment = {**os.environ, "ALLSOURCE_SECRET": node.secret}
-    return subprocess.run(
-        line, env=environment, cwd=file.parent, capture_output=True, text=True, check=False
-    )
-
-
-def events_in(client):
-    found = sorted((event for event in client.scan() if event.stream[0] != "$"), key=lambda e: e.stream)
-    return list(map(NewEvent.again, found))
-
-
-def test_a_continued_export_of_0_6_keeps_its_bytes_and_0_6_refuses_it(tmp_path):
-    old, file = build_of(RELEASE_0_6).command, tmp_path / "all.jsonl"
+async def test_a_continued_export_of_0_6_keeps_its_bytes(tmp_path):
+    old, file = build_of(RELEASE_0_6), tmp_path / "all.jsonl"
     events, later = [indented(1), indented(2)], indented(3)
-    with MemoryNode() as node, node.blocking_client() as client:
-        client.append("s", events[0], timers=[Timer("t", datetime(2200, 1, 1, tzinfo=UTC), later)])
-        assert run(old, "export", file, node).returncode == 0
-        client.append("s2", events[1])
-        assert run(TODAY, "export", file, node).returncode == 0
-        timers = client.timers("s")
+    given = [(one.type, one.data, one.metadata, one.encoding, one.id) for one in (events[0], later)]
+    config = write_config(tmp_path, CLUSTERS[1], **SETTINGS)
+    async with old.running(config) as cluster:
+        old.run("-c", APPEND, *cluster.addresses, cluster.settings.client_secret, pickle.dumps(given).hex())
+        old.allsource("export", file, "--config", config)
+    async with running(config) as (_, client):
+        await client.append("u", events[1])
+        await command("export", file, "--config", config, "--timeout", 60)
+        timers = await client.timers("s")
     lines = [json.loads(line) for line in file.read_text().splitlines()]
     first, second = [line for line in lines if "stream" in line]
     assert (first["encoding"], second["data"]) == ("json+base64", {"n": 2})
     assert [line for line in lines if "timer" in line][-1]["timer"]["event"]["data"] == {"n": 3}
 
-    with MemoryNode() as node, node.blocking_client() as client:
-        refused = run(old, "import", file, node)
-        assert refused.returncode != 0
-        assert "data_layout" in refused.stderr, refused.stderr
-        assert events_in(client) in ([], events[:1])
-
-        done = run(TODAY, "import", file, node)
-        assert done.returncode == 0, done.stderr
-        for stream, event in zip(("s", "s2"), events, strict=True):
-            assert client.append(stream, event).duplicate
-        assert events_in(client) == events
-        assert client.timers("s") == timers
+    (tmp_path / "other").mkdir()
+    config = write_config(tmp_path / "other", CLUSTERS[1], **SETTINGS | {"cluster_name": "other"})
+    async with running(config) as (_, client):
+        await command("import", file, "--config", config, "--timeout", 60)
+        found = sorted([event async for event in client.scan() if event.stream[0] != "$"])
+        assert list(map(NewEvent.again, found)) == events
+        for stream, event in zip(("s", "u"), events, strict=True):
+            assert (await client.append(stream, event)).duplicate
+        assert await client.timers("s") == timers
         assert (timers[0].event.data, timers[0].event.metadata) == (later.data, later.metadata)

@@ -1,4 +1,4 @@
-"""A group changes from a consumer of 0.8 to `read_model` and back, under load, while workers are killed."""
+"""A group changes from a consumer of 0.12 to `read_model` and back, under load, as workers are killed."""
 
 import asyncio
 import sqlite3
@@ -11,7 +11,7 @@ import pytest
 from allsource import NewEvent
 from allsource.cluster.consumer_groups import coordinator
 from allsource.testing.node import MemoryNode
-from tests.releases.builds import PROGRAMS, RELEASE_0_8, build_of
+from tests.releases.builds import PREVIOUS, PROGRAMS, build_of
 from tests.waiting import DEADLINE_S, until
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.process, pytest.mark.long]
 
 async def test_each_event_takes_effect_once_through_a_rolling_change_and_kills(tmp_path, monkeypatch):
     monkeypatch.setattr(coordinator, "SESSION_US", 3_000_000)
-    pythons = {"consumer": build_of(RELEASE_0_8).python, "read_model": [sys.executable]}
+    pythons = {"consumer": build_of(PREVIOUS).python, "read_model": [sys.executable]}
     appended, is_done = [], asyncio.Event()
 
     def start(style):

@@ -7,7 +7,6 @@ import json
 import shutil
 import subprocess
 import sys
-import warnings
 from contextlib import closing
 from itertools import count
 
@@ -16,10 +15,13 @@ import pytest
 import yaml
 
 from allsource.cli.app import run
+from allsource.cli.consumers.groups import states_of_groups
 from allsource.cli.control.cluster import write_config
+from allsource.cli.targets import connect
 from allsource.client import Client, NewEvent
 from allsource.config.load import load_settings
 from allsource.storage.migration.format1 import MIGRATED_FROM
+from allsource.storage.migration.progress import Progress
 from allsource.storage.model.errors import (
     Corrupt,
     DirectoryInUse,
@@ -29,11 +31,18 @@ from allsource.storage.model.errors import (
     StorageFault,
     WrongExpectedVersion,
 )
-from allsource.storage.postgres import format1
 from allsource.storage.postgres.storage import PostgresStorage
 from allsource.storage.postgres.target import node_target
 from allsource.storage.repository import open_repository
-from tests.releases.builds import FORMAT_1, FORMAT_2, RELEASES, build_of, oldest_and_newest
+from tests.releases.builds import (
+    FORMAT_1,
+    FORMAT_2,
+    PREVIOUS,
+    PROGRAMS,
+    RELEASES,
+    build_of,
+    oldest_and_newest,
+)
 from tests.releases.stores import (
     CLUSTERS,
     SETTINGS,
@@ -41,10 +50,12 @@ from tests.releases.stores import (
     Recorded,
     acknowledged,
     check_log,
+    command,
     contents,
     execute,
     fetch,
     open_node,
+    outcome_of,
     running,
     unpack,
 )
@@ -76,8 +87,7 @@ async def check_repository(address, recorded):
         for stream, events in recorded.streams().items():
             done = await store.append_to_stream(stream, [NewEvent.json("Later")], len(events))
             assert done.partition == events[0].partition
-            with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # a reserved name
-                done = await store.append_to_stream(stream, [NewEvent.json("Later")])
+            done = await store.append_to_stream(stream, [NewEvent.json("Later")])
             assert done.streams[0].last_version == len(events) + 2
         assert [event.tag_number for event in await store.read_tag("anna")] == list(range(1, 14))
 
@@ -131,6 +141,13 @@ async def test_marks_of_format_2_are_kept(load_dump, tmp_path):
     for address in (f"{url}&schema=shop", f"rocksdb://{unpack(FORMAT_2, 'repository', tmp_path)}"):
         async with open_repository(address) as store:
             assert await store.get_mark(3, "reader") == ("reader", 7, 2)
+
+
+@pytest.mark.parametrize("value", [{"1": "a", "null": {"2.5": True}}, ["é", "\ud800"]])
+def test_json_that_format_1_stored_is_decoded(value):
+    line = f"from allsource.client import NewEvent; print(NewEvent.json('T', {value!a}).data.hex())"
+    stored = bytes.fromhex(build_of(FORMAT_1).run("-c", line))
+    assert Recorded(FORMAT_1, "repository").events[0]._replace(data=stored).json() == value
 
 
 async def test_a_checkpoint_inside_a_migrated_node_opens_as_a_repository(tmp_path):
@@ -187,12 +204,6 @@ async def check_cluster(client, recorded):
         assert (again.duplicate, again.first_position) == (True, append["first_position"])
 
 
-async def command(*arguments):
-    line = [sys.executable, "-m", "allsource.cli", *map(str, arguments)]
-    done = await asyncio.to_thread(subprocess.run, line, capture_output=True, text=True, timeout=120)
-    assert done.returncode == 0, done.stdout + done.stderr
-
-
 def restore_config(directory):
     directory.mkdir()
     return write_config(directory, ["x"], **{**SETTINGS, "cluster_name": "restored"})
@@ -221,10 +232,41 @@ async def test_a_killed_format_1_cluster_starts_on_this_version(size, tmp_path):
         assert (await client.read_stream("order-0", backward=True)).events[0].type == "Later"
 
 
-async def test_a_killed_format_2_cluster_starts_on_this_version(tmp_path):
-    config = write_config(unpack(FORMAT_2, "cluster-3", tmp_path), CLUSTERS[3], **SETTINGS)
+@pytest.mark.parametrize("name", ["cluster-3", "postgres-cluster"])
+@pytest.mark.parametrize("commit", RELEASES[1:])
+async def test_a_killed_cluster_starts_on_this_version(commit, name, tmp_path, load_dump):
+    if name == "cluster-3":
+        config = write_config(unpack(commit, name, tmp_path), CLUSTERS[3], **SETTINGS)
+    else:
+        storage = {"backend": "postgres", "dsn": f"{await load_dump(commit, name)}&schema=nodes"}
+        config = write_config(tmp_path, CLUSTERS[3], **SETTINGS, storage=storage)
     async with running(config) as (_, client):
-        await check_cluster(client, Recorded(FORMAT_2, "cluster-3"))
+        await check_cluster(client, Recorded(commit, name))
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("is_migrated", [False, True])
+async def test_a_format_1_node_below_the_current_directory_is_refused_until_it_is_moved(
+    is_migrated, tmp_path, monkeypatch
+):
+    """Release 0.1 resolved a relative `data_dir` against the current directory. Releases up to 0.12 went on
+    using that place, and left the file MIGRATED there."""
+    monkeypatch.chdir(unpack(FORMAT_1, "cluster-1", tmp_path))
+    if is_migrated:
+        open_node("a", data_dir="a").close()
+        (tmp_path / "cluster-1/a/MIGRATED").touch()
+    (folder := tmp_path / "etc").mkdir()
+    config = write_config(folder, CLUSTERS[1], **SETTINGS)
+    keys = yaml.safe_load(config.read_text())
+    keys["nodes"][0]["data_dir"] = "a"
+    config.write_text(yaml.safe_dump(keys))
+    for words in (["node", config, "--id", "a"], ["launch", config]):
+        refused = await outcome_of(*words)
+        assert (refused.returncode, (folder / "a").exists()) == (73, False), refused.stderr
+    (move,) = [line for line in refused.stderr.splitlines() if " mv " in line]
+    await asyncio.to_thread(subprocess.run, move, shell=True, check=True)
+    async with running(config) as (_, client):
+        await check_cluster(client, Recorded(FORMAT_1, "cluster-1", in_cluster=True))
 
 
 async def test_the_only_survivor_of_a_format_1_cluster_is_recovered(tmp_path):
@@ -283,6 +325,9 @@ async def test_streams_with_reserved_names_are_delivered_exported_and_imported(t
     async with running(config) as (nodes, client):
         async with client.subscribe(stream="$settings") as subscription:
             assert await anext(aiter(subscription)) == recorded.streams()["$settings"][0]
+        status, page = await nodes.http("a", "/v1/streams/$settings/events")
+        assert (status, len(page["events"])) == (200, len(recorded.streams()["$settings"]))
+        assert await states_of_groups(client) == [], "`$group/old` is an application's stream"
         consumer = client.consumer("everything")(handle)
         consuming = asyncio.create_task(consumer.run())
         await until(lambda: len(handled) >= len(recorded.events))
@@ -316,7 +361,7 @@ async def test_a_file_of_another_shape_is_refused_until_it_is_corrected(changed,
         await check_cluster(client, Recorded(FORMAT_1, "cluster-3", in_cluster=True))
 
 
-@pytest.mark.parametrize(("commit", "size"), [(FORMAT_1, 5), (FORMAT_2, 3)])
+@pytest.mark.parametrize(("commit", "size"), [(FORMAT_1, 5), *((commit, 3) for commit in RELEASES[1:])])
 async def test_checkpoints_are_verified_and_restored_without_a_change(commit, size, tmp_path):
     directory = unpack(commit, f"cluster-{size}", tmp_path)
     before = contents(directory)
@@ -359,7 +404,7 @@ async def test_a_migrated_schema_equals_a_new_one_and_refuses_rows_without_a_tag
 async def test_a_failure_after_any_step_leaves_the_schema_unchanged(load_dump, monkeypatch):
     url = await load_dump(FORMAT_1, "postgres-cluster")
     before = set(await fetch(url, _CATALOG.format("nodes_c")))
-    advance = format1.Progress.advance
+    advance = Progress.advance
     for failing in count():
         steps = count()
 
@@ -368,7 +413,7 @@ async def test_a_failure_after_any_step_leaves_the_schema_unchanged(load_dump, m
                 raise asyncpg.DiskFullError("could not extend file")
             advance(progress, done)
 
-        monkeypatch.setattr(format1.Progress, "advance", fail)
+        monkeypatch.setattr(Progress, "advance", fail)
         try:
             storage = open_node("c", dsn=f"{url}&schema=nodes")
             break
@@ -398,30 +443,53 @@ async def test_a_schema_that_is_corrupt_foreign_or_in_use_is_not_migrated(load_d
     assert set(await fetch(url, _CATALOG.format("nodes_c"))) == before
 
 
-# -- the earlier releases
+# -- the rollback to the previous release
 
-_OPEN = """
+_READ_AND_APPEND = """
 import asyncio, sys
-from allsource.storage.repository import open_repository
+from allsource import NewEvent, open_repository
 
-async def main(address):
-    try:
-        async with open_repository(address) as store:
-            print(len([event async for event in store.read_all()]))
-    except Exception as error:
-        print(error.code)
+async def main():
+    async with open_repository(sys.argv[1]) as store:
+        for stream in sys.argv[2:]:
+            await store.append(stream, NewEvent.json("Later"), labels=["later"])
+        print(*sorted([(*event, event.labels) async for event in store.read_all()]), sep="\\n")
+        print([event.stream async for event in store.find(["later"])].count("rolled-back"))
+        print(await store.timers("order-1"))
 
-for address in sys.argv[1:]:
-    asyncio.run(main(address))
+asyncio.run(main())
 """
 
 
-async def test_format_1_refuses_a_migrated_store_and_format_2_reads_it(load_dump, tmp_path):
-    url = await load_dump(FORMAT_1, "postgres-repository")
-    addresses = [f"rocksdb://{unpack(FORMAT_1, 'repository', tmp_path)}", f"{url}&schema=shop"]
-    for address in addresses:
-        async with open_repository(address):
-            pass
-    assert build_of(FORMAT_1).run("-c", _OPEN, *addresses).split() == ["format_too_new"] * 2
-    events = len(Recorded(FORMAT_1, "repository").events)
-    assert build_of(FORMAT_2).run("-c", _OPEN, *addresses).split() == [str(events)] * 2
+async def python(*arguments):
+    line = [sys.executable, *map(str, arguments)]
+    return await asyncio.to_thread(subprocess.check_output, line, text=True, timeout=240)
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("is_migrated", [False, True], ids=["new", "migrated"])
+@pytest.mark.parametrize("backend", ["rocksdb", "postgres"])
+async def test_the_previous_release_continues_a_store_of_this_one(
+    backend, is_migrated, load_dump, tmp_path
+):
+    if backend == "rocksdb":
+        address = f"rocksdb://{unpack(FORMAT_1, 'repository', tmp_path) if is_migrated else tmp_path}"
+    else:
+        url = await load_dump(FORMAT_1, "postgres-repository")
+        address = f"{url}&schema={'shop' if is_migrated else 'new'}"
+    await python(PROGRAMS / "write_timers.py", address)
+    await python(PROGRAMS / "write_deletions.py", address)
+    previous, ours = build_of(PREVIOUS), await python("-c", _READ_AND_APPEND, address, "upgraded")
+    assert previous.run("-c", _READ_AND_APPEND, address) == ours
+    theirs = previous.run("-c", _READ_AND_APPEND, address, "rolled-back")
+    assert await python("-c", _READ_AND_APPEND, address) == theirs != ours
+
+
+@pytest.mark.process
+async def test_the_previous_release_runs_a_node_that_this_one_has_migrated(tmp_path):
+    config = write_config(unpack(FORMAT_1, "cluster-1", tmp_path), CLUSTERS[1], **SETTINGS)
+    async with running(config):
+        pass
+    async with build_of(PREVIOUS).running(config) as cluster, connect(cluster.settings) as client:
+        recorded = Recorded(FORMAT_1, "cluster-1", in_cluster=True)
+        assert acknowledged([event async for event in client.scan()]) == recorded.events

@@ -35,7 +35,7 @@ pytestmark = pytest.mark.postgres
 
 FORMAT = "SELECT (log_format, (SELECT max(version) FROM allsource_migrations)) FROM store"
 RELEASED, DELETED = (2, 5), (3, 6)
-"""The results of `FORMAT`. Release 103af6a refuses a schema in which either number is higher."""
+"""The results of `FORMAT`."""
 
 
 def event(data=1):

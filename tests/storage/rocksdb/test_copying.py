@@ -15,7 +15,6 @@ import zstandard
 from msgspec.structs import replace as changed
 
 from allsource.storage.files.checkpoint import CheckpointFailed
-from allsource.storage.files.directory import INCOMING
 from allsource.storage.files.format import read_format
 from allsource.storage.model.cleanup.scavenge import ScavengeProgress, progress_of, rewritten_as_of
 from allsource.storage.model.deletion import deletions
@@ -30,7 +29,7 @@ from allsource.storage.rocksdb.copying.snapshot import take_snapshot
 from allsource.storage.rocksdb.copying.stream import BATCH_BYTES, FAMILIES, Batch, Cursor, decompressed
 from allsource.storage.rocksdb.label_backlog import LABELS_AT_ONCE
 from allsource.storage.rocksdb.reclaim import Reclaimer
-from tests.releases.builds import RELEASE_0_10, build_of
+from tests.releases.builds import PREVIOUS, build_of
 from tests.seeds import draw_seed
 from tests.storage.contract import P
 from tests.storage.logs import LogModel
@@ -504,12 +503,11 @@ for path in sys.argv[2:]:
 
 
 @pytest.mark.process
-def test_release_0_10_serves_no_half_replica_and_removes_the_tables(sender, target, crashes):
+def test_the_previous_release_serves_no_half_replica(sender, target, crashes):
     target.close()
     directories = [*crashes, target.path]
-    served = build_of(RELEASE_0_10).run("-c", ROLLED_BACK, str(P), *map(str, directories)).split()
+    served = build_of(PREVIOUS).run("-c", ROLLED_BACK, str(P), *map(str, directories)).split()
     assert served == ["[0]", *["[]"] * (len(crashes) - 1), f"[{sender.load(P).last_index}]"]
-    assert not any((directory / INCOMING).exists() for directory in directories)
 
 
 # -- beside the store's other work

@@ -11,11 +11,12 @@ from shutil import copytree
 import pytest
 
 from allsource.storage.files.directory import claim_directory, claim_existing
+from allsource.storage.files.format import read_format
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.log import PartitionWrite
 from allsource.storage.rocksdb.label_backlog import LABELS_AT_ONCE
 from allsource.storage.rocksdb.storage import RocksStorage
-from tests.releases.builds import FORMAT_4, build_of
+from tests.releases.builds import PREVIOUS, build_of
 from tests.storage.logs import LogModel
 
 LABELS = [f"label-{number}" for number in range(32)]
@@ -23,15 +24,11 @@ STREAMS = [(f"s{number}" + ("{a}", "{b}", "")[number % 3], 2) for number in rang
 COUNT_SLICES = """
 import pathlib, sys
 from allsource.storage.files.directory import claim_existing
-from allsource.storage.model.errors import FormatTooNew
 from allsource.storage.rocksdb.storage import RocksStorage
 
-try:
-    storage = RocksStorage(claim_existing(pathlib.Path(sys.argv[1])))
-    print(len(storage.label_slices(1, "label-7", "", 1, forward=True, slices_max=999)))
-    storage.close()
-except FormatTooNew as error:
-    print(error.code)
+storage = RocksStorage(claim_existing(pathlib.Path(sys.argv[1])))
+print(len(storage.label_slices(1, "label-7", "", 1, forward=True, slices_max=999)))
+storage.close()
 """
 
 
@@ -98,17 +95,17 @@ def test_a_checkpoint_between_steps_loses_no_row(
 
 
 @pytest.mark.long
-def test_release_0_4_opens_only_a_store_with_all_rows(storage: RocksStorage, tmp_path: Path) -> None:
+def test_the_previous_release_finds_all_rows(storage: RocksStorage, tmp_path: Path) -> None:
     def released_finds(name: str) -> str:
-        return build_of(FORMAT_4).run("-c", COUNT_SLICES, str(tmp_path / name)).strip()
+        return build_of(PREVIOUS).run("-c", COUNT_SLICES, str(tmp_path / name)).strip()
 
     storage.sync()
     copytree(tmp_path / "node", tmp_path / "crashed")
     storage.checkpoint(tmp_path / "checkpoint")
     storage.close()
-    assert released_finds("crashed") == released_finds("checkpoint") == "format_too_new"
-    opened(tmp_path / "crashed").close()
-    assert released_finds("crashed") == released_finds("node") == str(len(STREAMS) + 6)
+    names = "crashed", "checkpoint", "node"
+    assert [read_format(tmp_path / name).has_backlog for name in names] == [True, True, False]
+    assert [released_finds(name) for name in names] == [str(len(STREAMS) + 6)] * 3
 
 
 def test_a_closed_store_has_all_rows(storage: RocksStorage, log: LogModel, tmp_path: Path) -> None:

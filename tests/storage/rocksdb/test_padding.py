@@ -16,7 +16,7 @@ from allsource.storage.files.directory import claim_existing
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.rocksdb.storage import RocksStorage
 from allsource.storage.rocksdb.wal import BLOCK_BYTES, log_files
-from tests.releases.builds import FORMAT_2, build_of
+from tests.releases.builds import PREVIOUS, build_of
 from tests.storage.contract import PARTITIONS, check_equal
 from tests.storage.logs import LogModel
 from tests.support.rocksdb import (
@@ -169,5 +169,5 @@ def test_the_previous_release_opens_a_killed_store_with_padded_files(tmp_path: P
         copy_while_open(storage, live, path)
     for _, file in log_files(path / "db"):  # a power cut can keep the padding of a closed file
         os.truncate(file, file.stat().st_size + -file.stat().st_size % BLOCK_BYTES)
-    command = [*build_of(FORMAT_2).python, "-c", READER, path, str(PARTITIONS)]
+    command = [*build_of(PREVIOUS).python, "-c", READER, path, str(PARTITIONS)]
     assert subprocess.run(command, check=True, capture_output=True, text=True).stdout == "200 200\n"
