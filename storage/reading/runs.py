@@ -188,7 +188,7 @@ class PageBuilder:
         self.paused_at = 0
         """For a search: the number at which it has paused, if `next_from` does not disclose it; else 0."""
         self._work_left = WORK_BYTES_MAX if wanted.matches_all else WORK_BYTES_MAX // _FILTERED_SHARE
-        """The entry memory that the step may still fetch."""
+        """The entry memory that the step may still fetch. `is_paused` implies `_work_left <= 0`."""
         self._fetched = self._fetched_bytes = 0
         """The number and the cost of the entries that `fetch` got. Their ratio sizes its next batch."""
         self._last_fetched: Entry | None = None
@@ -197,9 +197,7 @@ class PageBuilder:
     @property
     def is_full(self) -> bool:
         """Whether the page has ended or paused."""
-        if self.events_left <= 0 or self.bytes_left <= 0 or self._work_left <= 0:
-            return True
-        return self.is_paused
+        return self.events_left <= 0 or self.bytes_left <= 0 or self._work_left <= 0
 
     @property
     def can_resume(self) -> bool:
@@ -219,8 +217,8 @@ class PageBuilder:
         return True
 
     def _pause(self) -> None:
-        """open -> paused."""
-        self.is_paused = True
+        """open -> paused. The step gives up the rest of its work."""
+        self.is_paused, self._work_left = True, 0
 
     def _end_before_chunk(self) -> None:
         """open -> ended, because the next chunk does not fit. A smaller one must not follow the gap."""
