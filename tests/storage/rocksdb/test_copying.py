@@ -507,7 +507,7 @@ def test_the_previous_release_serves_no_half_replica(sender, target, crashes):
     target.close()
     directories = [*crashes, target.path]
     served = build_of(PREVIOUS).run("-c", ROLLED_BACK, str(P), *map(str, directories)).split()
-    assert served == ["[0]", *["[]"] * (len(crashes) - 1), f"[{sender.load(P).last_index}]"]
+    assert served == [*["[]"] * len(crashes), f"[{sender.load(P).last_index}]"]
 
 
 # -- beside the store's other work
