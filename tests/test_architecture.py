@@ -56,6 +56,7 @@ MAY_IMPORT = {
         "allsource.config.schema",
         "allsource.config.pipes",
         "allsource.config.text_file",
+        "allsource.config.version",
     ),
     "allsource.node": ("allsource.node", "allsource.cluster", "allsource.storage", "allsource.config"),
     "allsource.node.http": (  # it runs the client's member of a consumer group for an HTTP worker
@@ -81,6 +82,7 @@ MAY_IMPORT = {
         "allsource.config.connection_string",
         "allsource.config.pipes",
         "allsource.config.text_file",
+        "allsource.config.version",
         "allsource.storage.appending",
         "allsource.storage.concurrency",
         "allsource.storage.groups",

@@ -8,7 +8,7 @@ PURE = (
     "allsource.cluster.membership",
     "allsource.cluster.protocol",
     "allsource.config.backends",
-    "allsource.config.compat",
+    "allsource.config.version",
     "allsource.config.connection_string",
     "allsource.config.schema",
     "allsource.config.yaml_loader",
