@@ -126,7 +126,7 @@ def test_a_user_with_narrow_grants_sees_one_nodes_health_without_its_traffic(pag
 
 def test_markup_in_a_warning_stays_text_and_its_command_is_quoted(page, cluster):
     status = cluster.call("GET", "/v1/cluster")[1]
-    status["retention_holds"] = [{"group": MARKUP, "prefix": "<b>", "events": 52_000}]
+    status["retention_holds"] = [{"group": MARKUP, "prefix": "<b>", "events": 52_000, "by_parked": 0}]
     page.route("**/v1/cluster", lambda route: route.fulfill(json=status))
     page.goto(cluster.url("/"))
     warnings = page.get_by_role("region", name="Warnings")
