@@ -53,7 +53,7 @@ async def run(rows: int = 100_000, history: int = 10_000, python: str = "") -> N
     for names, (count, options) in workloads.items():
         with Scratch(THREE_NODES, "bench") as scratch, tempfile.TemporaryDirectory() as directory:
             file = Path(directory, "orders.csv")
-            command = (python or sys.executable, "-m", "allsource.cli", "import", file, *options)
+            command = (python or sys.executable, "-m", "allsource", "import", file, *options)
             async with running(scratch.config) as (cluster, _):
                 await cluster.settled()
                 write_orders(file, 0)

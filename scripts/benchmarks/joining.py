@@ -72,7 +72,7 @@ def with_newcomers(founders: Path) -> Path:
 
 async def apply(file: Path) -> None:
     """`allsource cluster apply`."""
-    command = (sys.executable, "-m", "allsource.cli", "cluster", "apply", str(file), "--yes", "--no-wait")
+    command = (sys.executable, "-m", "allsource", "cluster", "apply", str(file), "--yes", "--no-wait")
     process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.DEVNULL)
     if await process.wait():
         raise SystemExit("`allsource cluster apply` failed")

@@ -118,7 +118,7 @@ async def compacted(cluster: ClusterProcess) -> None:
 
 async def command(cluster: ClusterProcess, line: str) -> None:
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "allsource.cli", *line.split()),
+        *(sys.executable, "-m", "allsource", *line.split()),
         cwd=cluster.config.parent,
         env={**os.environ, "ALLSOURCE_CONFIG": str(cluster.config)},
         stdin=asyncio.subprocess.DEVNULL,

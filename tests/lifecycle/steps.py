@@ -487,7 +487,7 @@ async def scavenge(world: World) -> None:
     if not report["ok"]:
         for name in {one["name"] for node in report["nodes"] for one in node.get("checkpoints", ())}:
             world.seen["checkpoint named by scavenge"] += 1
-            await world.run("checkpoint", name, "--remove", may_fail=True)  # a newer node lacks it
+            await world.run("checkpoint", "remove", name, may_fail=True)  # a newer node lacks it
         await world.run("scavenge", "--wait")
     oracle.no_file_holds_removed_data(world, await world.cluster.stored_bytes(), removed)
     require(not resolved & await resolved_quotations(world), "a resolved error still quotes its event")

@@ -161,7 +161,7 @@ async def running(config, *node_ids) -> AsyncIterator[tuple[Nodes, Client]]:
 
 
 async def outcome_of(*arguments):
-    line = [sys.executable, "-m", "allsource.cli", *map(str, arguments)]
+    line = [sys.executable, "-m", "allsource", *map(str, arguments)]
     return await asyncio.to_thread(subprocess.run, line, capture_output=True, text=True, timeout=120)
 
 

@@ -45,7 +45,7 @@ async def execute(command: str, limit_s: float) -> tuple[str, str]:
     program, *arguments = words[len(variables) :]
     process = await asyncio.create_subprocess_exec(
         sys.executable,
-        *(("-m", "allsource.cli") if program == "allsource" else (program,)),
+        *(("-m", "allsource") if program == "allsource" else (program,)),
         *arguments,
         cwd=ROOT,
         # Without cached bytecode, which an installed package has, a restart would take seconds longer.
