@@ -18,7 +18,7 @@ PAGE = Path(__file__).resolve().parents[2] / "docs" / "reference" / "cli.md"
 WIDTH = 100
 REPEATED_WORDS_MAX = 8
 """A longer description of an option is printed only for the first command that has it."""
-COMMON = {"--json": "Print JSON instead of text.", "--yes": "Do not ask for confirmation."}
+COMMON = (("--json", "Print JSON instead of text."), ("--yes", "Do not ask for confirmation."))
 """The options that many commands describe in these words. The introduction describes them once."""
 
 GUIDES = {
@@ -105,7 +105,7 @@ def help_of(command: click.Command, context: click.Context, first_paths: dict[st
     """The command's help, with links in place of what this page or a guide already says."""
     records = [option.get_help_record(context) for option in CONNECTION.params]
     shared = [option for option in command.params if option.get_help_record(context) in records]
-    common = [option for option in command.params if option.get_help_record(context) in COMMON.items()]
+    common = [option for option in command.params if option.get_help_record(context) in COMMON]
     by_source: dict[str, list[click.Parameter]] = {}
     for option in command.params:
         if option not in shared + common:
