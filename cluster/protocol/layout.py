@@ -117,11 +117,3 @@ class Layout:
         while values[end - 1] == optional[end - 1 - self.required]:
             end -= 1
         return values[:end]
-
-    def uses_optional(self, message: Any) -> bool:
-        """Whether an optional field of a named tuple differs from its default."""
-        return bool(self.optional) and len(self.values(message)) > self.required
-
-    def without_optional(self, message: Any) -> Any:
-        """A named tuple with the defaults in its optional fields."""
-        return self.cls(*message[self.required_part])

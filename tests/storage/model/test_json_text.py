@@ -8,8 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from allsource.storage.model.errors import InvalidRequest
-from allsource.storage.model.json_text import check_json, in_ascii, is_json, one_line, parse_json
+from allsource.storage.model.json_text import check_json, in_ascii, is_json, one_line
 from tests.json_values import JSON_VALUES
 
 
@@ -65,7 +64,6 @@ def test_invalid_json_is_rejected(raw: bytes) -> None:
     assert not is_json(raw)
 
 
-def test_a_duplicate_key_is_rejected_when_parsing() -> None:
+def test_a_duplicate_key_is_json() -> None:
+    assert is_json(b'{"a": 1, "a": 2}')
     check_json(b'{"a": 1, "a": 2}', "data")
-    with pytest.raises(InvalidRequest, match=r"line 3 is not JSON: the key 'a'.* appears twice"):
-        parse_json(b'{"a": 1, "a": 2}', "line 3")
