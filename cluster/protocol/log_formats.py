@@ -11,16 +11,9 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple, Protocol
 
 from allsource.cluster.protocol.incarnations import Start
-from allsource.storage.model.entry import FORMAT
 
 FORMAT_HEADER = "X-Allsource-Log-Format"
-"""The HTTP header with the format of a node that asks to join."""
-
-
-def format_in(headers: Mapping[str, str]) -> int:
-    """The format that a node reports in its request to join."""
-    value = headers.get(FORMAT_HEADER, "")
-    return int(value) if value.isascii() and value.isdigit() and len(value) < 4 else FORMAT
+"""The HTTP header with the format of a node that asks to join. Release 0.12 requires it."""
 
 
 class FormatReport(NamedTuple):

@@ -8,7 +8,6 @@ is down blocks nothing if it had the format before it stopped.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 
@@ -19,11 +18,8 @@ from allsource.cluster.membership.changes import is_awaited
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.incarnations import Start
 from allsource.cluster.protocol.log_formats import FormatReport, Reports, read_reports
-from allsource.cluster.protocol.requests import ClusterView, DescribeCluster
 from allsource.node.bootstrap.join_state import Bootstrap
 from allsource.node.replica.exit import ending_on_failure
-from allsource.node.requests.internal import PendingResult
-from allsource.node.requests.routing.forwarding import Peers
 from allsource.storage.interface import Storage
 from allsource.storage.model.entry import (
     FORMAT,
@@ -33,14 +29,7 @@ from allsource.storage.model.entry import (
 )
 from allsource.storage.model.errors import Unavailable, UpgradeRequired
 
-ASK_TIMEOUT_MS = 1_000
 _KEY = "log_formats"
-_FEATURES = {
-    "has_deletions": FORMAT_WITH_DELETIONS,
-    "has_format_4": FORMAT_WITH_LABELS,
-    "has_format_5": FORMAT_WITH_ARCHIVES,
-}
-"""The log format for each flag of a store, and of a node's status."""
 _ADVICE = "Start such nodes with this version, after the owner has migrated their PostgreSQL schemas"
 
 
@@ -71,7 +60,11 @@ class MemberFormats:
         )
 
     def _stored_format(self) -> int:
-        return _format_with(lambda feature: getattr(self._store, feature))
+        if self._store.has_format_5:
+            return FORMAT_WITH_ARCHIVES
+        if self._store.has_format_4:
+            return FORMAT_WITH_LABELS
+        return FORMAT_WITH_DELETIONS if self._store.has_deletions else FORMAT
 
     def format_of(self, node: str) -> int | None:
         """The newest log format that a member read at its last known start, or None if that is unknown."""
@@ -126,30 +119,6 @@ class MemberFormats:
         for peer in list(self._bootstrap.addresses):
             if (self.format_of(peer) or needed) < needed:
                 disconnect(peer, ProtocolError("version", _lacks(peer, needed)))
-
-    # -- joining
-
-    async def check_newcomer(self, node: str, log_format: int, peers: Peers) -> None:
-        """Raise `UpgradeRequired` for a newcomer that reads up to `log_format`, if any member that responds
-        has stored a newer one. This node may host none of their partitions."""
-
-        async def stored_format(peer: str) -> int:
-            pending = PendingResult()
-            peers.request(peer, DescribeCluster(), ASK_TIMEOUT_MS, pending.reply)
-            view = await pending.future
-            status = view.value if isinstance(view, ClusterView) else {}
-            return _format_with(status.get)
-
-        needed = self._stored_format()
-        if needed <= log_format < max(_FEATURES.values()):
-            others = [peer for peer in self._bootstrap.addresses if peer != self._me.node_id]
-            needed = max(await asyncio.gather(*map(stored_format, others)), default=needed)
-        if log_format < needed:
-            raise UpgradeRequired(_lacks(node, needed), nodes=[node])
-
-
-def _format_with(has: Callable[[str], object]) -> int:
-    return max((form for feature, form in _FEATURES.items() if has(feature) is True), default=FORMAT)
 
 
 def _own_report(start: Start, reports: Reports) -> FormatReport:

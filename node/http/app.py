@@ -25,7 +25,7 @@ from allsource.node.http.bodies import body_bytes_max
 from allsource.node.http.callers import Callers
 from allsource.node.http.checkpoints import CheckpointRoutes
 from allsource.node.http.clock import add_clock_header
-from allsource.node.http.cluster import ActivityRoutes, MembershipRoutes, NewcomerCheck
+from allsource.node.http.cluster import ActivityRoutes, MembershipRoutes
 from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.database import (
     DatabaseRoutes,
@@ -160,8 +160,6 @@ class Administration(NamedTuple):
     """The cluster secrets, one of which signs each change of the membership."""
     controller: Callable[[], Controller | None] = lambda: None
     """Applies changes of the membership."""
-    check_newcomer: NewcomerCheck | None = None
-    """Refuses a node that cannot store the cluster's log format."""
     founding: PartialFounding | None = None
     """Founds the cluster without some nodes."""
 
@@ -173,7 +171,7 @@ class Administration(NamedTuple):
         if self.scavenging is not None:
             yield ScavengeRoutes(self.scavenging, audit)
         if self.secrets:
-            yield MembershipRoutes(self.secrets, self.controller, audit, self.check_newcomer, self.founding)
+            yield MembershipRoutes(self.secrets, self.controller, audit, self.founding)
 
 
 def make_app(

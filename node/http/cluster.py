@@ -21,7 +21,6 @@ from aiohttp import web
 from allsource.cluster.membership import changes
 from allsource.cluster.membership.cluster_map import ClusterMap, Member
 from allsource.cluster.membership.founding import FounderStatus
-from allsource.cluster.protocol.log_formats import format_in
 from allsource.config.fields import fields_of
 from allsource.config.schema import CATCH_UP_RATE, REPLICAS_MAX, NodeSettings
 from allsource.node.activity.recorder import ActivityRecorder
@@ -42,7 +41,6 @@ from allsource.storage.model.errors import (
     MapChanged,
     NoOwner,
     OutcomeUnknown,
-    UpgradeRequired,
 )
 
 CHANGE_BYTES_MAX = 64 << 10
@@ -51,8 +49,6 @@ ACTIVITY_EFFORT = 32 << 10
 """The cost of a complete activity report in bytes parsed: two of them per loop iteration."""
 
 Change = Callable[[ClusterMap], ClusterMap]
-NewcomerCheck = Callable[[str, int], Awaitable[None]]
-"""Raises `UpgradeRequired` if this node, which reads up to this log format, must not join."""
 
 
 _Factor = Annotated[
@@ -182,7 +178,7 @@ def _membership_change(route: str, name: str, body: type, example: dict[str, Any
         route,
         name,
         {200: Returns("The new cluster map. Replicas move in the background.", ClusterMap)},
-        errors=(*NEEDS_LEADER, DiskFull, MapChanged, OutcomeUnknown, UpgradeRequired),
+        errors=(*NEEDS_LEADER, DiskFull, MapChanged, OutcomeUnknown),
         body=body,
         example=example,
         role="admin",
@@ -201,7 +197,6 @@ class MembershipRoutes:
     secrets: Sequence[str]
     controller: Callable[[], Controller | None]
     audit: Audit
-    check_newcomer: NewcomerCheck | None = None
     founding: PartialFounding | None = None
 
     @Operation(
@@ -359,16 +354,9 @@ class MembershipRoutes:
         body = await read_body(request, CHANGE_BYTES_MAX)
         user = administrator(request, body.data, self.secrets, self.audit, name, "a membership change")
         asked, controller = body.decoded(kind), _joined(self.controller())
-
-        async def change() -> ClusterMap:
-            if isinstance(asked, Newcomer) and self.check_newcomer:
-                await self.check_newcomer(asked.id, format_in(request.headers))
-            return await act(controller, asked)
-
-        what = f"{name} {_subject(asked)}"
-        return _answer(
-            request, await audited(self.audit, request, what, change(), user, repeats=name == "join")
-        )
+        what, change = f"{name} {_subject(asked)}", act(controller, asked)
+        changed = await audited(self.audit, request, what, change, user, repeats=name == "join")
+        return _answer(request, changed)
 
 
 def _joined(component: _T | None) -> _T:

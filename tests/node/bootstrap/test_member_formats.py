@@ -7,12 +7,11 @@ from types import SimpleNamespace
 import pytest
 import structlog
 
-from allsource.client import NewEvent, UpgradeRequired
+from allsource.client import NewEvent
 from allsource.cluster.membership.cluster_map import ClusterMap, Member, MemberState
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.incarnations import Start
 from allsource.cluster.protocol.log_formats import FormatReport, read_reports
-from allsource.cluster.protocol.requests import ClusterView
 from allsource.node.bootstrap.join_state import Bootstrap
 from allsource.node.bootstrap.member_formats import MemberFormats
 from allsource.storage.model.identity import Identity
@@ -112,23 +111,6 @@ def test_labels_wait_for_every_member_and_then_exclude_a_node_without_their_form
     assert disconnected == ["n3"]
     with pytest.raises(ProtocolError):
         node.meet(3, 4, r3=FormatReport(4, 3))
-
-
-@pytest.mark.parametrize(
-    ("status", "oldest"),
-    [({}, 2), ({"has_deletions": True}, 3), ({"has_format_4": True}, 4), ({"has_format_5": True}, 5)],
-)
-async def test_a_newcomer_must_read_what_any_member_has_stored(
-    status: dict[str, bool], oldest: int
-) -> None:
-    def request(peer: str, request: object, timeout_ms: int, reply) -> None:
-        reply(ClusterView(status if peer == "n3" else {}))
-
-    formats, peers = Node().formats, SimpleNamespace(request=request)
-    for log_format in range(2, oldest):
-        with pytest.raises(UpgradeRequired):
-            await formats.check_newcomer("n5", log_format, peers)
-    await formats.check_newcomer("n5", oldest, peers)
 
 
 def test_malformed_reports_are_ignored() -> None:
