@@ -447,7 +447,6 @@ class Typed(Generic[V]):
     ) -> TypedSubscription[Any]:
         """Subscribe to the events of these classes (by default all registered ones). The other arguments
         are as in the store's `subscribe`. With `notices`, a value can be a `Notice`."""
-        options: dict[str, Any] = {} if ordered is False else {"ordered": ordered}  # a subclass may lack it
         base = self.base.subscribe(
             stream=stream,
             tag=tag,
@@ -458,6 +457,6 @@ class Typed(Generic[V]):
             start=start,
             on_deleted=on_deleted,
             notices=notices,
-            **options,
+            ordered=ordered,
         )
         return TypedSubscription(base, self.types, classes)
