@@ -15,7 +15,6 @@ from typing import Any, Protocol
 
 import aiohttp
 import click
-import msgspec
 import yaml
 
 from allsource.cli.control.ports import LOOPBACK, free_ports
@@ -256,10 +255,7 @@ class ClusterProcess:
         if answer[0] != 200:
             self._refusals[node_id] = str(answer[1])
             return None
-        if isinstance(self.nodes.get(node_id), NodeProcess):  # the caller has chosen its version
-            status = msgspec.convert(answer[1], ClusterStatus)
-        else:
-            status = ClusterStatus.read(answer[1])
+        status = ClusterStatus.read(answer[1])
         if status.map_version > self._map_version:
             self._map_version = status.map_version
             self._replicas = tuple(part.wanted for part in status.partitions)

@@ -26,6 +26,7 @@ import pytest
 
 from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.control.processes import NodeProcess
+from allsource.config.version import VERSION
 from tests.support.status import completed
 
 FORMAT_1 = "8472666"
@@ -149,9 +150,9 @@ class Build:
             answer = await get(node_id, path)
             if answer is None or (path, answer[0]) != ("/v1/cluster", 200):
                 return answer
-            return 200, completed({"version": "", **answer[1]})
+            return 200, completed({**answer[1], "version": VERSION})
 
-        if self.commit != PREVIOUS:  # the cluster waits for its nodes by today's status
+        if self.commit != PREVIOUS:  # the cluster waits for its nodes, and reads only today's status
             cluster.get = get_completed  # type: ignore[method-assign]
 
     @asynccontextmanager
