@@ -174,7 +174,7 @@ class _Extraction:
         stream = self._request.stream
         async with target.connect() as client:
             view = await client.cluster()
-            identity, count = (view["cluster_id"], view.get("founding_id", "")), len(view["partitions"])
+            identity, count = (view["cluster_id"], view["founding_id"]), len(view["partitions"])
             # These raise `AccessDenied`. The deletion records would only omit the unreadable streams.
             if stream:
                 await Destination(client, count).head(stream)

@@ -143,7 +143,7 @@ async def _run(
         )
     async with target.connect() as client:
         view = await client.cluster()
-        if extraction.identity != (view["cluster_id"], view.get("founding_id", "")):
+        if extraction.identity != (view["cluster_id"], view["founding_id"]):
             raise InvalidRequest(f"{directory} is from another cluster, or from before a restore")
         check_quota(view, extraction.streams)
         cluster = Destination(client, len(view["partitions"]))

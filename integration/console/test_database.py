@@ -176,5 +176,11 @@ def test_the_verdict_follows_the_status(modules, change, level):
       const checks = { groups: [], pending: new Set(), unchecked: new Set() };
       return databaseHealthOf(status, databaseWarningsOf(status, checks), checks).level;
     }"""
-    healthy = {"stored_bytes": 1, "timers_late_ms": 0, "retention_holds": [], "refuses_writes": ""}
+    healthy = {
+        "stored_bytes": 1,
+        "timers_late_ms": 0,
+        "retention_holds": [],
+        "refuses_writes": "",
+        "warnings": [],
+    }
     assert modules.evaluate(script, healthy | change) == level

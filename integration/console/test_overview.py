@@ -181,6 +181,7 @@ def made_up(count, changes=(), **fields):
             | changes.get(number, {})
             for number, row in enumerate(rows)
         ],
+        "warnings": [],
         "clock_warnings": [],
         "retention_holds": [],
         "transition": "",
@@ -246,7 +247,7 @@ STATES = [
 
 
 def groups(count=1, **fields):
-    group = {"group": "g", "status": "running", "lag": 0, "parked": 0, "last_error": None}
+    group = {"group": "g", "status": "running", "lag": 0, "parked": 0, "retries": [], "last_error": None}
     return {"groups": [group | fields] * count}
 
 

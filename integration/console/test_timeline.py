@@ -118,7 +118,7 @@ def report(*changes, node="n3", since=0, now=100_000, leaders=("n1", "n1", "n2",
         "interval_ms": 2000,
         "complete": complete,
         "samples": [],
-        "initial": {"leaders": list(leaders), "nodes": dict.fromkeys(["n1", "n2", "n3"], "up")},
+        "initial": {"leaders": list(leaders), "nodes": dict.fromkeys(["n1", "n2", "n3"], "up"), "full": []},
         "changes": [
             {"time_ms": time, "kind": "node", "node": subject}
             | ({"state": "down", "full": True} if value == "full" else {"state": value})

@@ -67,8 +67,7 @@ def lineage_details(lineage: Lineage) -> dict[str, Any]:
 
 def lineage_in(details: Mapping[str, Any]) -> Lineage:
     """The inverse of `lineage_details`. Empty if the details hold no lineage."""
-    pairs = details.get("forks", ())
-    causes = details.get("causes") or [""] * len(pairs)
+    pairs, causes = details.get("forks", ()), details.get("causes", ())
     return tuple([Fork(pair[0], pair[1], cause) for pair, cause in zip(pairs, causes, strict=True)])
 
 

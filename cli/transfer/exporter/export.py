@@ -372,7 +372,7 @@ class Export:
         view = await client.cluster()
         whole = self._start == "beginning" and not (self._selection.types or self._selection.not_types)
         return Header(
-            export=new_export_id(view.get("founding_id", "")),
+            export=new_export_id(view["founding_id"]),
             cluster_id=view["cluster_id"],
             partitions=len(view["partitions"]),
             events=self._filters,

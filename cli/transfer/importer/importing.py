@@ -333,7 +333,7 @@ class Import:
         part = InputPart(header, storing, streams, whole, timers)
         if header is None:
             return part
-        part.is_own_export = is_export_of(header, view.get("founding_id", ""))
+        part.is_own_export = is_export_of(header, view["founding_id"])
         # The mark holds a byte offset, which is useless if another program has rewritten the export.
         is_verbatim = other_bytes(header) == record.text + b"\n"
         if options.uses_marks and is_verbatim:

@@ -62,7 +62,7 @@ async def move_store(url: str, target: Target, marks: str | None, *, dry_run: bo
             http = ", ".join(node["http_address"] for node in view["nodes"])
             cluster = Destination(client, len(view["partitions"]))
             # The founding id tells this cluster from another one with the same name.
-            new = Move(secrets.token_hex(8), view.get("founding_id", ""), f"{name} (HTTP: {http})", marks)
+            new = Move(secrets.token_hex(8), view["founding_id"], f"{name} (HTTP: {http})", marks)
             moving = _Moving(store, database, target, cluster)
             if dry_run:
                 await moving.preview(new, source)

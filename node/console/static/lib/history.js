@@ -64,7 +64,7 @@ export function merged(history, response) {
 function initialTracks({ initial, since_ms: time }) {
   return {
     leaders: initial.leaders.map((value) => [{ time, value }]),
-    nodes: new Map(Object.entries(initial.nodes).map(([id, value]) => [id, [{ time, value: initial.full?.includes(id) ? "full" : value }]])),
+    nodes: new Map(Object.entries(initial.nodes).map(([id, value]) => [id, [{ time, value: initial.full.includes(id) ? "full" : value }]])),
   };
 }
 

@@ -84,7 +84,7 @@ function health({ nodes, partitions, founding_id: foundingId }) {
   if (leaderless) return badge("bad", `${plural(leaderless, "partition")} unavailable`);
   if (down.length) return badge("warn", `${plural(down.length, "node")} down`);
   if (suspect.length) return badge("warn", `${plural(suspect.length, "node")} suspect`);
-  if (nodes.some((node) => node.yields || node.disk_hangs || node.damaged?.length)) return badge("warn", "Degraded");
+  if (nodes.some((node) => node.yields || node.disk_hangs || node.damaged.length)) return badge("warn", "Degraded");
   return partitions.length || foundingId ? badge("ok", `${plural(nodes.length, "node")} up`) : badge("muted", "Starting");
 }
 

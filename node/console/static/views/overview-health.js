@@ -295,7 +295,7 @@ function damagedReplicas(cluster, partitions) {
 }
 
 /** The warnings that the nodes have decided on, each once. */
-function reported({ warnings = [] }, partitions, { memberWarnings = [] }) {
+function reported({ warnings }, partitions, { memberWarnings = [] }) {
   const byMessage = new Map([...warnings, ...memberWarnings].map(({ message, advice }) => [message, advice]));
   return [...byMessage].map(([title, text]) => ({ level: "warn", title, steps: [{ text }] }));
 }
@@ -360,7 +360,7 @@ function consumerGroups(cluster, partitions, { groups }) {
 }
 
 /** @returns {Warning[]} The problems of one group. */
-export function groupWarnings({ group, status, lag, lag_is_exact: isExact, parked, last_error: error, retries = [], oldest_unhandled_age_s: age }) {
+export function groupWarnings({ group, status, lag, lag_is_exact: isExact, parked, last_error: error, retries, oldest_unhandled_age_s: age }) {
   const warning = (problem, text, verb) =>
     ({ level: "warn", title: `Consumer group “${group}” ${problem}`, steps: [{ text, command: about(verb, group) }] });
   const waiting = `${isExact === false ? "an estimated " : ""}${plural(lag, "event")} to handle`;

@@ -14,7 +14,7 @@ export function failureBanner(controls) {
   const more = h("details", null, label, others);
   let shown = null;
 
-  function show({ failures, retries = [] }) {
+  function show({ failures, retries }) {
     const problems = problemsOf(failures, retries).map((problem) => problemOf(problem, controls));
     const kind = failures.length ? "bad" : problems.length ? "warn" : null;
     update(title, failures.length ? `The group is stuck in ${plural(failures.length, "partition")}` : "A worker is retrying");

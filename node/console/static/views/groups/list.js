@@ -87,7 +87,7 @@ export function groupTable(groups) {
     oldestOf(group),
     h("span", { class: group.parked ? "group-parked" : "muted" }, count(group.parked)),
     count(group.members.length),
-    h("bdi", { class: "group-last-error muted" }, visible((group.retries?.[0]?.error ?? group.last_error)?.replace(/\s+/g, " ") ?? "–")),
+    h("bdi", { class: "group-last-error muted" }, visible((group.retries[0]?.error ?? group.last_error)?.replace(/\s+/g, " ") ?? "–")),
   ]));
 }
 

@@ -15,7 +15,7 @@ const STATUSES = {
 
 /** A group's status. A running group with stuck work is not green. */
 export function statusBadge({ status, retries, parked }) {
-  if (status === "running" && retries?.length) return badge("warn", "Retrying");
+  if (status === "running" && retries.length) return badge("warn", "Retrying");
   if (status === "running" && parked) return badge("warn", "Running");
   return badge(...(STATUSES[status] ?? ["muted", status]));
 }

@@ -183,7 +183,7 @@ function effects(dryRun) {
   const sum = (key) => dryRun.effects.reduce((total, effect) => total + effect[key], 0);
   const [events, held, byParked] = [sum("events"), sum("held"), sum("held_by_parked")];
   const when = dryRun.suspended ? "once retention is resumed" : "now";
-  const { warnings = [] } = dryRun;
+  const { warnings } = dryRun;
   return notice(events || held || warnings.length ? "warn" : "info",
     h("strong", null, events
       ? `Saving deletes ${dryRun.is_upper_bound ? "at most " : ""}${plural(events, "event")} of ${plural(sum("streams"), "stream")} ${when}.`
