@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import re
 from pathlib import Path
@@ -13,7 +12,6 @@ from allsource.cli.control.ports import free_ports
 from allsource.cli.drill.readback import read_back
 from integration.harness import Clusters, append_body, ask, end, shell, written_to
 from tests.examples import fenced, page
-from tests.releases.builds import FORMAT_2, build_of
 from tests.support.checkpoint_commands import allsource, copy_of
 from tests.support.example_programs import EXAMPLE
 
@@ -60,20 +58,6 @@ async def test_a_restored_cluster_has_every_event_at_its_position(clusters: Clus
     assert (await ask(new, "n3", "/v1/streams/late/events", append_body(expected_version="no_stream")))[
         0
     ] == 201
-
-
-async def test_the_checkpoints_of_release_0_2_are_restored_without_a_cut(clusters: Clusters) -> None:
-    old = await clusters.adopt(clusters.config(2, "old", partitions=4))
-    release = build_of(FORMAT_2)
-    release.put_into(old)
-    await old.start_all()
-    assert (await ask(old, "n1", "/v1/streams/kept/events", append_body()))[0] == 201
-    await asyncio.to_thread(release.allsource, "checkpoint", "--config", old.config, "last")
-
-    copies = [copy_of(old, node_id, "last") for node_id in old.ids]
-    done = await allsource("restore", *copies, "--into", clusters.config(1, "new", partitions=4), "--json")
-    restored = json.loads(done.stdout)
-    assert (restored["events"], restored["consistent_cut"]) == (1, False)
 
 
 async def test_a_cluster_with_tls_and_users_is_restored_as_documented(

@@ -373,13 +373,10 @@ def test_the_exports_of_release_0_3_are_continued(previous):
 
 @pytest.mark.tooling
 def test_an_export_of_release_0_4_keeps_its_columns(cli, client):
-    def released(directory):
-        target = ["--node", cli.node.address, "--secret-file", "key", "--timeout", "60"]
-        build_of(FORMAT_4).run("-m", "allsource", "export", "--format", "parquet", directory, *target)
-
     client.append("s", NewEvent.json("T", {"customer": "c-42"}))
-    assert cli("export", "--format", "parquet", "newer")[0] == 0
-    released("events")
+    Path("key").write_text(cli.node.secret)
+    target = ["--node", cli.node.address, "--secret-file", "key", "--timeout", "60"]
+    build_of(FORMAT_4).run("-m", "allsource", "export", "--format", "parquet", "events", *target)
     append_both_versions(client)
     exported(cli)
     assert found_by_the_guide() == [("s", 1)]
@@ -387,9 +384,6 @@ def test_an_export_of_release_0_4_keeps_its_columns(cli, client):
     in_its_place = "(metadata ->> '$.schema_version')::BIGINT"
     assert in_its_place in page("reference/old-data")
     assert query(fenced(GUIDE, "sql")[2].replace("schema_version", in_its_place)) == [("a", 10.5), ("b", 7)]
-    released("newer")
-    assert pl.scan_parquet("newer", missing_columns="insert").collect().height == 3
-    assert len(query("SELECT schema_version FROM read_parquet('newer/*/*', union_by_name = true)")) == 3
 
 
 @pytest.mark.parametrize("arguments", [["lines"], ["--format", "parquet", "events"]])

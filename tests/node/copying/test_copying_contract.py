@@ -1,6 +1,6 @@
 """Tests each sentence of "Copying a partition" in docs/guarantees.md on whole nodes.
 
-tests/storage/rocksdb/test_copying.py has the kinds of damage, and the rollback to release 0.10.
+tests/storage/rocksdb/test_copying.py has the kinds of damage, and the rollback to the previous release.
 tests/node/test_slow_syncs.py has the leaderships on a slow disk.
 """
 
