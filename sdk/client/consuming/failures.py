@@ -10,7 +10,7 @@ import asyncio
 
 from allsource.client.consuming.attempts import was_removed
 from allsource.client.consuming.log import LOG
-from allsource.client.consuming.parking import ERROR_CHARACTERS_MAX, error_metadata
+from allsource.client.consuming.parking import error_metadata, storable
 from allsource.client.consuming.store import ConsumerStore
 from allsource.client.errors import HandlerFailed
 from allsource.storage.model.deletion.stored_errors import REMOVED
@@ -39,7 +39,7 @@ async def record_failure(
                 "partition": partition,
                 "position": event.get("position", 0),
                 "stream": event.get("stream", ""),
-                "error": message.removeprefix(f"group {group!r}: ")[:ERROR_CHARACTERS_MAX],
+                "error": storable(message.removeprefix(f"group {group!r}: ")),
                 "generation": mark.generation,
             }
             metadata = await error_metadata(store, quoted)

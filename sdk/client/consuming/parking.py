@@ -73,6 +73,11 @@ REWRITE_LINKS_MAX = 1000
 """The rewrite is one append, so it is skipped if there are more live links than this."""
 
 
+def storable(error: str) -> str:
+    """An error's text as a record holds it: shortened, and with each unpaired surrogate escaped."""
+    return error[:ERROR_CHARACTERS_MAX].encode(errors="backslashreplace").decode()
+
+
 async def error_metadata(store: ConsumerStore, event: Event | None) -> Any:
     """The metadata that keeps a stored error about an event which the handler got erased, or None
     (`storage.model.deletion.stored_errors`)."""
@@ -270,7 +275,7 @@ class Parking:
             self.crashed.add(position)
         if is_earlier:  # than the events parked before a reset
             self.by_stream[stream] = dict.fromkeys(sorted(waiting))
-        error = reason[:ERROR_CHARACTERS_MAX]
+        error = storable(reason)
         link = {"stream": stream, "version": version, "type": kind, "attempts": attempts, "error": error}
         await self._write(PARKED, position, link, metadata)
 

@@ -20,7 +20,7 @@ from typing import NamedTuple, Protocol
 import msgspec
 
 from allsource.client.consuming.log import LOG
-from allsource.client.consuming.parking import ERROR_CHARACTERS_MAX, error_metadata
+from allsource.client.consuming.parking import error_metadata, storable
 from allsource.client.consuming.retry import RetryAbandoned, persist
 from allsource.client.consuming.store import ConsumerStore
 from allsource.client.errors import PartitionLost
@@ -208,8 +208,7 @@ class RetryReports:
 
     async def _record_of(self, failing: _Failing) -> RetryRecord:
         since, error, attempt, events, delay, is_overdue = failing
-        error = (await self._redact(error, *events))[:ERROR_CHARACTERS_MAX]
-        error = error.encode(errors="backslashreplace").decode()
+        error = storable(await self._redact(error, *events))
         elapsed_ms = int(1000 * (time.monotonic() - since))
         record = RetryRecord(self.generation, attempt, error, elapsed_ms, len(events), self._partition)
         record.is_overdue = is_overdue

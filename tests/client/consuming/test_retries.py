@@ -127,6 +127,24 @@ async def test_park_in_a_batch_with_a_table_parks_only_its_event(client):
         assert db.execute("SELECT * FROM seen").fetchall() == [("{t}a",), ("{t}c",), ("{t}b",)]
 
 
+class Unprintable(Exception):
+    def __repr__(self):
+        return "half of \ud83d"
+
+
+async def test_an_error_with_an_unpaired_surrogate_is_stored_escaped(client):
+    await client.append("a", NewEvent.json("T"))
+    async with running(failing(client, [], Park("half of \ud83d"))):
+        await until_state(client, lambda state: state.parked)
+    assert [event.error for event in await client.group("g").parked()] == ["half of \\ud83d"]
+
+    await client.append("b", NewEvent.json("T"))
+    with pytest.raises(HandlerFailed):
+        await failing(client, [], Unprintable(), retry=Backoff(attempts=1)).run()
+    (failure,) = (await client.group("g").state()).failures
+    assert "half of \\ud83d" in failure.error
+
+
 async def test_retry_after_replaces_the_delay_and_counts_as_an_attempt(client):
     await client.append("a", NewEvent.json("T"))
     calls, began = [], time.monotonic()
