@@ -17,8 +17,9 @@ from uuid import uuid4
 
 import httpx
 import pytest
+from fastapi.encoders import jsonable_encoder
 
-from allsource import NewEvent
+from allsource import NewEvent, open_repository
 from allsource.cli.control.ports import free_ports
 from allsource.testing.node import MemoryNode
 from tests.examples import README, fenced, page, replaced
@@ -140,3 +141,10 @@ def test_the_feed_resumes_and_lets_uvicorn_stop(monkeypatch: pytest.MonkeyPatch,
         server.terminate()
         _, log = server.communicate(timeout=DEADLINE_S)
     assert ("Application shutdown complete" in log, "ERROR" in log) == (True, False), log
+
+
+async def test_a_route_can_return_a_result_as_an_object() -> None:
+    async with open_repository("memory://") as store:
+        appended = await store.append("order", NewEvent.json("Placed"))
+        assert jsonable_encoder(appended)["first_position"] == 1
+        assert jsonable_encoder(await store.stream_info("order"))["current_version"] == 1
