@@ -233,9 +233,13 @@ async def test_a_stuck_node_is_reported_as_full_with_its_traffic_and_not_as_too_
         while cluster.members[node].replica.stuck is None:
             await cluster.ask(leader, append((stream, events())))
         await until(lambda: cluster.members[leader].core.detector.state(node) == "down", "it to look dead")
-        for recorder in recorders:
+
+        def last_change(recorder):
             changes = [each for each in recorder.report().changes if isinstance(each, NodeChange)]
-            assert [(each.state, each.full) for each in changes if each.node == node][-1] == ("down", True)
+            return [(each.state, each.full) for each in changes if each.node == node][-1:]
+
+        await until(lambda: all(last_change(each) == [("down", True)] for each in recorders), "the records")
+        for recorder in recorders:
             initial = recorder.report(recorder.report().cursor).initial
             assert (initial.nodes[node], initial.full) == ("down", [node])
         cursor = recorders[0].report().cursor
