@@ -24,6 +24,6 @@ def too_old(node: str, version: str | None) -> str:
     previous = "{}.{}".format(*PREVIOUS_RELEASE)
     return (
         f"node {node} runs allsource {version or f'older than {previous}'}, and {VERSION} works only with"
-        f" {previous} or later. Upgrade every node to {previous} first, or stop all nodes and start them"
-        f" with {VERSION}"
+        f" {previous} or later. Upgrade that node. If most nodes are as old, upgrade them to {previous}"
+        f" first, or stop all nodes and start them with {VERSION}"
     )

@@ -9,6 +9,7 @@ import json
 import subprocess
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from pathlib import Path
 
 import pytest
 
@@ -28,6 +29,7 @@ from integration.harness import (
     written_to,
 )
 from tests.releases.builds import FORMAT_3, PREVIOUS, PROGRAMS, RELEASE_0_11, Build, build_of, upgrade
+from tests.support.checkpoint_commands import allsource
 
 pytestmark = pytest.mark.tooling
 
@@ -130,7 +132,7 @@ async def test_a_cluster_with_deletions_is_upgraded_and_rolled_back_node_by_node
     ids=["0.11", "0.3"],
 )
 async def test_an_older_cluster_refuses_a_rolling_upgrade_and_is_upgraded_after_a_stop(
-    clusters: Clusters, commit: str, advice: dict[str, str]
+    clusters: Clusters, commit: str, advice: dict[str, str], tmp_path: Path
 ) -> None:
     cluster = await clusters.adopt(clusters.config(3, partitions=2))
     build_of(commit).put_into(cluster)
@@ -145,9 +147,23 @@ async def test_an_older_cluster_refuses_a_rolling_upgrade_and_is_upgraded_after_
     assert (await ask(cluster, "n2", "/v1/streams/s/events", append_body()))[0] == 201
 
     await cluster.stop()
-    upgrade(cluster)
-    await cluster.start_all()
-    assert len((await ask(cluster, "n1", "/v1/streams/s/events"))[1]["events"]) == 2
+    upgrade(cluster, "n2")  # n3 is forgotten, and must count as down
+    logged = len(cluster.log("n3"))
+    cluster.start()
+    await cluster.ready("n1", "n2")
+    await until(lambda: advice["n2"] in cluster.log("n3")[logged:], PATIENCE_S, "the advice")
+    async with Client(cluster.addresses, secret=CLIENT_SECRET, timeout_s=PATIENCE_S) as client:
+        await client.append("s", NewEvent.json("T"), 2)
+    for words in (["status"], ["cluster", "cordon", "n3"], ["backup", "create", str(tmp_path / "backups")]):
+        done = await allsource(*words, "--config", str(cluster.config))
+        assert done.returncode == 0, done.stderr
+
+    assert await end(cluster, "n3") == 0
+    upgrade(cluster, "n3")
+    cluster.start("n3")
+    await cluster.ready()
+    await cluster.caught_up("n3", PATIENCE_S)
+    assert len((await ask(cluster, "n3", "/v1/streams/s/events?consistency=local"))[1]["events"]) == 3
 
 
 async def test_a_library_of_an_earlier_protocol_is_told_to_upgrade() -> None:

@@ -12,7 +12,7 @@ import click
 import msgspec
 
 from allsource.cli.admin import NO_ANSWER, UNREACHABLE, AdminClient, AdminError
-from allsource.cli.control.status import ClusterStatus, founding_conflict, with_expired_members
+from allsource.cli.control.status import ClusterStatus, NodeTooOld, founding_conflict, with_expired_members
 from allsource.cli.members.progress import listening
 from allsource.cli.targets import given_secret
 from allsource.cli.web import ask_together, web_of
@@ -51,6 +51,8 @@ class ClusterApi:
         self._addresses = {node.id: written_address(node.host, node.http_port) for node in settings.nodes}
         self._failures: dict[str, str] = {}
         """By address, why the latest query got no valid response."""
+        self._too_old: dict[str, NodeTooOld] = {}
+        """By address, the nodes whose latest status was too old. They get no other request."""
         self._is_silent = False
         """Whether no node responded to the latest query, not even with an error."""
         self._is_refused = False
@@ -68,7 +70,7 @@ class ClusterApi:
         cluster or two clusters respond, and `NoResponse` if no node responds."""
         statuses = await self.statuses()  # maps do not say which founding they belong to
         maps: list[ClusterMap] = []
-        for body in [] if self._is_silent else await self._ask_all("/v1/cluster/map"):
+        for body in [] if self._is_silent else (await self._ask_all("/v1/cluster/map")).values():
             try:
                 maps.append(ClusterMap.decode(body))
             except Corrupt:  # another program at that port
@@ -87,17 +89,22 @@ class ClusterApi:
     async def map_before_change(self) -> ClusterMap:
         """The map before the unfinished joins and departures. Call `map` first."""
         if bodies := await self._ask_all("/v1/cluster/map/before-change"):
-            return max(map(ClusterMap.decode, bodies), key=lambda cluster_map: cluster_map.version)
+            return max(map(ClusterMap.decode, bodies.values()), key=lambda cluster_map: cluster_map.version)
         raise click.ClickException(f"{self.why_no_result()}. Nothing was changed")
 
     async def statuses(self) -> list[ClusterStatus]:
         """The status from each node that responds. Raises `ClickException` if two clusters respond."""
         statuses: list[ClusterStatus] = []
-        for body in await self._ask_all(_VIEW):
+        self._too_old = {}
+        for address, body in (await self._ask_all(_VIEW)).items():
             try:
                 statuses.append(ClusterStatus.read(json.loads(body)))
+            except NodeTooOld as error:  # its peers refuse it, so it counts as down
+                self._too_old[address], self._failures[address] = error, error.message
             except (ValueError, KeyError, TypeError):
                 continue
+        if self._too_old and not statuses:
+            raise next(iter(self._too_old.values()))
         if conflict := founding_conflict(statuses, self.founding_id):
             raise click.ClickException(conflict)
         self.founding_id = next(
@@ -113,7 +120,7 @@ class ClusterApi:
         self._admin.founding_id = self.founding_id
         timeout = aiohttp.ClientTimeout(total=FIRST_RESPONSE_S + CHANGE_TIMEOUT_S, connect=FIRST_RESPONSE_S)
         rejection = None
-        for address in sorted(self._addresses.values(), key=self._failures.__contains__):
+        for address in sorted(self._usable(), key=self._failures.__contains__):
             try:
                 body = await self._admin.request("POST", address, f"/v1/cluster/{name}", request, timeout)
                 return ClusterMap.decode(body)
@@ -149,10 +156,10 @@ class ClusterApi:
         outcome = "accepts the request" if self._is_refused else "responds"
         return f"no node of the cluster {outcome}; tried {', '.join(tried)}"
 
-    async def _ask_all(self, path: str) -> list[bytes]:
-        """The response bodies of all nodes that respond successfully."""
+    async def _ask_all(self, path: str) -> dict[str, bytes]:
+        """By address, the response bodies of all nodes that respond successfully."""
         self._admin.founding_id = "" if path == _VIEW else self.founding_id  # a view says its founding id
-        addresses = list(self._addresses.values())
+        addresses = self._usable()
         bodies: dict[str, bytes] = {}
         self._failures, self._is_silent = dict.fromkeys(addresses, "no response in time"), True
         self._is_refused = False
@@ -171,7 +178,10 @@ class ClusterApi:
                 self._is_silent = False
 
         await ask_together(map(ask, addresses), lambda: bool(bodies), OTHERS_S)
-        return [bodies[address] for address in addresses if address in bodies]
+        return {address: bodies[address] for address in addresses if address in bodies}
+
+    def _usable(self) -> list[str]:
+        return [address for address in self._addresses.values() if address not in self._too_old]
 
 
 def _check_same(now: ClusterMap, settings: Settings) -> None:

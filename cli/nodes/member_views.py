@@ -23,6 +23,7 @@ from allsource.cli.control.status import (
 from allsource.cli.web import Web
 from allsource.cluster.membership.liveness import DOWN
 from allsource.cluster.membership.status import NodeView
+from allsource.config.version import is_too_old, too_old
 
 _DOWN_S = 0.5
 """The timeout for a member that is down. It may still run, with a certificate that its peers reject."""
@@ -48,6 +49,8 @@ async def ask_members(web: Web, members: Sequence[NodeView], timeout_s: float) -
             return MemberView(member.id, {}, error.reason)
         if (other := view.get("node", member.id)) != member.id:
             return MemberView(member.id, {}, f"{other} responds at its address")
+        if is_too_old(version := view.get("version")):
+            return MemberView(member.id, {}, too_old(member.id, version))
         return MemberView(member.id, view)
 
     async with AdminClient(web, timeout_s) as admin:

@@ -124,7 +124,7 @@ class Welcome:
     compiled: bool | None = None
     """For a peer: whether the acceptor runs compiled code; None if it did not say."""
     profile: Profile | None = None
-    """For a peer: the acceptor's version and settings."""
+    """The acceptor's version, and for a peer its settings. Release 0.12 sends a client none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,7 +181,7 @@ class AcceptorConfig:
     compiled: bool | None = field(default=None, kw_only=True)
     """Whether this node runs compiled code, which peers report in their status."""
     profile: Profile = field(default=Profile(VERSION, 0, {}), kw_only=True)
-    """This node's version and settings, which only peers are sent."""
+    """This node's version, and its settings, which only peers are sent."""
     formats: FormatCheck = field(default_factory=NoFormatCheck, repr=False, kw_only=True)
     releases: ReleaseCheck = field(default_factory=ReleaseCheck, repr=False, kw_only=True)
     log_format: int = field(default=FORMAT, kw_only=True)

@@ -23,7 +23,6 @@ from allsource.client.monitor import ClusterMonitor
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.handshake import Welcome
 from allsource.cluster.protocol.requests import ClusterView, Request, Result
-from allsource.config.version import is_too_old, too_old
 from allsource.storage.kernels.twins import UNREADABLE
 from allsource.storage.model.appends.append_results import unknown_because
 from allsource.storage.model.clock import GIVEN_UP, HybridClock, newest_timestamp
@@ -66,28 +65,19 @@ class Dispatcher(CallTracker):
         self._last_poll_replica: dict[int, NodeConnection] = {}
         """The replica that served each partition's last long poll. It gets the next one too, because
         another replica may be cut off and would wait before it reports that."""
-        self._too_old: dict[str, ConnectionRefused] = {}
-        """By connected node, the error about its version."""
         self._watched_at = 0.0
         """When the long polls were last checked."""
 
     # -- calls
 
     def refuse_calls(self, refusal: ConnectionRefused | None) -> None:
-        """Fail new calls, and those that wait for a node, with this error. None accepts calls again,
-        unless a connected node is too old."""
-        self._refusal = refusal = refusal or next(iter(self._too_old.values()), None)
+        """Fail new calls, and those that wait for a node, with this error. None accepts calls again."""
+        self._refusal = refusal
         if refusal is not None:
             waiting, self._waiting = self._waiting, []
             for call in waiting:
                 call.last_error = refusal
                 self._settle(call, error_at_deadline(call))
-
-    async def check_versions(self) -> None:
-        """Wait for the status of the connected nodes. Raises `ConnectionRefused` if one is too old. A node
-        that connects or responds later is checked then, so that no call waits for it."""
-        await self._monitor.responses()
-        self.check_usable()
 
     def call_node(self, connection: NodeConnection, request: Request, timeout_s: float) -> Call:
         """Send an internal request to exactly this node, bypassing the in-flight limit."""
@@ -151,7 +141,7 @@ class Dispatcher(CallTracker):
         self.routes.relink()
         self.connected.set()
         self._retry_all()
-        self._monitor.connected(connection)
+        self._monitor.refresh_now()
         self._on_members(welcome.addresses)
 
     def answered(self, connection: NodeConnection, results: list[tuple[int, Any]]) -> None:
@@ -211,8 +201,6 @@ class Dispatcher(CallTracker):
             routes.silent.discard(node_id)
             routes.relink()
             self._monitor.refresh_soon()
-            if self._too_old.pop(node_id, None) is self._refusal:
-                self.refuse_calls(None)
         if not routes.open:
             self.connected.clear()
         self.take_over(connection, connection.calls())
@@ -268,9 +256,6 @@ class Dispatcher(CallTracker):
         Calls at other nodes stay there, because those nodes forward them and will respond. Learning a
         partition's first leader is not a change, and resends nothing.
         """
-        match view.value:
-            case {"node": str(node), "version": str(version)} if is_too_old(version):
-                self._refuse_node(node, version)
         members = members_in(view.value)
         if not members.items() <= self.map.addresses.items():  # a member has joined
             self.map.addresses.update(members)
@@ -284,12 +269,6 @@ class Dispatcher(CallTracker):
                 if changed.get(call.partition) == node_id and not call.local:
                     self._move(call, connection)
         self._retry_all()
-
-    def _refuse_node(self, node_id: str, version: str) -> None:
-        """Refuse all calls while the node is connected, because the others forward calls to it."""
-        if node_id in self.routes.open and node_id not in self._too_old:
-            self._too_old[node_id] = ConnectionRefused(too_old(node_id, version), reason="version")
-            self.refuse_calls(self._refusal)
 
     def leave_silent(self) -> None:
         """Move calls away from silent nodes where another node can serve them: local reads, and calls that

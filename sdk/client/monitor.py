@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
-from typing import Any, Protocol
+from typing import Protocol
 
 from allsource.client.calls import Call
 from allsource.client.cluster_map import Routes
@@ -49,18 +49,15 @@ class ClusterMonitor:
         self._loop = asyncio.get_running_loop()
         self._refreshed_at = 0.0
         self._refresh_at = 0.0
-        self._awaiting_status: dict[str, asyncio.Future[Any]] = {}
+        self._awaiting_status: set[str] = set()
         self.is_used = False
         """Whether there was any call other than a long poll since the last refresh."""
 
-    def connected(self, connection: NodeConnection) -> None:
-        """Ask a new connection for the map. Only that response has the node's version."""
-        self._refresh_from(connection, self._loop.time())
-
-    async def responses(self) -> None:
-        """Wait until the requests in flight have ended, which takes a short timeout at most."""
-        if self._awaiting_status:
-            await asyncio.wait(self._awaiting_status.values())
+    def refresh_now(self) -> None:
+        """Refresh the map now, unless a refresh is in flight."""
+        self._refresh_at = 0.0
+        if not self._awaiting_status:
+            self._refresh(self._loop.time())
 
     def refresh_soon(self) -> None:
         """Refresh the map within a few hundredths of a second."""
@@ -71,41 +68,38 @@ class ClusterMonitor:
         self._watch_silence(now)
         if self.is_used or any(connection.pending for connection in self._routes.open.values()):
             self._refresh_at = min(self._refresh_at, self._refreshed_at + _REFRESH_EVERY_S)
-        if now >= self._refresh_at and not (self._awaiting_status.keys() - self._routes.silent):
+        if now >= self._refresh_at and not (self._awaiting_status - self._routes.silent):
             self._refresh(now)
 
     def _refresh(self, now: float) -> None:
         connection = self._routes.other()
         if connection is not None and connection.node_id not in self._awaiting_status:
-            self._refresh_from(connection, now)
-
-    def _refresh_from(self, connection: NodeConnection, now: float) -> None:
-        self._refreshed_at, self._refresh_at = now, now + _REFRESH_SELDOM_S
-        self.is_used = False
-        self._request_status(connection)
+            self._refreshed_at, self._refresh_at = now, now + _REFRESH_SELDOM_S
+            self.is_used = False
+            self._request_status(connection)
 
     def _request_status(self, connection: NodeConnection) -> None:
         node_id = connection.node_id
+        self._awaiting_status.add(node_id)
         call = self._dispatcher.call_node(
             connection, DescribeCluster(), _extended(_REFRESH_TIMEOUT_S, connection)
         )
-        self._awaiting_status[node_id] = call.future
         call.future.add_done_callback(partial(self._on_status, node_id))
 
     def _ping(self, connection: NodeConnection) -> None:
         """Ask the node for any response."""
         node_id = connection.node_id
+        self._awaiting_status.add(node_id)
         call = self._dispatcher.call_node(connection, Ping(), _extended(_REFRESH_TIMEOUT_S, connection))
-        self._awaiting_status[node_id] = call.future
         call.future.add_done_callback(partial(self._on_pong, node_id))
 
     def _on_pong(self, node_id: str, answer: asyncio.Future[Pong]) -> None:
-        self._awaiting_status.pop(node_id, None)
+        self._awaiting_status.discard(node_id)
         if not answer.cancelled():
             answer.exception()  # a node that does not respond is already treated as silent
 
     def _on_status(self, node_id: str, answer: asyncio.Future[ClusterView]) -> None:
-        self._awaiting_status.pop(node_id, None)
+        self._awaiting_status.discard(node_id)
         if answer.cancelled() or answer.exception() is not None:
             self.refresh_soon()
             return
@@ -121,9 +115,9 @@ class ClusterMonitor:
             self._routes.silent = silent
             self._routes.relink()
         quiet = {node for node, c in self._routes.open.items() if c.quiet_s(now) > QUIET_S}
-        for node in fresh - self._awaiting_status.keys():
+        for node in fresh - self._awaiting_status:
             self._request_status(self._routes.open[node])  # any response will do
-        for node in quiet - self._awaiting_status.keys():
+        for node in quiet - self._awaiting_status:
             self._ping(self._routes.open[node])
         if silent:
             self.refresh_soon()

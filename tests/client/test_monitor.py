@@ -208,8 +208,7 @@ async def test_a_node_that_stays_silent_is_disconnected(harness: Harness) -> Non
     assert harness.nodes["n2"].closed_because is None
 
 
-async def test_each_new_connection_is_queried_immediately_and_only_once(harness: Harness) -> None:
-    for connection in harness.nodes.values():
-        harness.watch.connected(connection)
-    harness.watch.tick(asyncio.get_running_loop().time())
-    assert [node for node, _ in harness.dispatcher.asked] == list(harness.nodes)
+async def test_the_first_node_is_queried_immediately_and_only_once(harness: Harness) -> None:
+    harness.watch.refresh_now()
+    harness.watch.refresh_now()
+    assert len(harness.dispatcher.asked) == 1

@@ -1,10 +1,11 @@
 """A client works with nodes of the previous release or later, and refuses older ones."""
 
 from contextlib import asynccontextmanager
+from dataclasses import replace
 
 import pytest
 
-from allsource import Client, ConnectionRefused, NewEvent
+from allsource import Client, ConnectionRefused, NewEvent, Overloaded
 from allsource.cli.control.cluster import ClusterProcess
 from allsource.cluster.protocol.requests import ClusterView, DescribeCluster
 from allsource.config.load import load_settings
@@ -15,12 +16,6 @@ from tests.releases.builds import PREVIOUS, RELEASE_0_11, build_of
 from tests.releases.stores import config_with_users, reach
 from tests.toy_service import ToyService
 from tests.waiting import until
-
-
-@pytest.fixture(autouse=True)
-def patient(monkeypatch):
-    """The status arrives in time, even on a busy machine."""
-    monkeypatch.setattr("allsource.client.monitor._REFRESH_TIMEOUT_S", 60.0)
 
 
 @asynccontextmanager
@@ -42,7 +37,7 @@ async def test_a_node_before_the_previous_release_is_refused(tmp_path):
             with pytest.raises(ConnectionRefused) as refused:
                 await client.open()
             assert refused.value.details == {"reason": "version"}
-            assert refused.value.message == too_old("a", "0.11.0")
+            assert too_old("a", "0.11.0") in refused.value.message
 
 
 @pytest.mark.process
@@ -54,32 +49,31 @@ async def test_every_user_connects_to_a_later_node(commit, tmp_path):
                 await client.append("branch-1", NewEvent.json("T"))
 
 
-def report_version(node, version):
-    view = ClusterView({**node.service.store.view, "node": node.node_id, "version": version})
-    node.service.meet = lambda request, _: view if isinstance(request, DescribeCluster) else ToyService.PASS
+def report_version(node, status, monkeypatch):
+    """Make the node name no version in its handshake, as 0.12 does, and give this response instead."""
+    config = replace(node.acceptor(), profile=None)
+    monkeypatch.setattr(node, "acceptor", lambda: config)
+    if isinstance(status, str):
+        status = ClusterView({**node.service.store.view, "node": node.node_id, "version": status})
+    node.service.meet = lambda request, _: (
+        status if isinstance(request, DescribeCluster) else ToyService.PASS
+    )
+    node.hang_up()
 
 
-async def test_one_old_node_among_the_addresses_is_enough(cluster, monkeypatch):
-    monkeypatch.setattr("allsource.client.opening.COMPARE_S", 60.0)
-    report_version(cluster["n3"], "0.11.0")
-    with pytest.raises(ConnectionRefused, match="n3"):
-        await Client([node.address for node in cluster.nodes.values()], secret=SECRET).open()
+async def test_an_old_node_is_left_out_until_it_is_upgraded_and_the_others_serve(cluster, monkeypatch):
+    report_version(cluster["n2"], "0.11.0", monkeypatch)
+    addresses = [node.address for node in cluster.nodes.values()]
+    async with Client(addresses, secret=SECRET, timeout_s=60) as client:
+        connected = client._dispatcher.routes.open
+        await until(lambda: "0.11.0" in client._dialler.reasons() and len(connected) == 2)
+        await client.cluster()
+        assert {type(request) for request in cluster["n2"].requests} == {DescribeCluster}
+        report_version(cluster["n2"], "0.12.0", monkeypatch)
+        await until(lambda: "n2" in connected)
 
 
-async def test_an_open_client_refuses_calls_only_while_an_old_node_is_connected(cluster, client):
-    def is_refused():
-        try:
-            client._open_dispatcher()
-        except ConnectionRefused:
-            return True
-        return False
-
-    report_version(cluster["n2"], "0.11.0")
-    cluster["n2"].hang_up()
-    await until(is_refused)
-    with pytest.raises(ConnectionRefused, match="n2"):
-        await client.append("s", NewEvent.json("T"))
-    report_version(cluster["n2"], "0.12.0")
-    cluster["n2"].hang_up()
-    await until(lambda: not is_refused())
-    await client.append("s", NewEvent.json("T"))
+async def test_a_node_that_is_too_busy_to_name_its_version_is_used(cluster, monkeypatch):
+    report_version(cluster["n1"], Overloaded("busy"), monkeypatch)
+    async with Client(cluster["n1"].address, secret=SECRET, timeout_s=60) as client:
+        assert "n1" in client._dispatcher.routes.open

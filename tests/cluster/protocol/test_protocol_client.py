@@ -17,6 +17,7 @@ from typing import Any
 import msgpack
 import pytest
 
+from allsource.cluster.protocol.handshake_frames import Profile
 from allsource.cluster.protocol.node_session import ServerSession
 from allsource.testing.node import MemoryNode
 from tests.cluster.protocol.wire_samples import acceptor
@@ -116,7 +117,12 @@ def test_the_text_of_each_frame_gives_its_bytes() -> None:
 
 def test_a_node_with_the_same_nonce_sends_the_handshake_byte_for_byte() -> None:
     hello, challenge, proof, welcome, *_ = (frame for _, frame in conversation())
-    config = acceptor(client_secret="example-secret", addresses={"n2": ("db2", 7101)}, log_format=5)
+    config = acceptor(
+        client_secret="example-secret",
+        addresses={"n2": ("db2", 7101)},
+        log_format=5,
+        profile=Profile("1.2.3", 100, {}),
+    )
     session = ServerSession(config, b"\x22" * 32)
     for sent, expected in ((hello, challenge), (proof, welcome)):
         list(session.receive(sent))
