@@ -42,7 +42,7 @@ NEWEST = {
         tests/cli/transfer/test_cli_transfer.py tests/node/http/test_http_bodies.py""",
     "sqlite3's modes, and the newest Django": """tests/outbox/test_writer.py tests/outbox/test_django.py
         tests/client/consuming/test_table_contract.py""",
-    "the import system": "tests/releases/test_old_forms.py tests/test_package.py",
+    "the import system": "tests/test_package.py",
     "whole nodes": "tests/node/test_daemon.py integration/test_main_job.py",
 }
 """What can differ on another Python, without the tests that are marked `long`, `postgres` or `tooling`."""

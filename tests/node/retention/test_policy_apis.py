@@ -21,6 +21,7 @@ from allsource.cli.deletion import retention as commands
 from allsource.cli.targets import SECRET_VARIABLE
 from allsource.cluster.sockets import long_requests
 from allsource.node.retention.service import Retention
+from allsource.storage.model.appends.append import AppendRequest, append_part
 from allsource.storage.model.deletion.retention import SUSPENDED, StoredPolicies
 from allsource.testing.node import MemoryNode
 from tests.node.members import DEADLINE_S, until
@@ -91,11 +92,13 @@ async def test_a_user_changes_only_the_policies_under_its_grant_and_is_audited(n
 async def test_other_users_cannot_write_the_stream_of_policies(node):
     async with node.client() as root, client_of(node, "writer") as writer:
         await root.set_retention([ORDERS])
-        for attempt in (writer.retention(), writer.append("$retention", NewEvent.json("T", 1), 1)):
+        part = append_part("s", NewEvent.json("T", 1), 1)._replace(stream="$retention")
+        request = AppendRequest((part,))  # `append` would not send it
+        for attempt in (writer.retention(), writer._append_reserved(request, None)):
             with pytest.raises(AccessDenied):
                 await attempt
         with pytest.raises(InvalidRequest):
-            await root.append("$retention", NewEvent.json("T", 1), 1)
+            await root._append_reserved(request, None)
         with pytest.raises(InvalidRequest):
             await root.delete("$retention")
         assert await root.retention() == [ORDERS]
