@@ -13,6 +13,7 @@ import click
 from aiohttp import ClientTimeout
 
 from allsource.cli.web import Web
+from allsource.cluster.membership.status import ClusterView
 from allsource.cluster.protocol.origin import FOUNDING_HEADER
 from allsource.cluster.sockets.http import why_no_response
 
@@ -36,11 +37,15 @@ class AdminError(click.ClickException):
 class AdminClient:
     """An async context manager that sends requests to the HTTP ports of nodes."""
 
-    def __init__(self, web: Web, timeout: float | ClientTimeout, founding_id: str = "") -> None:
-        """`timeout` applies to requests without one of their own; a number is the total in seconds."""
+    def __init__(
+        self, web: Web, timeout: float | ClientTimeout, cluster: ClusterView | None = None
+    ) -> None:
+        """`timeout` applies to requests without one of their own; a number is the total in seconds. With
+        the status of a `cluster`, only its nodes serve the requests, and not those that it refuses."""
         self.web = web
-        self.founding_id = founding_id
+        self.founding_id = cluster.founding_id if cluster else ""
         """Unless it is empty, nodes with another founding id reject the requests."""
+        self._refused = {node.http_address: node.refused for node in (cluster.nodes if cluster else ())}
         self._timeout = timeout
         self._http = web.session()
 
@@ -64,6 +69,8 @@ class AdminClient:
     ) -> bytes:
         """The body of a successful response. `address` is `host:port`, and `body` is JSON. Raises
         `AdminError`."""
+        if reason := self._refused.get(address):
+            raise AdminError(UNREACHABLE, reason)
         headers = {FOUNDING_HEADER: self.founding_id} if self.founding_id else {}
         if method != "GET":  # a proxy may send it twice
             headers["X-Allsource-Request-Key"] = str(uuid4())

@@ -142,7 +142,9 @@ async def test_an_older_cluster_refuses_a_rolling_upgrade_and_is_upgraded_after_
     upgrade(cluster, "n1")
     cluster.start("n1")
     await until(lambda: all(advice[one] in cluster.log(one) for one in advice), PATIENCE_S, "the advice")
-    assert (await ask(cluster, "n1", "/health/ready"))[0] == 503
+    status, reasons = await ask(cluster, "n1", "/health/ready")
+    assert status == 503
+    assert advice["n1"] in str(reasons)
     await cluster.ready("n2", "n3")
     assert (await ask(cluster, "n2", "/v1/streams/s/events", append_body()))[0] == 201
 
@@ -157,6 +159,10 @@ async def test_an_older_cluster_refuses_a_rolling_upgrade_and_is_upgraded_after_
     for words in (["status"], ["cluster", "cordon", "n3"], ["backup", "create", str(tmp_path / "backups")]):
         done = await allsource(*words, "--config", str(cluster.config))
         assert done.returncode == 0, done.stderr
+    for words in (["status"], ["cluster", "status"], ["checkpoint", "create", "monday"]):
+        done = await allsource(*words, "--config", str(cluster.config))
+        assert advice["n1"] in " ".join((done.stdout + done.stderr).split()), words
+    assert not (cluster.settings.node("n3").data_dir / "checkpoints" / "monday").exists()
 
     assert await end(cluster, "n3") == 0
     upgrade(cluster, "n3")

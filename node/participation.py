@@ -185,6 +185,7 @@ class Participation:
         incarnation = self._incarnations[peer] = welcome.start.incarnation
         self.peer_errors.pop(peer, None)
         self._dialled(peer, None)
+        self.view.record_dial(peer, None)
         self.view.record_handshake(peer, incarnation, welcome.compiled)
         self.view.profiles[peer] = welcome.profile
         if self._founds_otherwise(peer, welcome):
@@ -226,6 +227,7 @@ class Participation:
     def refused(self, peer: str, error: Exception) -> None:
         """A peer is unreachable, or has rejected this node."""
         self._dialled(peer, error)
+        self.view.record_dial(peer, error)
         if isinstance(error, ProtocolError) and error.by_peer:
             self._incarnation_check.refused_by(peer, error)
         if self.member is not None:

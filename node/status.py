@@ -11,6 +11,7 @@ import os
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
+from itertools import starmap
 from typing import Any, TypeVar
 
 import msgspec
@@ -37,6 +38,7 @@ from allsource.cluster.membership.status import (
     SpaceView,
     TimerCounts,
 )
+from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.handshake_frames import Profile
 from allsource.config.compared import compared_settings
 from allsource.config.durability import guarantee_of
@@ -148,6 +150,8 @@ class NodeStatus:
         self._compiled: dict[str, bool | None] = {node_id: loading.is_used()}
         self.profiles = {node_id: own_profile(settings)}
         """By node, the version and the settings in its newest handshake."""
+        self._refused: dict[str, str] = {}
+        """By peer whose newest handshake has failed because of a version, the reason."""
         self._map = newest_map
         self.founding_id = founding_id
         """Returns the cluster's founding id, or an empty string while it is unknown."""
@@ -173,6 +177,15 @@ class NodeStatus:
         """Record what a peer said about its current start in a handshake."""
         self._incarnations[peer] = incarnation
         self._compiled[peer] = compiled
+
+    def record_dial(self, peer: str, error: Exception | None) -> None:
+        """Record how the newest attempt to connect to a peer has ended."""
+        self._refused.pop(peer, None)
+        if isinstance(error, ProtocolError) and error.code == "version":
+            self._refused[peer] = error.message
+
+    def _refused_members(self) -> dict[str, str]:
+        return {node.id: why for node in self._map().members if (why := self._refused.get(node.id))}
 
     def compare_users(self, digest: int) -> None:
         """Announce this node's `Users.digest`, and compare it with the peers'. Call this regularly."""
@@ -273,6 +286,7 @@ class NodeStatus:
             yield from member.placement.damage.corruptions.warnings(self._node_id)
             yield from member.tasks.scrub.warnings(self._node_id)
             yield from map(_cordon_warning, self._map().cordoned)
+        yield from starmap(_refusal_warning, self._refused_members().items())
         yield from self.ports.reloads.warnings()
         running = self._running()
         yield from differences({node: self.profiles[node] for node in running if node in self.profiles})
@@ -306,6 +320,7 @@ class NodeStatus:
             reassign_in_s=watch.wait_s(node_id) if watch else None,
             empty_disk=watch is not None and node_id in watch.replacements(),
             replace_in_s=watch.replacement_wait_s(node_id) if watch else None,
+            refused=self._refused.get(node_id, ""),
             damaged=tuple(member.core.damaged.get(node_id, ())) if member is not None else (),
             incarnation=self._incarnations.get(node_id, 0),
             compiled=self._compiled.get(node_id),
@@ -389,7 +404,7 @@ class NodeStatus:
             return [_NOT_JOINED if member is None else _LEAVING]
         replica, faults = member.replica, self._own_faults(member)
         if leaderless := self._leaderless_faults(member):
-            faults += leaderless
+            faults += [*leaderless, *self._refused_members().values()]
         elif not self._has_caught_up:
             behind = self._lag_faults(member)
             self._has_caught_up = not behind
@@ -610,6 +625,15 @@ class NodeStatus:
         member = self._member()
         own = {} if member is None else member.tasks.scrub.metrics() | member.tasks.scavenger.metrics()
         return {**self._storage.properties(), **own}
+
+
+def _refusal_warning(node: str, reason: str) -> ClusterWarning:
+    cause, _, advice = reason.partition(". ")
+    return ClusterWarning(
+        kind="versions",
+        message=f"{node} counts as down: {cause}",
+        advice=f"{advice or 'See the page on upgrades'}.",
+    )
 
 
 def _cordon_warning(node: str) -> ClusterWarning:

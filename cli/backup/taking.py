@@ -140,7 +140,7 @@ async def _connect(target: Target, stack: AsyncExitStack) -> tuple[Nodes, Manife
         described = await client.cluster()
     status = ClusterStatus.read(described)
     timeout = aiohttp.ClientTimeout(connect=target.timeout_s, sock_read=target.timeout_s)
-    admin = await stack.enter_async_context(AdminClient(target.web, timeout, status.founding_id))
+    admin = await stack.enter_async_context(AdminClient(target.web, timeout, status))
     nodes = Nodes(admin, target, status)
     await nodes.check_access()
     logs: list[list[Segment]] = [[] for _ in status.partitions]

@@ -47,7 +47,7 @@ async def newest_backup_age(target: Target, cluster: ClusterStatus) -> tuple[flo
         except AdminError as error:
             failures[node] = error.message
 
-    async with AdminClient(target.web, target.timeout_s, cluster.founding_id) as admin:
+    async with AdminClient(target.web, target.timeout_s, cluster) as admin:
         await asyncio.gather(*(ask(node.id, node.http_address) for node in cluster.nodes))
     return min(ages, default=None), dict(sorted(failures.items()))
 
@@ -69,7 +69,7 @@ async def waiting_deletions(target: Target, cluster: ClusterStatus) -> Waiting:
         except AdminError as error:
             failures[node] = error.message
 
-    async with AdminClient(target.web, target.timeout_s, cluster.founding_id) as admin:
+    async with AdminClient(target.web, target.timeout_s, cluster) as admin:
         await asyncio.gather(*(ask(n.id, n.http_address) for n in cluster.nodes if n.state != DOWN))
     counts, listed = Counter[int](), dict[tuple[str, int, int], dict[str, Any]]()
     for report in reports:

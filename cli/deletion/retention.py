@@ -294,7 +294,7 @@ async def _preview(
     if policies is not None:
         method, path, body = "PUT", "/v1/retention", encode_policies(tuple(policies))
     timeout, failures = aiohttp.ClientTimeout(connect=target.timeout_s), []
-    async with AdminClient(target.web, timeout, status.founding_id) as admin:
+    async with AdminClient(target.web, timeout, status) as admin:
         for node in sorted(status.nodes, key=lambda node: node.state != UP):
             try:
                 request = admin.request_json(method, node.http_address, f"{path}?dry_run=true", body)

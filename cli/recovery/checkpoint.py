@@ -202,7 +202,7 @@ async def _ask(
     if unknown := sorted(set(wanted) - {node.id for node in nodes}):
         known = ", ".join(node.id for node in nodes)
         raise click.UsageError(f"the cluster has no node {unknown[0]!r}; it has {known}")
-    async with AdminClient(target.web, target.timeout_s, status.founding_id) as admin:
+    async with AdminClient(target.web, target.timeout_s, status) as admin:
         search = None
         if request.creates:
             addresses = {node.id: node.http_address for node in nodes}

@@ -71,6 +71,9 @@ class NodeView(Status, frozen=True, kw_only=True):
         int | None,
         Meta(description="Seconds until a member with an empty disk is replaced. Null if it is not."),
     ]
+    refused: Annotated[
+        str, Meta(description="Why the member counts as down because of its version. Usually empty.")
+    ] = ""
     damaged: Annotated[
         tuple[int, ...], Meta(description="The partitions whose replica on the member is corrupt.")
     ]
