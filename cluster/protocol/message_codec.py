@@ -91,11 +91,12 @@ _READ_ROUND_REPLY = 8
 """Nearly all messages are of these types, so the functions below handle them without the table."""
 
 
-def _layout(number: int, cls: Any) -> Layout:
+def _layout(number: int, cls: Any, optional: tuple[Any, ...] = ()) -> Layout:
+    """`optional` has the values of the last fields, which the previous release does not send."""
     fields = fields_of(cls, vars(messages))
     if cls is Append:  # the entries travel as their records
         fields["entries"] = fields.pop("records")
-    return Layout(cls, number, {"type": exactly(number)}, fields, ())
+    return Layout(cls, number, {"type": exactly(number)}, fields, optional)
 
 
 MESSAGES = (
@@ -110,7 +111,7 @@ MESSAGES = (
     _layout(9, Echo),
     _layout(10, EchoReply),
 )
-BEAT = _layout(Kind.BEAT, Heartbeat)
+BEAT = _layout(Kind.BEAT, Heartbeat, optional=())
 
 _beat_values = attrgetter(*BEAT.fields)
 _BEAT_INDEX = {name: index for index, name in enumerate(BEAT.fields, 1)}
@@ -252,9 +253,9 @@ def encode_beat(beat: Heartbeat) -> bytes:
 def decode_beat(frame: list[Any]) -> Heartbeat:
     """The heartbeat in an unpacked BEAT frame. Raises `ProtocolError`.
 
-    The handshake does not tell an acceptor the dialler's version, so a short heartbeat has to.
+    A dialler before 0.13 names no version in the handshake, so a short heartbeat shows that it is too old.
     """
-    if len(frame) < BEAT.length:
+    if len(frame) <= BEAT.required:
         raise ProtocolError("version", too_old("that sent this heartbeat", None))
     for index, default in _FOR_NIL.items():
         if frame[index] is None:
