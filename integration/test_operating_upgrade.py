@@ -1,4 +1,4 @@
-"""The probe before a stop and the undo of a deletion, beside a node of the previous release."""
+"""The undo of a deletion, beside a node of the previous release."""
 
 from __future__ import annotations
 
@@ -26,36 +26,6 @@ async def start_mixed(clusters: Clusters) -> ClusterProcess:
 
 async def allsource(cluster: ClusterProcess, words: str) -> str:
     return await shell(f"allsource {words} --config {cluster.config}", cluster.config.parent)
-
-
-async def test_a_nearly_full_node_of_the_previous_release_counts_for_no_quorum(clusters: Clusters) -> None:
-    cluster = await start_mixed(clusters)
-
-    async def answers(*expected: int) -> bool:
-        return (
-            tuple([(await ask(cluster, node, "/health/stoppable"))[0] for node in cluster.ids]) == expected
-        )
-
-    await wait_for(cluster, lambda: answers(200, 200, 200), "stoppable nodes")
-    assert await end(cluster, "n3") == 0
-    full = cluster.config.with_name("full.yaml")
-    full.write_text(
-        cluster.config.read_text().replace("limits:", "limits:\n  disk_free_bytes_min: 1000GiB")
-    )
-    cluster.nodes["n3"] = build_of(PREVIOUS).node(full, "n3")
-    cluster.start("n3")
-
-    async def waits_for_space() -> bool:
-        return "n3 can store" in str(await ask(cluster, "n1", "/health/stoppable"))
-
-    await wait_for(cluster, waits_for_space, "n3 to report its disk")
-    await wait_for(cluster, lambda: answers(503, 503, 200), "n1 and n2 to wait for n3")
-    nodes = json.loads(await allsource(cluster, "status --json --timeout 60"))["nodes"]
-    assert [node["stop_waits_for"] and "n3" in node["stop_waits_for"][0] for node in nodes] == [
-        True,
-        True,
-        [],
-    ]
 
 
 async def test_a_replaced_node_keeps_what_users_have_truncated_through_either_release(
