@@ -521,9 +521,9 @@ async def test_watching_outlasts_an_outage(
     class FlakyApi(ClusterApi):
         looks = 0
 
-        async def _ask_all(self, path: str) -> list[bytes]:
+        async def _ask_all(self, path: str) -> dict[str, bytes]:
             self.looks += 1
-            return [json.dumps(describe(three)).encode()] if self.looks > 4 else []
+            return {"address": json.dumps(describe(three)).encode()} if self.looks > 4 else {}
 
     await members_command.watch(FlakyApi(load_settings(EXAMPLE)), three.version, until_done=True)
     outage, end = capsys.readouterr().err.splitlines()
