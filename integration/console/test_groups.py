@@ -247,7 +247,7 @@ def test_a_click_is_not_lost_when_the_list_refreshes_before_the_release(page, cl
 
     def listed(route):
         group = {"group": "pressed", "status": "running", "members": [], "parked": 0, "lag": next(lags)}
-        route.fulfill(json={"next_after": None, "groups": [group]})
+        route.fulfill(json={"next_after": None, "groups": [{**group, "retries": []}]})
 
     page.route(re.compile(r"/v1/groups\?"), listed)
     with working(page, cluster, "pressed", "pressed-"):

@@ -132,7 +132,8 @@ class Unprintable(Exception):
         return "half of \ud83d"
 
 
-async def test_an_error_with_an_unpaired_surrogate_is_stored_escaped(client):
+async def test_an_error_with_an_unpaired_surrogate_is_stored_escaped(client, caplog):
+    caplog.set_level("CRITICAL")  # pytest-xdist cannot send a captured log that has a surrogate
     await client.append("a", NewEvent.json("T"))
     async with running(failing(client, [], Park("half of \ud83d"))):
         await until_state(client, lambda state: state.parked)
