@@ -93,7 +93,7 @@ async def test_a_cluster_is_backed_up_to_s3_and_restored(s3, tmp_path, capsys, m
         events = await events_of(site.client)
     assert [one["copied_bytes"] == one["size_bytes"] for one in taken] == [True, True, False]
 
-    prune = "backup", "prune", site.dest, "--yes"
+    prune = "backup", "prune", site.dest, "--keep=1", "--yes"
     assert site.command(*prune, "--dry-run")[1]["retained"]["versions"] == 4
     upload = {"Bucket": BUCKET, "Key": "shop/segments/being-copied"}
     upload["UploadId"] = s3.create_multipart_upload(**upload)["UploadId"]

@@ -152,8 +152,12 @@ def choose_point(
     has_events = choice.found is not None or any(log.end.next_position > 1 for log in logs)
     if has_empty_log or not has_events:
         raise InvalidRequest(f"the backup begins after {rfc3339(until_us)}; pass a later time")
-    if until_us > manifest.taken_us and not choice.found:
-        warn(f"the backup was taken at {manifest.taken}, and holds nothing later")
+    if is_whole_backup and until_us > manifest.taken_us and not choice.found:
+        raise InvalidRequest(
+            f"backup {manifest.id} was taken at {manifest.taken}, so it lacks the events from then until"
+            f" {rfc3339(until_us)}. Nothing was written. Take a backup now if the old cluster still runs,"
+            " or leave out --until to restore all of this one"
+        )
     return point
 
 

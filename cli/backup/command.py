@@ -233,10 +233,7 @@ def verify(destination: str, wanted: str | None, as_json: bool) -> int:
     """
     archive = Archive(destination)
     ids = archive.complete(wanted)
-    verification = Verification(archive, [wanted] if wanted else ids)
-    with showing("verified", "positions") as line:
-        for step in verification.steps():
-            line.passed(*step)
+    verification = _verified(archive, [wanted] if wanted else ids)
     findings = verification.findings
     intact = [backup_id for backup_id, result in findings.items() if not (result.faults or result.archived)]
     # Warn if the newest intact backup was readable only through temporary copies of archived files.
@@ -284,10 +281,14 @@ def microseconds_of(ctx: click.Context, param: click.Parameter, text: str | None
 @click.option(
     "--keep",
     type=click.IntRange(1),
-    default=1,
-    show_default=True,
+    required=True,
     metavar="N",
     help="How many of the newest backups to keep.",
+)
+@click.option(
+    "--allow-archived",
+    is_flag=True,
+    help="Rely on kept files that cannot be verified, because they are in an archive storage class.",
 )
 @click.option(
     "--deleted-before",
@@ -307,6 +308,8 @@ def microseconds_of(ctx: click.Context, param: click.Parameter, text: str | None
 def prune(
     destination: str,
     keep: int,
+    *,
+    allow_archived: bool,
     before_us: int | None,
     purge_versions: bool,
     dry_run: bool,
@@ -315,6 +318,8 @@ def prune(
 ) -> int:
     """Remove old backups from DEST, and the files that only they need.
 
+    It first reads every file of the backups that stay, and removes nothing if it finds new damage.
+
     An incremental backup needs the files of the earlier backups in its chain. So space is freed, and
     deleted events leave DEST, only when a whole chain goes. Take a backup with --full to begin a new chain.
     The command reports whether the kept backups may still hold deleted data, and what a bucket keeps of
@@ -322,8 +327,8 @@ def prune(
     """
     archive = Archive(destination)
     plan = archive.plan_pruning(keep)
-    kept = map(archive.manifest, [*plan.spared, *archive.complete()[-keep:]])
-    archived = archive.archived(segment for manifest in kept for segment in manifest.segments())
+    kept = [*plan.spared, *archive.complete()[-keep:]]
+    archived = archive.archived(segment for each in kept for segment in archive.manifest(each).segments())
     _warn_of_archived("a kept backup", archived)
     if plan.spared:
         note(f"warning: also keeping {' and '.join(plan.spared)}, because newer backups are damaged")
@@ -333,6 +338,8 @@ def prune(
         if not yes:
             note(f"this removes {_describe_removal(plan, outcome.purged)}")
             confirm("Remove them?")
+        if plan.backups or outcome.purged:
+            _verify_kept(archive, kept, allow_archived=allow_archived)
         plan = archive.prune(plan)
         purged = archive.purge_versions() if purge_versions else 0
         outcome = _Pruned(plan, purged, archive.retained(), archive.remains(plan))
@@ -346,6 +353,30 @@ def prune(
     if purge_versions and (outcome.retained.versions or outcome.retained.unknown):
         raise click.ClickException("--purge-versions cannot make sure that no removed file stays")
     return 0
+
+
+def _verify_kept(archive: Archive, kept: list[str], *, allow_archived: bool) -> None:
+    """Fail if these backups have damage that the plan has not taken into account, or cannot be read."""
+    relied_on = [backup_id for backup_id in kept if not archive.damaged(archive.manifest(backup_id))]
+    for backup_id, result in _verified(archive, relied_on or kept).findings.items():
+        if result.faults:
+            raise Corrupt(
+                f"backup {backup_id} is {_verdict(result)}. Nothing was removed. Take a backup, and run the"
+                " command again"
+            )
+        if result.archived and not allow_archived:
+            raise click.ClickException(
+                f"backup {backup_id} cannot be verified, because it needs archived files. Nothing was"
+                " removed. Pass --allow-archived to rely on it anyway"
+            )
+
+
+def _verified(archive: Archive, ids: list[str]) -> Verification:
+    verification = Verification(archive, ids)
+    with showing("verified", "positions") as line:
+        for step in verification.steps():
+            line.passed(*step)
+    return verification
 
 
 class _Pruned(NamedTuple):

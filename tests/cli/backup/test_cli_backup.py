@@ -124,7 +124,7 @@ async def test_an_interrupted_backup_is_resumed(site, monkeypatch, is_killed):
     assert taken.resumed
     assert 0 < taken.copied_bytes < sum(one.size for one in taken.manifest.segments())
     assert [one["state"] for one in site.command("backup", "list", site.dest)[1]["backups"]] == ["complete"]
-    assert site.command("backup", "prune", site.dest, "--yes")[0] == 0
+    assert site.command("backup", "prune", site.dest, "--keep=1", "--yes")[0] == 0
     assert await site.restored() == await events_of(site.client)
 
 
@@ -206,7 +206,7 @@ async def test_an_overtaken_backup_whose_files_were_pruned_does_not_become_compl
         patch.setattr(taking, "_finish", lambda *arguments: waiting.append(arguments) or arguments[1])
         await site.backup()
     later = await site.backup(full=True)
-    assert site.command("backup", "prune", site.dest, "--yes")[1]["files"] > 0
+    assert site.command("backup", "prune", site.dest, "--keep=1", "--yes")[1]["files"] > 0
     assert finish(*waiting[0]).id == later.manifest.id
     assert site.archive.history() == [(later.manifest.id, "backups")]
 
@@ -305,7 +305,7 @@ async def test_a_flipped_bit_is_found(site, folder):
     data = site.new.parent / "n1"
     assert not data.exists() or (data / RESTORING).exists()
     await site.backup(full=True)
-    assert site.command("backup", "prune", site.dest, "--yes")[0] == 0
+    assert site.command("backup", "prune", site.dest, "--keep=1", "--yes")[0] == 0
     assert site.command("backup", "verify", site.dest)[0] == 0
 
 
@@ -315,7 +315,7 @@ async def test_a_missing_file_is_found_by_every_command(site):
     await site.backup()
     path.unlink()
     files = site.files()
-    for status, said in (site.restore(), site.command("backup", "prune", site.dest, "--yes")):
+    for status, said in (site.restore(), site.command("backup", "prune", site.dest, "--keep=1", "--yes")):
         assert (status, path.name in said) == (1, True)
     with pytest.raises(Corrupt):
         await site.backup()
@@ -357,14 +357,14 @@ async def test_deleted_events_stay_deleted_and_leave_with_their_chain(site):
     assert sorted(one[2:4] for one in live) == [("erased", 1), ("truncated", 10)]
     assert await site.restored() == live
 
-    assert site.command("backup", "prune", site.dest, "--yes")[0] == 0
+    assert site.command("backup", "prune", site.dest, "--keep=1", "--yes")[0] == 0
     assert holds_marker(site)
     await site.backup(full=True)
     (site.dest / "notes.txt").write_text("not a backup's")
-    assert site.command("backup", "prune", site.dest, "--dry-run")[1]["files"] > 0
-    assert site.command("backup", "prune", site.dest)[0] == 2
+    assert site.command("backup", "prune", site.dest, "--keep=1", "--dry-run")[1]["files"] > 0
+    assert site.command("backup", "prune", site.dest, "--keep=1")[0] == 2
     assert holds_marker(site)
-    assert site.command("backup", "prune", site.dest, "--yes")[0] == 0
+    assert site.command("backup", "prune", site.dest, "--keep=1", "--yes")[0] == 0
     assert not holds_marker(site)
     assert (site.dest / "notes.txt").exists()
     assert await site.restored() == live
@@ -383,7 +383,7 @@ async def erase_marker(site):
 def prune(site, erased_at, *options):
     """The exit status, and whether the kept backups may hold deleted data."""
     status, said = site.command(
-        "backup", "prune", site.dest, "--yes", "--deleted-before", erased_at, *options
+        "backup", "prune", site.dest, "--keep=1", "--yes", "--deleted-before", erased_at, *options
     )
     return status, said["may_hold_deleted"]
 
@@ -406,7 +406,7 @@ async def test_prune_says_when_the_kept_backups_may_hold_deleted_data(customer, 
     await site.backup(full=True)  # from a replica that has not scavenged
     assert (prune(site, erased_at), holds_marker(site)) == ((1, True), True)
     assert prune(site, before) == (0, True)
-    assert run(["backup", "prune", str(site.dest)]) == 0
+    assert run(["backup", "prune", str(site.dest), "--keep=1"]) == 0
     assert "may still hold" in capsys.readouterr().out
     site.scavenge()
     await site.backup(full=True)
@@ -521,8 +521,7 @@ async def test_until_restores_the_events_up_to_a_time(site):
     assert await site.restored("--until", moment) == before
     said = site.restore("--until", moment)[1]
     assert (said["consistent_cut"], said["omitted_events"], said["warnings"]) == (False, 12, [])
-    said = site.restore("--until", "2999-01-01")[1]
-    assert (said["consistent_cut"], said["events"], len(said["warnings"])) == (True, 24, 1)
+    assert site.restore("--until", "2999-01-01")[0] == 2
     assert site.restore("--until", "2001-01-01")[0] == 2
 
 
@@ -540,7 +539,7 @@ async def test_a_deletion_is_undone_only_on_request_and_only_if_the_events_are_t
         assert await site.restored(*options, "--undelete") == before
     await site.backup(full=True)
     assert await site.restored("--until", moment, "--undelete") == before
-    site.command("backup", "prune", site.dest, "--yes")
+    site.command("backup", "prune", site.dest, "--keep=1", "--yes")
     status, said = site.restore("--until", moment, "--undelete")
     assert (status, said["missing"]) == (0, [{"stream": "s", "deleted": [1, 4], "erased": []}])
 
@@ -562,7 +561,7 @@ async def test_a_restore_to_an_earlier_point_repeats_archived_erasures(site):
     assert await site.restored("--until", moment, "--undelete") == before
     site.scavenge()
     await site.backup(full=True)
-    site.command("backup", "prune", site.dest, "--yes")
+    site.command("backup", "prune", site.dest, "--keep=1", "--yes")
     assert await site.restored("--until", moment, "--undelete") == expected
 
 
@@ -785,9 +784,9 @@ def test_the_client_secret_makes_no_backup(tmp_path, monkeypatch, capsys):
         "backup s3:// --config NEW",
         "backup NEW --config NEW",
         "backup verify DEST",
-        "backup prune DEST --yes",
+        "backup prune DEST --keep 1 --yes",
         "backup prune DEST --keep 0",
-        "backup prune DEST --deleted-before yesterday",
+        "backup prune DEST --keep 1 --deleted-before yesterday",
         "restore DEST --into NEW",
         "restore DEST DEST --into NEW",
         "restore DEST --into NEW --until yesterday",

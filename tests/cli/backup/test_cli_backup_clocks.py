@@ -50,7 +50,7 @@ def now():
 
 
 def prune(site, before):
-    return site.command("backup", "prune", site.dest, "--yes", "--deleted-before", before)[0]
+    return site.command("backup", "prune", site.dest, "--keep=1", "--yes", "--deleted-before", before)[0]
 
 
 @pytest.mark.parametrize("case", ["caught up", "not scavenged", "release 0.4"])

@@ -72,8 +72,8 @@ async def test_no_backup_builds_on_a_file_that_verify_has_found_damaged(site, ca
     assert (await take(site)).chain == newest.id
     assert listed(site, "state") == ["damaged"] * 3 + ["complete"] * 2
     assert await site.restored() == await events_of(site.client)
-    assert site.command("backup", "prune", site.dest, "--yes")[0] == 0
-    assert {path.parent.name for path in site.files()} == {"backups", "segments"}
+    assert site.command("backup", "prune", site.dest, "--keep=1", "--yes")[0] == 0
+    assert {path.parent.name for path in site.files()} == {"backups", "segments", "verified"}
 
 
 async def test_the_list_has_the_last_verification_and_a_repaired_chain_continues(site):
@@ -135,12 +135,40 @@ async def test_prune_keeps_the_last_intact_chain_and_the_last_intact_backup(site
     assert verify(site) == 1
     with pytest.raises(Corrupt):
         site.archive.prune(outdated)
-    assert site.command("backup", "prune", site.dest, "--yes")[1]["spared"] == [old.id, start.id]
+    assert site.command("backup", "prune", site.dest, "--keep=1", "--yes")[1]["spared"] == [
+        old.id,
+        start.id,
+    ]
     assert verify(site, "--backup", old.id) == 0
     for manifest in (old, start):
         reverse(own_file(site, manifest))
-    assert verify(site) == site.command("backup", "prune", site.dest, "--yes")[0] == 1
+    assert verify(site) == site.command("backup", "prune", site.dest, "--keep=1", "--yes")[0] == 1
     assert listed(site, "id") == [old.id, start.id, end.id]
+
+
+async def test_prune_needs_a_number_and_verifies_what_stays(site):
+    old, new = await take(site), await take(site, full=True)
+    prune = "backup", "prune", site.dest, "--yes"
+    status, said = site.command(*prune)
+    assert (status, "--keep" in said) == (2, True)
+    reverse(own_file(site, new))
+    status, said = site.command(*prune, "--keep=1")
+    assert (status, "[corrupt]" in said, listed(site, "id")) == (1, True, [old.id, new.id])
+    assert site.command(*prune, "--keep=1")[1]["spared"] == [old.id]
+    newest = await take(site)
+    assert site.command(*prune, "--keep=1")[1]["backups"] == [old.id, new.id]
+    assert (listed(site, "id"), all(listed(site, "verified"))) == ([newest.id], True)
+
+
+async def test_a_restore_refuses_a_time_that_its_backup_does_not_reach(site):
+    first = await take(site)
+    await site.fill(2)
+    events, until = await events_of(site.client), rfc3339(time.time_ns() // 1000)
+    assert site.restore("--until", until)[0] == 2
+    await site.backup()  # its logs end before that time too
+    assert site.restore("--until", until, "--backup", first.id)[0] == 2
+    assert not (site.new.parent / "n1").exists()
+    assert await site.restored("--until", until) == events
 
 
 async def test_the_first_backup_in_a_destination_ends_no_wait(site, tmp_path):

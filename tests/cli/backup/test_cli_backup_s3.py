@@ -154,7 +154,7 @@ def test_a_bucket_records_damage_if_it_can_but_not_a_failed_download(s3, site, c
     s3.fail("DeleteObject", DENIED)
     assert [site.command(*verify)[1]["recorded"] for _ in range(2)] == [True, True]
     assert states(site) == ["complete", "damaged"]
-    assert site.command("backup", "prune", DEST, "--yes")[1]["spared"] == [chains.old.id]
+    assert site.command("backup", "prune", DEST, "--keep=1", "--yes")[1]["spared"] == [chains.old.id]
 
 
 def test_a_restore_resumes_without_downloading_what_it_has_written(s3, site, chains):
@@ -299,7 +299,9 @@ def test_every_command_reports_archived_segments(s3, site, chains, storage_class
     assert [(one["faults"], one["archived"]) for one in said["backups"]] == [([], []), ([], names)]
     status, said = site.restore()
     assert (status, "2 archived files" in said, (site.new.parent / "n1").exists()) == (1, True, False)
-    assert site.command("backup", "prune", DEST, "--yes")[1]["archived_files"] == 2
+    pruning = "backup", "prune", DEST, "--keep=1", "--yes"
+    assert (site.command(*pruning)[0], len(states(site))) == (1, 2)
+    assert site.command(*pruning, "--allow-archived")[1]["archived_files"] == 2
 
 
 @pytest.mark.parametrize("storage_class", ["GLACIER_IR", "ARCHIVE", "INTELLIGENT_TIERING", "GLACIER"])
@@ -341,8 +343,8 @@ async def test_a_backup_does_not_build_on_archived_files_unless_asked(s3, tmp_pa
         assert await backup() == (True, 0)
         events = await events_of(site.client)
     assert states(site) == ["archived"] * 6 + ["complete"]
-    assert site.command("backup", "prune", DEST, "--yes")[0] == 0
-    assert len(s3.objects) == PARTITIONS + 1
+    assert site.command("backup", "prune", DEST, "--keep=1", "--yes")[0] == 0
+    assert len(s3.objects) == PARTITIONS + 2  # the manifest, and the time of its verification
     assert await site.restored() == events
 
 
@@ -352,7 +354,7 @@ async def test_a_backup_does_not_build_on_archived_files_unless_asked(s3, tmp_pa
 def prune(site, chains, *options):
     """The exit status with --deleted-before, and the report on what the bucket retains."""
     status, said = site.command(
-        "backup", "prune", DEST, "--yes", "--deleted-before", chains.before, *options
+        "backup", "prune", DEST, "--keep=1", "--yes", "--deleted-before", chains.before, *options
     )
     assert (said["may_hold_deleted"], said["clean_before"] is None) == (bool(status), bool(status))
     return status, said["retained"]
@@ -376,7 +378,7 @@ def test_prune_reports_the_versions_that_stay(s3, site, chains, capsys, written,
     expected = (1, retained(PARTITIONS, size)) if stays else (0, retained())
     for options in (["--dry-run"], [], []):
         assert prune(site, chains, *options) == expected
-    assert run(["backup", "prune", DEST]) == 0
+    assert run(["backup", "prune", DEST, "--keep=1"]) == 0
     assert ("noncurrent version" in capsys.readouterr().out) == stays
 
 
@@ -388,7 +390,7 @@ def test_purging_removes_only_the_versions_of_removed_segments(s3, site, chains)
     del s3.objects["shop/segments/notes.txt"]
     assert prune(site, chains, "--purge-versions", "--dry-run") == (0, retained())
     assert prune(site, chains)[0] == 1
-    assert site.command("backup", "prune", DEST, "--purge-versions")[0] == 2
+    assert site.command("backup", "prune", DEST, "--keep=1", "--purge-versions")[0] == 2
     assert prune(site, chains, "--purge-versions") == (0, retained())
     assert {key for key, _ in s3.noncurrent if "/segments/" in key} == {kept, "shop/segments/notes.txt"}
     assert site.command("backup", "verify", DEST)[0] == 0
@@ -397,17 +399,17 @@ def test_purging_removes_only_the_versions_of_removed_segments(s3, site, chains)
 def test_a_locked_file_stays_and_fails_the_command_but_the_others_go(s3, site, chains):
     locked = keys_of(chains.old)[0]
     s3.fail("DeleteObject", error(403, "ObjectLockedByBucketPolicy"), key=locked)
-    status, said = site.command("backup", "prune", DEST, "--yes")
+    status, said = site.command("backup", "prune", DEST, "--keep=1", "--yes")
     assert (status, locked in said) == (1, True)
     assert s3.objects.keys() & set(keys_of(chains.old)) == {locked}
     s3.faults.clear()
-    assert site.command("backup", "prune", DEST, "--yes")[1]["files"] == 1
+    assert site.command("backup", "prune", DEST, "--keep=1", "--yes")[1]["files"] == 1
 
 
 @pytest.mark.parametrize("folder", ["backups", "segments"])
 def test_prune_fails_if_the_store_still_lists_what_it_removed(s3, site, folder):
     s3.fail("DeleteObject", Response(204), key=folder)
-    status, said = site.command("backup", "prune", DEST, "--yes")
+    status, said = site.command("backup", "prune", DEST, "--keep=1", "--yes")
     assert (status, f"{folder}/" in said) == (1, True)
     assert site.command("backup", "verify", DEST)[0] == 0
 
@@ -431,8 +433,8 @@ def test_prune_says_when_it_cannot_find_out(s3, site, chains, listing, versionin
     status, report = prune(site, chains)
     assert (status, len(report["unknown"])) == ((0, 0) if is_known else (1, 1))
     assert Archive(DEST).ids() == [chains.new.id]
-    assert site.command("backup", "prune", DEST)[0] == 0
-    assert site.command("backup", "prune", DEST, "--purge-versions")[0] == status
+    assert site.command("backup", "prune", DEST, "--keep=1")[0] == 0
+    assert site.command("backup", "prune", DEST, "--keep=1", "--purge-versions")[0] == status
 
 
 def test_prune_reports_unfinished_uploads_and_soft_delete(s3, site, chains):
