@@ -20,6 +20,7 @@ import click
 
 from allsource.cli.output import note, require_terminal
 from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.stream_names.prefixes import wildcard_refused
 from allsource.storage.model.times import TIME_FORMS, read_time
 
 if TYPE_CHECKING:
@@ -63,18 +64,18 @@ def confirm(question: str) -> None:
 
 
 class LiteralName(click.types.StringParamType):
-    """A prefix, tag or label. Grants write a prefix as `order-*`, but a stream id may contain `*`, so here
-    it only matches itself."""
+    """A prefix, tag or label, in which `*` only matches itself. A prefix must not end in one, as a grant's
+    does."""
 
     def __init__(self, name: str) -> None:
         self.name = name
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
         text = str(value)
+        if self is PREFIX and text.endswith("*"):
+            self.fail(wildcard_refused(text).message, param, ctx)
         if "*" in text:
-            start = text.partition("*")[0]
-            hint = f"; did you mean the prefix {start!r}?" if start and self is PREFIX else ""
-            note(f"allsource: warning: a {self.name} has no wildcards, so `*` in {text!r} is literal{hint}")
+            note(f"allsource: warning: a {self.name} has no wildcards, so `*` in {text!r} is literal")
         return text
 
 

@@ -240,7 +240,7 @@ def work_on_a_database(server, wait, size):
     client = without_maintenance(Client(url, timeout_s=DEADLINE_S))
 
     def retention(name, *policies):
-        wait(store.set_retention([*POLICIES, *policies]))
+        wait(store.set_retention([*POLICIES, *policies], replacing=wait(store.retention())))
         wait(add_readings(store))
         with work.of(name):
             wait(store._scavenger.run_if_due())

@@ -18,7 +18,6 @@ from allsource.cli.control.status import ClusterStatus
 from allsource.cli.loop import run_loop
 from allsource.cli.options import (
     NOTHING_CHANGED,
-    PREFIX,
     confirm,
     dry_run_option,
     json_option,
@@ -32,6 +31,7 @@ from allsource.storage.model.cleanup.retention_plan import Effect
 from allsource.storage.model.deletion.retention import (
     Policies,
     RetentionPolicy,
+    StoredPolicies,
     encode_policies,
     policies_of,
     policy_for,
@@ -69,8 +69,9 @@ def _change_options(command: Callable[..., Any]) -> Callable[..., Any]:
     for option in (
         _DRY_RUN,
         yes_option,
-        click.option("--prefix", "named", type=PREFIX, help="The same as the argument."),
-        click.argument("prefix", type=PREFIX, required=False),
+        # Not `options.PREFIX`, because `remove` must accept a stored prefix with `*`.
+        click.option("--prefix", "named", metavar="PREFIX", help="The same as the argument."),
+        click.argument("prefix", required=False),
         target_options,
     ):
         command = option(command)
@@ -139,6 +140,7 @@ def set_(  # noqa: PLR0917
             max_bytes=int(max_bytes) if max_bytes and max_bytes[:19].isdecimal() else max_bytes,
             wait_for_groups=not ignore_groups,
         )
+        StoredPolicies().check_prefixes((policy,))
     except (InvalidRequest, ValueError) as error:
         raise click.UsageError(str(error)) from None
     stored = run_loop(_read(target))

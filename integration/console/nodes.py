@@ -51,7 +51,7 @@ class Nodes:
         """The address of a console route, such as `/stream?id=order-1`."""
         return self.process.url(node, f"/ui/#{route}")
 
-    def call(self, method: str, path: str, body: Any = None, node: str = "n1") -> Answer:
+    def call(self, method: str, path: str, body: Any = None, node: str = "n1", **headers: str) -> Answer:
         """Send a request that is signed with the cluster secret. A body of bytes is sent as it is."""
 
         async def send() -> Answer:
@@ -59,7 +59,7 @@ class Nodes:
                 method,
                 self.process.url(node, path),
                 data=body if body is None or isinstance(body, bytes) else json.dumps(body).encode(),
-                headers={} if body is None else {"Content-Type": "application/json"},
+                headers=headers if body is None else {"Content-Type": "application/json", **headers},
                 timeout=aiohttp.ClientTimeout(total=PATIENCE_S),
             ) as response:
                 return response.status, await response.json()

@@ -17,7 +17,7 @@ EVENT = {"type": "Measured", "data": {}}
 
 
 def set_policies(nodes: Nodes, *policies: dict[str, Any]) -> None:
-    assert nodes.call("PUT", "/v1/retention", {"policies": policies})[0] == 200
+    assert nodes.call("PUT", "/v1/retention", {"policies": policies}, **{"If-Match": "*"})[0] == 200
 
 
 def policies(nodes: Nodes) -> list[dict[str, Any]]:

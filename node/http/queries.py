@@ -28,7 +28,7 @@ from allsource.storage.model.partition import (
     check_tag,
 )
 from allsource.storage.model.stream_names.groups import check_group
-from allsource.storage.model.stream_names.prefixes import PREFIXES_MAX, Prefix, prefix_of
+from allsource.storage.model.stream_names.prefixes import PREFIXES_MAX, Prefix, given_prefix
 from allsource.storage.model.times import TIME_FORMS, as_microseconds, read_time
 
 TIMEOUT_MS_MAX = 60_000
@@ -293,7 +293,7 @@ class Query:
     def prefix(self) -> Prefix | None:
         """`prefix`, which may be given several times; None if it is not given."""
         given = self._values.getall("prefix", ())
-        return prefix_of(given, "query parameter 'prefix'") if given else None
+        return given_prefix(given, "query parameter 'prefix'") if given else None
 
     def expected(self) -> str | int | None:
         """`expected_version`: one of the words, or a version; None if it is not given."""

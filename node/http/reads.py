@@ -55,6 +55,7 @@ from allsource.storage.model.errors import HistoryChanged, NotFound, StreamDelet
 from allsource.storage.model.partition import partition_of, partitions_of
 from allsource.storage.model.queries import with_query
 from allsource.storage.model.reads.pages import PageRead, addressed_partition, read_from
+from allsource.storage.model.stream_names.prefixes import given_prefix
 
 STREAMS_MAX = 1000
 """The most streams in one page of a list."""
@@ -164,7 +165,7 @@ class ReadRoutes(ServiceRoutes):
         query = Query(request)
         first = ListStreams(
             0,
-            prefix=query.beginning("prefix"),
+            prefix=str(given_prefix(query.beginning("prefix"))),
             after=query.beginning("after"),
             limit=query.limit(STREAMS_MAX),
             local=query.is_local(),

@@ -1,6 +1,7 @@
 """`/v1/retention`: read, replace and resume the retention policies.
 
-The version of the policies is the `ETag`. A change with `If-Match` does nothing unless it is current.
+The version of the policies is the `ETag`. A change with `If-Match` does nothing unless it is current, and
+one without it can only add policies.
 
 A dry run covers the whole cluster. A node that lacks a current replica of some partition repeats the
 request to its peers, with `local=true`. Each node measures `max_bytes` over its own replicas, so their
@@ -11,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import chain
 from typing import Annotated, Any, NotRequired, Protocol, TypedDict
@@ -46,6 +48,7 @@ from allsource.storage.model.deletion.retention import (
     scope_warnings,
 )
 from allsource.storage.model.errors import (
+    AccessDenied,
     EventIdConflict,
     InvalidRequest,
     NoOwner,
@@ -166,7 +169,8 @@ class RetentionRoutes(ServiceRoutes):
     async def replace(self, request: web.Request) -> web.Response:
         """Replace all retention policies.
 
-        It needs the role `delete` under each prefix whose policy is added, changed or removed.
+        Changing or removing a policy needs `If-Match`. The request needs the role `delete` under each
+        prefix whose policy is added, changed or removed.
         """
         return await self._change(request)
 
@@ -227,11 +231,16 @@ class RetentionRoutes(ServiceRoutes):
                 )
             policies = old.policies if given is None else given
             new = StoredPolicies(policies, old.version, old.suspended and not resumes)
+            old.check_prefixes(policies)
             if is_dry:
                 prefixes = affected_prefixes(old, policies, resumes=resumes and old.suspended)
                 authorize(caller.user, prefixes)
                 preview = self._preview(request, new, prefixes, is_local=is_local)
                 return _respond(request, new, **await _while_connected(request, preview))
+            if "If-Match" not in request.headers:
+                with suppress(AccessDenied):  # `change_policies` raises and audits it
+                    authorize(caller.user, affected_prefixes(old, policies, resumes=False))
+                    old.check_none_replaced(policies, "send the ETag of GET /v1/retention as If-Match")
             if new == old and not needs_receipt:  # else a late copy could undo the next change
                 return _respond(request, old)
             chunks = policy_chunks(policies, receipt_id(identity), RESUMED if resumes else b"")

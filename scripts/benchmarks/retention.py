@@ -162,7 +162,7 @@ async def cost(options: SimpleNamespace) -> None:
                 await asyncio.sleep(0.05)
             before = await removed()
             during, size = await append_rate(client, options), await removed() - before
-            await client.set_retention([])
+            await client.set_retention([], replacing=await client.retention())
             shares.append(1 - during / without)
             rates = [f"{rate:,.0f}" for rate in (without, during)]
             rows.append([str(number), *rates, f"{shares[-1]:.1%}", f"{size / MIB:.1f}"])

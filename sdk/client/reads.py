@@ -32,7 +32,7 @@ from allsource.storage.model.labels import Match
 from allsource.storage.model.partition import partition_of, partition_of_tag, partitions_of
 from allsource.storage.model.queries import Consistency
 from allsource.storage.model.reads.subscriptions import Types, selection_of
-from allsource.storage.model.stream_names.prefixes import Prefix, prefix_of
+from allsource.storage.model.stream_names.prefixes import Prefix, given_prefix
 from allsource.storage.model.timers import PendingTimer
 from allsource.storage.subscriptions import searches
 from allsource.storage.subscriptions.ordered import subscription_of
@@ -345,7 +345,7 @@ class ClientReads(ClientBase):
     def scan_timers(self, *, prefix: str | Iterable[str] = "") -> AsyncGenerator[PendingTimer, None]:
         """Iterate over the pending timers of all streams with the `prefix` that the user may read. The
         streams come in no particular order. A timer that is set or fires meanwhile may be included."""
-        return self._scan_timers(prefix_of(prefix))
+        return self._scan_timers(given_prefix(prefix))
 
     async def _scan_timers(self, prefix: Prefix) -> AsyncGenerator[PendingTimer, None]:
         of_each = map(ReadTimers, range(self._partition_count()))

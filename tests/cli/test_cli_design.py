@@ -104,20 +104,21 @@ def test_every_command_that_asks_has_a_dry_run_and_no_other_preview() -> None:
 
 
 @pytest.mark.completeness
-def test_every_prefix_warns_of_a_star() -> None:
+def test_every_prefix_refuses_a_final_star() -> None:
     prefixes = {
         (path, parameter.type)
         for path, command in COMMANDS.items()
         for parameter in command.params
         if {"prefix", "--prefix"}.intersection(parameter.opts)
+        and not path.startswith("retention")  # `set` refuses any star, and `remove` none
     }
     assert {kind for _, kind in prefixes} == {options.PREFIX}
-    assert {path for path, _ in prefixes} >= {"streams", "tail", "export", "erase", "retention set"}
+    assert {path for path, _ in prefixes} >= {"streams", "tail", "export", "erase"}
 
 
 @pytest.mark.parametrize(
     ("line", "warnings"),
-    [("streams order-*", 1), ("erase --prefix *", 1), ("read --tag a*", 1), ("retention set order-", 0)],
+    [("streams a*b", 1), ("read --tag a*", 1), ("retention set order-", 0)],
 )
 def test_a_star_is_passed_on_with_a_warning(line: str, warnings: int, capsys: pytest.CaptureFixture[str]):
     _, parameters = parse(line)

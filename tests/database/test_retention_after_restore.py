@@ -32,14 +32,14 @@ async def expired(store):
 
 @pytest.mark.parametrize("first", ["scavenge", "change", "question"])
 async def test_only_resuming_ends_the_suspension(own_url, restore, first, caplog):
-    for kept in (4, 3):
+    for before, kept in ((1, 4), (4, 3)):
         restore()
         async with Client(own_url, timeout_s=60) as client:
             if first == "scavenge":
                 assert await expired(Store(own_url)) == 0
             elif first == "question":
                 assert await client.is_retention_suspended()
-            await client.set_retention(keeping(kept))
+            await client.set_retention(keeping(kept), replacing=keeping(before))
             assert await expired(Store(own_url)) == 0
             await client.resume_retention(expected=keeping(kept))
             assert await expired(Store(own_url)) == 1
@@ -55,7 +55,7 @@ async def test_processes_that_start_together_record_one_suspension(own_url, rest
 
 async def test_a_store_without_policies_is_not_suspended(own_url, restore):
     async with Client(own_url, timeout_s=60) as client:
-        await client.set_retention([])
+        await client.set_retention([], replacing=keeping(1))
     restore()
     async with Client(own_url, timeout_s=60) as client:
         await client.set_retention(keeping(2))
@@ -74,7 +74,7 @@ async def test_a_repository_keeps_a_suspension(own_url, restore):
     restore()
     assert await expired(Store(own_url)) == 0
     async with open_repository(own_url) as repository:
-        await repository.set_retention(keeping(2))
+        await repository.set_retention(keeping(2), replacing=keeping(1))
         assert await repository.retention() == keeping(2)
         assert (await repository.scavenge()).expired_events == 0
 

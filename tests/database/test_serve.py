@@ -44,10 +44,12 @@ async def http(monkeypatch):
 
 @pytest.fixture
 def ask(http):
-    async def ask(server, route, body=None, **query):
+    async def ask(server, route, body=None, headers=None, **query):
         method, path = route.split()
         query = {"timeout": "60s", **query}
-        async with http.request(method, server.base + path, json=body, params=query) as response:
+        async with http.request(
+            method, server.base + path, json=body, params=query, headers=headers
+        ) as response:
             return response.status, await (response.text() if path == "/metrics" else response.json())
 
     return ask
@@ -146,7 +148,7 @@ async def test_a_worker_joins_again_at_another_server_and_both_report_its_group(
         assert "allsource_events_total 3.0" in metrics
         assert 'allsource_rejections_total{reason="not_found"} 0.0' in metrics
         assert "allsource_partition" not in metrics
-        await ask(first, "PUT /v1/retention", {"policies": []})
+        await ask(first, "PUT /v1/retention", {"policies": []}, {"If-Match": "*"})
         assert not (await ask(second, "GET /v1/cluster"))[1]["retention_holds"]
 
         await ask(first, f"DELETE /v1/groups/g/members/{member}")
@@ -198,7 +200,7 @@ async def check_only_reads(url, http, ask):
             "POST /v1/streams/a/events": EVENT,
             "DELETE /v1/streams/order-1": None,
             "POST /v1/erasures": {"labels": ["ada"]},
-            "PUT /v1/retention": {"policies": []},
+            "PUT /v1/retention": {"policies": [*POLICIES["policies"], {"prefix": "a", "max_count": 1}]},
             "POST /v1/groups/g/members": {},
         }.items():
             code, error = await ask(server, route, body)

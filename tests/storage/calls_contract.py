@@ -194,6 +194,33 @@ class CallsContract(OrderingContract, TimerContract):
         await api.set_retention(before, replacing=theirs)
         assert await api.retention() == before
 
+    async def test_a_policy_is_replaced_only_if_the_call_names_it(self, api: Any, names: Names) -> None:
+        before = await api.retention()
+        long, short = (RetentionPolicy(names.prefix, max_age=age) for age in ("3650d", "3649d"))
+        other = RetentionPolicy(f"{names.prefix}other", max_count=1)
+        for _ in range(2):  # as at each start of a program
+            await api.set_retention([*before, long])
+        for policies in ([*before, other], [*before, short], []):
+            with pytest.raises(InvalidRequest, match="replacing="):
+                await api.set_retention(policies)
+        await api.set_retention([*before, long, other])
+        for _ in range(2):
+            await api.set_retention(before, replacing=[other, long, *before])
+        assert await api.retention() == before
+
+    async def test_a_prefix_that_is_written_like_a_grant_is_refused(self, api: Any, names: Names) -> None:
+        pattern, stream = f"{names.prefix}*", f"{names.prefix}*x"
+        await api.append(stream, new())
+        with pytest.raises(InvalidRequest, match="wildcard"):
+            await api.set_retention([*await api.retention(), RetentionPolicy(pattern, max_age="1d")])
+        with pytest.raises(InvalidRequest, match="wildcard"):
+            await api.list_streams(prefix=pattern)
+        with pytest.raises(InvalidRequest, match="wildcard"):
+            await api.read_partition(0, prefix=pattern)
+        with pytest.raises(InvalidRequest, match="wildcard"):
+            api.subscribe(prefix=["a", pattern])
+        assert [info.stream for info in await api.list_streams(prefix=stream)] == [stream]
+
     async def test_a_write_that_times_out_can_be_repeated(self, api: Any, names: Names) -> None:
         sent = new(2)
         with suppress(OutcomeUnknown, Unavailable):

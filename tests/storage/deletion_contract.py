@@ -643,15 +643,14 @@ class DeletionContract:
         assert await events.list_streams() == [event async for event in events.read_all()] == []
         assert await events.count_streams() == 0
         assert await catch_up(events.subscribe()) == ([], 0)
-        await events.set_retention([])
+        await events.set_retention([], replacing=policies)
         assert list(await events.retention()) == []
 
     async def test_concurrent_changes_of_policies_keep_their_order(
         self, events: EventStreamRepository
     ) -> None:
-        await asyncio.gather(
-            events.set_retention([RetentionPolicy("log-", max_count=3)]), events.set_retention([])
-        )
+        policies = [RetentionPolicy("log-", max_count=3)]
+        await asyncio.gather(events.set_retention(policies), events.set_retention([], replacing=policies))
         assert list(await events.retention()) == []
 
     async def test_scavenging_applies_the_policies(

@@ -64,7 +64,7 @@ async def test_deletions_and_scavenging_have_spans(traces: Traces) -> None:
         await events.truncate("log-1", 3)
         await events.erase("log-1")
         await events.delete("log-1")
-        await events.set_retention(())
+        await events.set_retention((), replacing=[{"prefix": "log-", "max_count": 3}])
     spans = traces.take()
     names = ["set_retention", "scavenge", "truncate", "erase", "delete", "set_retention"]
     assert [span.name for span in spans] == names

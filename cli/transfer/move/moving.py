@@ -36,7 +36,8 @@ from allsource.cli.transfer.move.source import Obstacle, Source
 from allsource.client import Client
 from allsource.client.client import limits_of
 from allsource.database.store import Store
-from allsource.storage.model.appends.append import MARKS_MAX
+from allsource.storage.model.appends.append import MARKS_MAX, policy_request
+from allsource.storage.model.events import new_event_id
 from allsource.storage.model.partition import KEPT_IDS_MARK
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.reads.subscriptions import EventSource
@@ -229,8 +230,10 @@ class _Moving:
 
     async def _copy_policies(self) -> None:
         client, policies = self.cluster.client, await self.database.retention()
-        if not (await client._policies(CALL_S)).version:  # the cluster's policies were never set
-            await self.cluster.retrying(client.set_retention, policies)
+        if policies and not (await client._policies(CALL_S)).version:  # the cluster never had any
+            # `set_retention` would refuse a stored prefix with `*`.
+            request = policy_request(tuple(policies), new_event_id(), 0)
+            await self.cluster.retrying(client._append_reserved, request, None)
         if await client.retention() != policies:
             note("allsource: the cluster keeps the retention policies that were set there during the move")
         elif policies:

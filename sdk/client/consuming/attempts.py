@@ -37,6 +37,7 @@ from allsource.storage.model.errors import AccessDenied, EventsDeleted
 from allsource.storage.model.events import Event
 from allsource.storage.model.partition import SYSTEM_PREFIX
 from allsource.storage.model.printable import pluralize
+from allsource.storage.model.stream_names.prefixes import prefix_for
 
 AHEAD = 8
 """For each unit of `concurrency`, this many events may be queued, also after one that is slow."""
@@ -619,7 +620,10 @@ async def was_removed(store: ConsumerStore, events: Sequence[Event]) -> bool:
 async def _is_any_removed(store: ConsumerStore, partition: int, stream: str, positions: list[int]) -> bool:
     while positions:
         page = await store.read_partition(
-            partition, from_position=positions[0], limit=min(len(positions), 1000), prefix=stream
+            partition,
+            from_position=positions[0],
+            limit=min(len(positions), 1000),
+            prefix=prefix_for(stream),
         )
         erased = {event.position: event.erased for event in page.events}
         count = max(1, bisect_left(positions, page.next_from))

@@ -63,7 +63,7 @@ from allsource.storage.model.stream_names.groups import (
     REPLAY_BEGUN,
     REPLAYED,
 )
-from allsource.storage.model.stream_names.prefixes import Prefix
+from allsource.storage.model.stream_names.prefixes import Prefix, prefix_for
 from allsource.storage.subscriptions.subscription import OnDeleted
 
 ERROR_CHARACTERS_MAX = 1000
@@ -84,7 +84,7 @@ async def error_metadata(store: ConsumerStore, event: Event | None) -> Any:
     if event is not None and event.erased:
         with suppress(AccessDenied):
             page = await store.read_partition(
-                event.partition, from_position=event.position, limit=1, prefix=event.stream
+                event.partition, from_position=event.position, limit=1, prefix=prefix_for(event.stream)
             )
             if any(each.position == event.position for each in page.events):  # it is not deleted
                 return msgspec.to_builtins(ErrorMetadata(page.last_position))
@@ -338,7 +338,7 @@ class Parking:
             read = ReadPartition(self._partition, position, 1, notices=True)
             return await self._store._read_page(read.among(self._prefix))
         return await self._store.read_partition(
-            self._partition, from_position=position, limit=1, prefix=stream
+            self._partition, from_position=position, limit=1, prefix=prefix_for(stream)
         )
 
     async def replay_begins(self, event: Event) -> None:

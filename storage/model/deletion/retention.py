@@ -13,7 +13,7 @@ change keeps that metadata, until an event with the metadata `RESUMED` follows.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from datetime import timedelta
 from decimal import Decimal
@@ -26,6 +26,7 @@ from allsource.storage.model.chunks import PLAIN, Chunk, pack_chunks, unpack_chu
 from allsource.storage.model.errors import Corrupt, InvalidRequest, WrongExpectedVersion
 from allsource.storage.model.events import JSON, Event
 from allsource.storage.model.partition import POLICY_STREAM, SYSTEM_PREFIX, check_beginning
+from allsource.storage.model.stream_names.prefixes import wildcard_refused
 
 POLICIES_SET = "$RetentionSet"
 """The type of the events in `POLICY_STREAM`. Their data is the JSON form."""
@@ -220,6 +221,55 @@ class StoredPolicies(NamedTuple):
         """Raise `WrongExpectedVersion` unless these are the `expected` policies. None expects any."""
         if expected not in (None, self.policies):
             raise WrongExpectedVersion(POLICY_STREAM, "the policies that were read", self.version)
+
+    def check_prefixes(self, new: Policies) -> None:
+        """Raise `InvalidRequest` if a new policy has a `*`, with which it would protect no stream. A stored
+        prefix may have one."""
+        stored = {policy.prefix for policy in self.policies}
+        for policy in new:
+            if "*" in policy.prefix and policy.prefix not in stored:
+                raise wildcard_refused(policy.prefix)
+
+    def check_none_replaced(self, new: Policies, advice: str) -> None:
+        """Raise `InvalidRequest` if `new` removes or changes a policy. `advice` says how to allow it."""
+        if replaced := [policy for policy in self.policies if policy not in new]:
+            others = f" and {len(replaced) - 1} more" if len(replaced) > 1 else ""
+            raise InvalidRequest(
+                f"this would remove or change the retention policy ({replaced[0].describe()}){others};"
+                f" nothing was changed. Include every policy that shall stay, or {advice}"
+            )
+
+    def check_change(self, new: Policies, replacing: Policies | None) -> None:
+        """Raise unless `set_retention` may store `new`. A program can repeat its call at every start, also
+        on a new store."""
+        self.check_prefixes(new)
+        if replacing is None:
+            self.check_none_replaced(new, "pass the current policies as `replacing=`")
+        elif self.version and set(self.policies) not in (set(new), set(replacing)):
+            self.check(replacing)
+
+
+async def replace_policies(
+    new: Policies,
+    replacing: Policies | None,
+    read: Callable[[], Awaitable[StoredPolicies]],
+    write: Callable[[int], Awaitable[object]],
+    *,
+    rewrites: bool = False,
+) -> None:
+    """The `set_retention` of a client or a repository. `write` stores `new` after the given version. Only a
+    change is stored, except with `rewrites`."""
+    stored = await read()
+    while True:
+        stored.check_change(new, replacing)
+        if new == stored.policies and not rewrites:
+            return
+        try:
+            await write(stored.version)
+            return
+        except WrongExpectedVersion:  # workers that start together make the same call
+            if stored == (stored := await read()):
+                raise
 
 
 def policy_chunks(policies: Policies, event_id: bytes, metadata: bytes = b"") -> tuple[Chunk, ...]:

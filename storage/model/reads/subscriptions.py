@@ -38,7 +38,7 @@ from allsource.storage.model.partition import (
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.reads.notices import Notice, is_record
 from allsource.storage.model.reads.pages import TYPES_MAX, PageRead, ReadPartition, ReadStream, ReadTag
-from allsource.storage.model.stream_names.prefixes import Prefix, each_prefix, prefix_of
+from allsource.storage.model.stream_names.prefixes import Prefix, each_prefix, given_prefix
 
 Types: TypeAlias = Iterable[str] | None
 """A filter by event type, as a caller gives it. None and an empty list both mean no filter."""
@@ -165,7 +165,7 @@ def selection_of(
         stream or "",
         tag or "",
         -1 if partition is None else whole_number("partition", partition, 0),
-        "" if prefix is None else prefix_of(prefix),
+        "" if prefix is None else given_prefix(prefix),
         types_of("types", types, types_max),
         types_of("not_types", not_types),
         notices,

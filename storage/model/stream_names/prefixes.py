@@ -47,6 +47,28 @@ def prefix_of(given: str | Iterable[str], name: str = "prefix") -> Prefix:
     return kept[0] if len(kept) == 1 else tuple(kept)
 
 
+def given_prefix(given: str | Iterable[str], name: str = "prefix") -> Prefix:
+    """`prefix_of` for what a user writes. A final `*`, as in a grant, would silently select nothing."""
+    prefix = prefix_of(given, name)
+    for each in each_prefix(prefix):
+        if each.endswith("*"):
+            raise wildcard_refused(each)
+    return prefix
+
+
+def prefix_for(stream: str) -> str:
+    """The longest prefix of this name that `given_prefix` accepts."""
+    return stream.rstrip("*")
+
+
+def wildcard_refused(prefix: str) -> InvalidRequest:
+    """The error for a prefix that is written like a pattern."""
+    return InvalidRequest(
+        f"prefix {prefix!r}: `*` is no wildcard here; write {prefix.partition('*')[0]!r} for all streams"
+        " that begin with that"
+    )
+
+
 def prefix_fields(prefix: Prefix) -> tuple[str, tuple[str, ...]]:
     """The values of the fields `prefix` and `prefixes`."""
     return (prefix, ()) if isinstance(prefix, str) else (_common_start(prefix), prefix)

@@ -622,7 +622,7 @@ async def test_policies_stay_suspended_until_they_are_resumed(site, source):
         assert await client.retention() == [policy]
         await nodes.shows("n1", lambda view: view["suspended_policies"] == [policy.as_json()])
         for policies in ([policy], [], [other, policy]):
-            await client.set_retention(policies)
+            await client.set_retention(policies, replacing=await client.retention())
             assert await first_version() == 1
         assert (await nodes.http("n1", "/v1/retention/resume", {"dry_run": True}))[0] == 400
         with pytest.raises(WrongExpectedVersion):
@@ -635,7 +635,7 @@ async def test_policies_stay_suspended_until_they_are_resumed(site, source):
             async with aiohttp.ClientSession() as http:
                 assert (await http.post(f"http://127.0.0.1:{port}/v1/retention/resume")).ok
         assert await first_version() == 4
-        await client.set_retention([policy])
+        await client.set_retention([policy], replacing=[other, policy])
         assert not await client.is_retention_suspended()
         await nodes.shows("n1", lambda view: view["suspended_policies"] is None)
 
@@ -693,7 +693,8 @@ async def test_a_repeated_truncation_takes_no_event_that_a_restored_group_needs(
     await site.fill(2, "m")
     before, first = await events_of(client), await site.backup()
     await client.truncate("m", before=2 if state in ("parked", "done") else 3)
-    await client.set_retention([RetentionPolicy("m", max_count=100, wait_for_groups=False)])
+    ignoring = RetentionPolicy("m", max_count=100, wait_for_groups=False)
+    await client.set_retention([ignoring], replacing=await client.retention())
     await site.backup()
     status, said = site.restore("--backup", first.manifest.id)
     assert status == (2 if state in ("behind", "parked") else 0), said

@@ -836,7 +836,9 @@ async def test_expired_events_are_named_and_fail_an_undo_only_if_their_policy_ha
     await shop.backup()
     await shop.client.set_retention([policy, RetentionPolicy("log-", max_count=1)])
     assert "versions 1-2" in await shop.extract(options)
-    await shop.client.set_retention([RetentionPolicy("order-", max_count=200)])
+    await shop.client.set_retention(
+        [RetentionPolicy("order-", max_count=200)], replacing=await shop.client.retention()
+    )
     assert "versions 1-2" in await shop.extract(options, status=1)
     said = await shop.extract(f"{options} --expired", status=1)
     assert "versions 2-2, which no readable backup" in said

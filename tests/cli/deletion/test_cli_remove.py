@@ -259,8 +259,8 @@ def test_a_second_tag_is_not_selected_and_the_user_is_told(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("line", ["erase --prefix a-* --yes", "streams a-*", "streams list"])
-def test_a_prefix_that_was_meant_otherwise_matches_nothing_and_gets_a_hint(shop: Shop, line: str) -> None:
-    assert shop.run(line) == 0
+def test_a_prefix_that_was_meant_otherwise_changes_nothing_and_gets_a_hint(shop: Shop, line: str) -> None:
+    assert shop.run(line) == (2 if "*" in line else 0)
     assert ("'a-'" if "*" in line else "`allsource streams`") in shop.err
     assert shop.left() == INTACT
 

@@ -60,7 +60,7 @@ def remove(cluster, stream, how):
     if how == "truncate":
         cluster.db.truncate(stream, 2)
     elif how == "retention":
-        cluster.db.set_retention([RetentionPolicy(stream, max_count=1)])
+        cluster.db.set_retention([RetentionPolicy(stream, max_count=1)], replacing=cluster.db.retention())
         deadline = time.monotonic() + 30
         while len(cluster.data(stream)) > 1:
             assert time.monotonic() < deadline

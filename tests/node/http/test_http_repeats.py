@@ -57,8 +57,8 @@ class Scene:
         self.stream, self.group = f"/v1/streams/{self.name}", f"/v1/groups/{self.name}"
         self.partition = partition_of(self.name, PARTITIONS)
 
-    async def ask(self, method, path, body=None):
-        async with self.http.request(method, self.node.http + path, json=body) as response:
+    async def ask(self, method, path, body=None, headers=None):
+        async with self.http.request(method, self.node.http + path, json=body, headers=headers) as response:
             assert response.ok, await response.text()
             return await response.json()
 
@@ -221,7 +221,7 @@ async def retention(scene):
     policies = {"policies": [{"prefix": "unused-", "max_count": 1}]}
     for request in [("PUT", "/v1/retention", policies), ("POST", "/v1/retention/resume")]:
         await scene.twice(*request)
-        await scene.ask("PUT", "/v1/retention", {"policies": []})
+        await scene.ask("PUT", "/v1/retention", {"policies": []}, {"If-Match": "*"})
         await scene.late()
     await scene.twice("PUT", "/v1/retention", {"policies": []})  # it changes nothing
     await scene.ask("PUT", "/v1/retention", policies)

@@ -21,8 +21,9 @@ from allsource.cli.deletion import retention as commands
 from allsource.cli.targets import SECRET_VARIABLE
 from allsource.cluster.sockets import long_requests
 from allsource.node.retention.service import Retention
-from allsource.storage.model.appends.append import AppendRequest, append_part
+from allsource.storage.model.appends.append import AppendRequest, append_part, policy_request
 from allsource.storage.model.deletion.retention import SUSPENDED, StoredPolicies
+from allsource.storage.model.events import new_event_id
 from allsource.testing.node import MemoryNode
 from tests.node.members import DEADLINE_S, until
 from tests.node.users import grant, listed, token_of, write_users
@@ -71,7 +72,7 @@ async def test_a_user_changes_only_the_policies_under_its_grant_and_is_audited(n
         await root.set_retention([ORDERS])
         for policies in ([METRICS], [ORDERS, RetentionPolicy("metrics", max_count=1)]):
             with pytest.raises(AccessDenied):
-                await client.set_retention(policies)
+                await client.set_retention(policies, replacing=[ORDERS])
         assert await client.retention() == [ORDERS]
         await client.set_retention([ORDERS, METRICS.as_json()])
         assert await root.retention() == [ORDERS, METRICS]
@@ -120,11 +121,45 @@ def test_replacing_guards_against_a_lost_update(node):
         assert client.retention() == [ORDERS]
 
 
-async def test_concurrent_changes_without_a_guard_all_succeed(node):
+async def test_of_concurrent_first_policies_one_is_stored_and_equal_ones_all_succeed(node):
     async with node.client() as client:
-        every = [[RetentionPolicy("a", max_count=count)] for count in range(1, 6)]
-        await asyncio.gather(*map(client.set_retention, every))
-        assert await client.retention() in every
+        every = [[RetentionPolicy("a", max_count=count)] for count in (1, 2)] * 3
+        outcomes = await asyncio.gather(*map(client.set_retention, every), return_exceptions=True)
+        stored = await client.retention()
+        assert [type(outcome) for outcome in outcomes] == [
+            type(None) if policies == stored else InvalidRequest for policies in every
+        ]
+
+
+async def test_http_replaces_a_policy_only_with_if_match(node):
+    first, more = [METRICS.as_json()], [METRICS.as_json(), {"prefix": "metrics-b", "max_age": "9d"}]
+    for policies, status in ((first, 200), (first, 200), (more, 200), (first, 400), ([], 400)):
+        assert (await call(node, "PUT", "", {"policies": policies}))[0] == status
+    for query in ("", "?dry_run=true"):
+        starred = {"policies": [*more, {"prefix": "metrics-c*", "max_age": "9d"}]}
+        assert (await call(node, "PUT", query, starred, If_Match="*"))[0] == 400
+    _, body, etag = await call(node, "GET")
+    assert body == {"policies": more}
+    assert (await call(node, "PUT", "", {"policies": []}, If_Match=etag))[0] == 200
+
+
+def test_a_stored_prefix_with_a_star_stays_until_it_is_removed(node, monkeypatch):
+    monkeypatch.setenv(SECRET_VARIABLE, node.secret)
+    starred = RetentionPolicy("bill-*", max_age="3650d")
+
+    async def store_unchecked():
+        async with node.client() as client:
+            await client._append_reserved(policy_request((starred,), new_event_id(), 0), None)
+
+    asyncio.run(store_unchecked())
+    for line, status in (
+        ("set order-* --max-count 1", 2),
+        ("set order- --max-count 1", 0),
+        ("remove bill-*", 0),
+    ):
+        assert run(["retention", *line.split(), "--yes", "--node", node.address]) == status
+    with node.blocking_client() as client:
+        assert client.retention() == [RetentionPolicy("order-", max_count=1)]
 
 
 async def test_a_consumer_group_holds_back_only_the_streams_that_it_follows(node):
@@ -191,7 +226,7 @@ async def test_a_preview_covers_the_size_limit_that_takes_over_the_streams(node)
         (effect,) = preview["effects"]
         assert (effect["prefix"], effect["events"]) == ("", 5)
         assert "every stream" in preview["warnings"][0]
-        await client.set_retention([everything])
+        await client.set_retention([everything], replacing=[everything, kept])
 
         async def is_truncated():
             return (await client.stream_info("metrics-1")).first_version == 6

@@ -101,7 +101,7 @@ async def test_retention_waits_only_for_followers_and_only_if_the_policy_says_so
     await store.set_retention([RetentionPolicy("order-", max_count=7, wait_for_groups=False)])
     assert await run(store) == 3
     assert await errors_in(store, LINKS) == [REMOVED]
-    await store.set_retention([RetentionPolicy("order-", max_bytes=1)])
+    await store.set_retention([RetentionPolicy("order-", max_bytes=1)], replacing=await store.retention())
     await move(store, 4, prefix="order-")
     assert await run(store) == 5
     await move(store, 4, generation=2, prefix="invoice-")
