@@ -57,7 +57,7 @@ class Book:
 class Library:
     def __init__(self, client: Client) -> None:
         self.events = Typed(client, types)
-        self.books = Aggregate(self.events, Book, Book.after, every=10)
+        self.books = Aggregate(self.events, Book, Book.after, schema_version=1, every=10)
 
     async def lend(self, name: str, reader: str) -> bool:
         """Return whether the reader got the book. `update` decides again if another writer was first."""

@@ -132,7 +132,9 @@ async def fill(api, size):
 
 
 async def command(api):
-    accounts = Aggregate(Typed(api, types), Account, lambda old, _: Account(old.payments + 1), every=50)
+    accounts = Aggregate(
+        Typed(api, types), Account, lambda old, _: Account(old.payments + 1), schema_version=1, every=50
+    )
     await accounts.update(LONG, lambda _: [Paid()], key=f"request-{next(numbers)}")
 
 

@@ -78,7 +78,7 @@ async def main(address, secret, group, version):
     types, invoice_class = types_of(version), FirstInvoice if version == 1 else SecondInvoice
     client = Client(address, secret=secret, timeout_s=180, causation=version == 2)
     events = Typed(client, types, metadata=lambda: {"version": version, "process": os.getpid()})
-    ledgers = Aggregate(events, Ledger, Ledger.after, every=SNAPSHOT_EVERY)
+    ledgers = Aggregate(events, Ledger, Ledger.after, schema_version=1, every=SNAPSHOT_EVERY)
     should_hang = asyncio.Event()
 
     @client.consumer(group, types=["OrderPlaced"], concurrency=2, retry=Backoff(attempts=2), poison="park")

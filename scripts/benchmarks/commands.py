@@ -48,7 +48,8 @@ class Account:
 
 
 def command_of(client: Client, variant: str) -> Callable[[str], Awaitable[object]]:
-    accounts, keys = Aggregate(Typed(client, types), Account, Account.after), map(str, count())
+    accounts = Aggregate(Typed(client, types), Account, Account.after, schema_version=1)
+    keys = map(str, count())
 
     async def by_hand(stream: str) -> None:
         account, version = Account(), 0

@@ -1,4 +1,4 @@
-"""`Aggregate`: loads a stream's state without reading all its events each time, and runs commands on it."""
+"""`Aggregate`: loads the state that a stream's events fold to, and runs commands on it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,13 @@ from typing import Generic, TypeVar
 
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.arguments import whole_number
-from allsource.storage.model.errors import EventsDeleted, NotFound, StreamDeleted, WrongExpectedVersion
+from allsource.storage.model.errors import (
+    EventsDeleted,
+    InvalidRequest,
+    NotFound,
+    StreamDeleted,
+    WrongExpectedVersion,
+)
 from allsource.storage.model.expected import Expectation, is_met, parse_expected, show_expected
 from allsource.storage.model.partition import check_stream_id
 from allsource.storage.model.stream_names.snapshots import SNAPSHOT as SNAPSHOT
@@ -17,8 +23,8 @@ from allsource.typed.codecs import Codec
 from allsource.typed.loading import EVERY, Loader
 from allsource.typed.loading import Loaded as Loaded
 from allsource.typed.registry import UnreadableEvent
-from allsource.typed.snapshot_store import SnapshotStore
-from allsource.typed.states import StateCodec
+from allsource.typed.snapshot_store import SnapshotStore, discard_snapshots
+from allsource.typed.states import StateCodec, class_name
 from allsource.typed.store import Typed
 from allsource.typed.updates import ATTEMPTS, Decide, Decision, update
 
@@ -42,34 +48,42 @@ class Aggregate(Generic[S, V]):
         evolve: Callable[[S, V], S],
         *,
         initial: Callable[[], S] | None = None,
-        schema_version: int = 1,
-        every: int = EVERY,
+        schema_version: int | None = None,
+        every: int | None = None,
         codec: Codec[S] | None = None,
         on_deleted: OnDeleted = "raise",
     ) -> None:
-        """`evolve` returns the state after one more event. Use one `evolve` for each class, because two
-        would share their snapshots. `initial` creates the empty state; the default is the class itself.
-        Raise `schema_version` when `evolve` or `initial` changes, so that older snapshots are ignored; a
-        change of the class's fields needs nothing. `every`: take a snapshot when this many events follow
-        the newest one; 0 leaves it to `take`. `codec`: as for an event class. With `on_deleted="skip"`, the
-        state of a truncated stream is the fold of its remaining events."""
+        """`evolve` returns the state after one more event. `initial` creates the empty state; the default
+        is the class itself. With `on_deleted="skip"`, the state of a truncated stream is the fold of its
+        remaining events.
+
+        `schema_version` turns snapshots on, and names the code that they were taken with. Raise it when
+        `evolve` or `initial` changes, and give each `evolve` of one class its own. A change of the class's
+        fields needs nothing. `every`: take a snapshot when this many events (100) follow the newest one; 0
+        leaves it to `take`. `codec`: as for an event class. Both need a `schema_version`."""
         check_on_deleted(on_deleted)
         self._events, initial = events, initial or state
-        self._snapshots = SnapshotStore(
-            events.base, StateCodec(state, initial, codec), whole_number("schema_version", schema_version)
-        )
+        self._class_name, self._schema_version = class_name(state), schema_version
+        self._snapshots: SnapshotStore[S] | None = None
+        if every is not None:
+            whole_number("every", every, 0)
+        if schema_version is not None:
+            whole_number("schema_version", schema_version)
+            self._snapshots = SnapshotStore(events.base, StateCodec(state, initial, codec), schema_version)
+        elif every or codec is not None:
+            raise _needs_version("every" if every else "codec")
         self._loader = Loader(
             events,
             self._snapshots,
             initial,
             evolve,
-            whole_number("every", every, 0),
+            EVERY if every is None else every,
             folds_truncated=on_deleted == "skip",
         )
 
     async def load(self, stream: str) -> Loaded[S]:
-        """Return the current state: the newest snapshot with the later events applied. A stream that does
-        not exist, or is deleted, has the initial state at version 0.
+        """Return the current state. A stream that does not exist, or is deleted, has the initial state at
+        version 0.
 
         A snapshot that is due is taken before this returns. A failure to read or store one is only logged.
         Raises `UnreadableEvent`, `EventsDeleted` for a truncated stream, and the errors of reading it.
@@ -128,8 +142,10 @@ class Aggregate(Generic[S, V]):
 
     async def take(self, stream: str) -> Loaded[S]:
         """Like `load`, but always take a snapshot, unless the newest one has this version. Raises
-        `NotFound` if the stream does not exist, `InvalidRequest` if the state would not come back equal,
-        and the errors of an append. A state that would differ in another way is only logged."""
+        `NotFound` if the stream does not exist, `InvalidRequest` without a `schema_version` or if the state
+        would not come back equal, and the errors of an append. Any other difference is only logged."""
+        if self._snapshots is None:
+            raise _needs_version("take")
         return await self._loader.take(stream)
 
     # -- removing
@@ -166,12 +182,21 @@ class Aggregate(Generic[S, V]):
 
         It skips those that the user may not read. Raises `AccessDenied` for one that it may only read.
         """
-        await self._snapshots.discard(stream)
+        await discard_snapshots(self._events.base, stream, self._class_name, self._schema_version or 1)
 
     def stream_of(self, stream: str) -> str:
         """The stream that has the snapshots of this one. It changes once the user's grants have required
         the scoped name."""
+        if self._snapshots is None:
+            raise _needs_version("stream_of")
         return self._snapshots.stream_of(stream)
+
+
+def _needs_version(subject: str) -> InvalidRequest:
+    return InvalidRequest(
+        f"`{subject}` needs snapshots, and an aggregate without a schema_version has none. Pass"
+        " schema_version=1, and raise it whenever `evolve` or `initial` changes"
+    )
 
 
 Snapshots = Aggregate

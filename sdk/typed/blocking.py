@@ -127,8 +127,8 @@ class BlockingAggregate(Generic[S, V]):
         *,
         metadata: Callable[[], Mapping[str, Any]] | None = None,
         initial: Callable[[], S] | None = None,
-        schema_version: int = 1,
-        every: int = 100,
+        schema_version: int | None = None,
+        every: int | None = None,
         codec: Codec[S] | None = None,
         on_deleted: OnDeleted = "raise",
     ) -> None:

@@ -7,7 +7,8 @@ begins in the way that would have been right for the one before. No result depen
 A snapshot (`snapshot_store`) is a cache, so it must never change a result. It is stored only if the state
 comes back exactly (`states`). It is ignored if it cannot be read, or if its last event is not in the
 stream, as after a restore. It is also ignored once more is removed from the stream, because its state may
-hold that data.
+hold that data. No change of `evolve` can be detected, because it may call any function. So there are
+snapshots only if the application has given its code a version.
 """
 
 from __future__ import annotations
@@ -59,8 +60,8 @@ class _Snapshot(NamedTuple):
     version: int
     event_id: str
     number: Expectation
-    """The version of the snapshot stream, which the next snapshot must expect; "any" if it could not be
-    read."""
+    """The version of the snapshot stream, which the next snapshot must expect; "any" if it was not read,
+    and then none is due."""
     removals: Removals = INTACT
 
 
@@ -80,7 +81,7 @@ class Loader(Generic[S, V]):
     def __init__(
         self,
         events: Typed[V],
-        snapshots: SnapshotStore[S],
+        snapshots: SnapshotStore[S] | None,
         initial: Callable[[], S],
         evolve: Callable[[S, V], S],
         every: int,
@@ -90,7 +91,7 @@ class Loader(Generic[S, V]):
         self._events, self._snapshots = events, snapshots
         self._initial, self._evolve = initial, evolve
         self._every, self._folds_truncated = every, folds_truncated
-        self._short_end = min(every or EVERY, PAGE)
+        self._short_end = PAGE if snapshots is None else min(every or EVERY, PAGE)
         """A stream with fewer events is short."""
         self._expects_short = True
 
@@ -182,6 +183,8 @@ class Loader(Generic[S, V]):
         return _Snapshot(self._initial(), 0, "", number, removals)
 
     async def _newest(self, stream: str) -> _Snapshot:
+        if self._snapshots is None:
+            return self._beginning("any")
         number, origin, state = await self._snapshots.newest(stream)
         if origin is None:
             return self._beginning(number)
@@ -208,6 +211,7 @@ class Loader(Generic[S, V]):
 
     async def _save(self, stream: str, now: _Current[S]) -> None:
         assert now.last is not None
+        assert self._snapshots is not None
         removals = now.snapshot.removals
         origin = Origin(now.loaded.version, now.last.uuid.hex, removals)
         await self._snapshots.save(stream, now.loaded.state, origin, now.snapshot.number)
@@ -226,6 +230,7 @@ class Loader(Generic[S, V]):
         return not version or now.erased > before.erased or (now != before and not now.is_truncated)
 
     def _warn_once(self, error: InexactState) -> None:
+        assert self._snapshots is not None
         cls = self._snapshots.codec.cls
         if (cls := get_origin(cls) or cls) not in _warned:
             _warned.add(cls)

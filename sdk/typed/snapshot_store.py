@@ -142,19 +142,24 @@ class SnapshotStore(Generic[S]):
 
     async def discard(self, stream: str) -> None:
         """See `Aggregate.discard`."""
-        stream, names = str(EntityId(stream)), []
-        for is_scoped in (False, True):
-            with suppress(AccessDenied):
-                prefix = snapshots_prefix(stream, is_scoped=is_scoped)
-                names += [each.stream for each in await self._base.list_streams(prefix=prefix, limit=None)]
-        for version in range(1, self._schema_version + 1):  # these names have no common prefix
-            for naming in (snapshot_stream, scoped_snapshot_stream):
-                with suppress(NotFound, StreamDeleted, AccessDenied):
-                    name = naming(f"{self.codec.name}.{version}", stream)
-                    await self._base.stream_info(name)
-                    names.append(name)
-        for name in names:
-            await self._base.delete(name)
+        await discard_snapshots(self._base, stream, self.codec.name, self._schema_version)
+
+
+async def discard_snapshots(base: Base, stream: str, class_name: str, schema_version: int) -> None:
+    """See `Aggregate.discard`. An aggregate without snapshots needs it too, for those of other programs."""
+    stream, names = str(EntityId(stream)), []
+    for is_scoped in (False, True):
+        with suppress(AccessDenied):
+            prefix = snapshots_prefix(stream, is_scoped=is_scoped)
+            names += [each.stream for each in await base.list_streams(prefix=prefix, limit=None)]
+    for version in range(1, schema_version + 1):  # these names have no common prefix
+        for naming in (snapshot_stream, scoped_snapshot_stream):
+            with suppress(NotFound, StreamDeleted, AccessDenied):
+                name = naming(f"{class_name}.{version}", stream)
+                await base.stream_info(name)
+                names.append(name)
+    for name in names:
+        await base.delete(name)
 
 
 _log = logging.getLogger("allsource.typed")

@@ -34,6 +34,13 @@ class Encoded(NamedTuple):
     conversions: Conversions | None = None
 
 
+def class_name(cls: type[Any]) -> str:
+    """The name in a snapshot's kind. Another module may have its own `Order`, and `Cart[int]` is not
+    `Cart[str]`."""
+    parameters = get_args(cls)
+    return f"{cls.__module__}.{cls.__qualname__}{list(parameters) if parameters else ''}"
+
+
 class StateCodec(Generic[S]):
     """The codec of a state's class. Unless it is the user's own, it checks each state that it encodes."""
 
@@ -41,9 +48,7 @@ class StateCodec(Generic[S]):
         self.cls, self._initial, self._own = cls, initial, own
         self._codec = own or codec_for(cls)
         self.encoding = self._codec.encoding
-        self.name = f"{cls.__module__}.{cls.__qualname__}"  # another module may have its own `Order`
-        if parameters := get_args(cls):  # ... and `Cart[int]` is not `Cart[str]`
-            self.name += str(list(parameters))
+        self.name = class_name(cls)
 
     @cached_property
     def shape(self) -> str:

@@ -119,7 +119,9 @@ async def call_everything(client):
 
 
 async def load_with_a_snapshot_due(client):
-    orders = Aggregate(Typed(client, types), Order, lambda order, _: Order(order.events + 1), every=1)
+    orders = Aggregate(
+        Typed(client, types), Order, lambda order, _: Order(order.events + 1), schema_version=1, every=1
+    )
     async with asyncio.timeout(DEADLINE_S / 2):  # retries would last until the client's deadline
         assert (await orders.load(STREAM)).state == Order(events=2)
 

@@ -50,7 +50,14 @@ def aggregate_of(
     world: World, cls: type, *, every: int = 0, evolve: Callable[[Any, Any], Any] = evolve
 ) -> Aggregate[Any, Any]:
     with patch.object(loading, "EVERY", 1):  # so that `every=0` uses the snapshots of a few events too
-        return Aggregate(Typed(world.client, binary_types()), cls, evolve, every=every, on_deleted="skip")
+        return Aggregate(
+            Typed(world.client, binary_types()),
+            cls,
+            evolve,
+            schema_version=1,
+            every=every,
+            on_deleted="skip",
+        )
 
 
 def prefix_of(stream: str) -> str:

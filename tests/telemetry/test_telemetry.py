@@ -213,7 +213,7 @@ async def test_a_command_with_a_key_causes_no_error_span(
     """It finds no stream at first, and no snapshot once the stream is long."""
     async with allsource_node.client(timeout_s=60) as client:
         instrument(client, tracer_provider=traces.provider)
-        sums = Aggregate(Typed(client, order_types()), Sum, Sum.after, every=2)
+        sums = Aggregate(Typed(client, order_types()), Sum, Sum.after, schema_version=1, every=2)
         for key in "abcdad":
             await sums.update("s", lambda _: OrderPaid(1), key=key)
         spans = traces.take()

@@ -19,7 +19,7 @@ from tests.typed.orders import OrderPaid, order_types
 
 @pytest.fixture
 def sums(base):
-    return Aggregate(Typed(base, order_types()), Sum, Sum.after, every=2)
+    return Aggregate(Typed(base, order_types()), Sum, Sum.after, schema_version=1, every=2)
 
 
 def pay(*amounts):
@@ -136,7 +136,7 @@ def test_the_blocking_form_decides_in_the_callers_thread(store):
     def name():
         return {"thread": threading.current_thread().name[:6]}
 
-    sums = BlockingAggregate(store, order_types(), Sum, Sum.after, every=2, metadata=name)
+    sums = BlockingAggregate(store, order_types(), Sum, Sum.after, schema_version=1, every=2, metadata=name)
     with ThreadPoolExecutor(4, "caller") as threads:
         list(threads.map(lambda key: sums.update("s", double, key=key), "abcdabcd"))
     assert sums.load("s") == sums.take("s") == (Sum(15), 4)
@@ -216,7 +216,7 @@ async def test_a_command_on_a_short_stream_is_one_read_and_one_append(allsource_
 
 async def test_long_streams_cost_no_read_of_their_beginning(base):
     orders = Typed(calls := Recording(base), order_types())
-    sums = Aggregate(orders, Sum, Sum.after, every=5)
+    sums = Aggregate(orders, Sum, Sum.after, schema_version=1, every=5)
     for stream, events in {"a": 7, "b": 7, "short": 2}.items():
         await orders.append(stream, [OrderPaid(1)] * events)
         await sums.take(stream)

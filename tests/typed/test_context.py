@@ -74,7 +74,7 @@ async def test_a_writer_that_may_not_read_repeats_an_append_that_had_no_context(
 
 
 async def test_deletions_and_snapshots_get_no_context(base):
-    sums = Aggregate(Typed(base, order_types()), Sum, Sum.after)
+    sums = Aggregate(Typed(base, order_types()), Sum, Sum.after, schema_version=1)
     with allsource.context(metadata={"actor": "ada"}, labels=["a"]):
         await sums.update("s", lambda _: [OrderPaid(1), OrderPaid(2)])
         await sums.take("s")

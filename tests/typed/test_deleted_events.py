@@ -37,13 +37,13 @@ def tolerant(base):
 
 
 async def test_a_truncated_stream_is_folded_only_on_request(orders):
-    sums = Snapshots(orders, Sum, Sum.after, every=0)
+    sums = Snapshots(orders, Sum, Sum.after, schema_version=1, every=0)
     await sums.take("s")
     await orders.base.truncate("s", 3)
     with pytest.raises(EventsDeleted) as raised:
         await sums.load("s")
     assert raised.value.details["count"] == 2
-    rest = Snapshots(orders, Sum, Sum.after, every=0, on_deleted="skip")
+    rest = Snapshots(orders, Sum, Sum.after, schema_version=1, every=0, on_deleted="skip")
     assert await rest.take("s") == Loaded(Sum(12), 4)
     with counting(orders) as seen:
         assert await rest.load("s") == Loaded(Sum(12), 4)
@@ -53,7 +53,7 @@ async def test_a_truncated_stream_is_folded_only_on_request(orders):
 
 
 async def test_a_reopened_stream_starts_from_the_initial_state(orders):
-    sums = Snapshots(orders, Sum, Sum.after, every=0)
+    sums = Snapshots(orders, Sum, Sum.after, schema_version=1, every=0)
     await sums.take("s")
     await orders.base.delete("s")
     assert await sums.load("s") == Loaded(Sum(0), 0)
@@ -77,11 +77,11 @@ async def test_an_erased_event_has_no_value_unless_one_is_registered(orders, tol
 
 
 async def test_a_snapshot_is_ignored_after_each_erasure(orders, tolerant):
-    sums = Snapshots(tolerant, Sum, Sum.after, every=0)
+    sums = Snapshots(tolerant, Sum, Sum.after, schema_version=1, every=0)
     await sums.take("s")
     await orders.base.erase("s", [2])
     with pytest.raises(ErasedEvent):
-        await Snapshots(orders, Sum, Sum.after, every=0).load("s")
+        await Snapshots(orders, Sum, Sum.after, schema_version=1, every=0).load("s")
     assert await sums.take("s") == Loaded(Sum(13), 4)
     with counting(tolerant) as seen:
         assert await sums.load("s") == Loaded(Sum(13), 4)
@@ -107,7 +107,7 @@ async def test_one_call_removes_a_stream_and_its_snapshots(orders, operation):
 
 
 async def test_snapshots_are_taken_again_after_they_were_removed(orders):
-    sums = Snapshots(orders, Sum, Sum.after, every=0)
+    sums = Snapshots(orders, Sum, Sum.after, schema_version=1, every=0)
     await sums.take("s")
     await orders.base.truncate(sums.stream_of("s"), 2)
     assert await sums.take("s") == Loaded(Sum(15), 4)
@@ -147,7 +147,7 @@ async def test_a_load_that_a_truncation_overtakes_starts_again(orders, monkeypat
 
     monkeypatch.setattr(orders.base, "read_stream", truncate_first)
     with pytest.raises(EventsDeleted, match="on_deleted"):
-        await Snapshots(orders, Sum, Sum.after, every=0).load("s")
+        await Snapshots(orders, Sum, Sum.after, schema_version=1, every=0).load("s")
 
 
 async def test_a_subscription_reports_deleted_events(orders):

@@ -69,7 +69,7 @@ async def test_an_inexact_state_is_loaded_from_its_events_with_one_warning(
 ):
     cls = holder(annotation)
     for _ in range(2):
-        states = Aggregate(orders, cls, lambda state, event: make(cls), every=1)
+        states = Aggregate(orders, cls, lambda state, event: make(cls), schema_version=1, every=1)
         assert (await states.load("s")).version == (await states.take("s")).version == 2
     assert await snapshots_in(orders.base) == []
     [warning] = caplog.messages
@@ -123,7 +123,7 @@ ORDINARY = {
 
 @pytest.mark.parametrize(("cls", "state"), ORDINARY.values(), ids=ORDINARY)
 async def test_an_ordinary_state_comes_back_exactly_from_its_snapshot(orders, cls, state):
-    states = Aggregate(orders, cls, lambda *_: state, initial=lambda: state, every=1)
+    states = Aggregate(orders, cls, lambda *_: state, initial=lambda: state, schema_version=1, every=1)
     await states.load("s")
     with counting(orders) as seen:
         cached = (await states.load("s")).state
@@ -134,7 +134,7 @@ async def test_an_ordinary_state_comes_back_exactly_from_its_snapshot(orders, cl
 @pytest.mark.parametrize("function", ["states.shape_of", "states.other_state", "snapshot_store.json_of"])
 async def test_a_failure_of_the_snapshot_code_fails_no_command(orders, monkeypatch, caplog, function):
     monkeypatch.setattr(f"allsource.typed.{function}", lambda *_: 1 / 0)
-    sums = Aggregate(orders, type("Total", (Sum,), {}), Sum.after, every=1)
+    sums = Aggregate(orders, type("Total", (Sum,), {}), Sum.after, schema_version=1, every=1)
     await sums.update("s", lambda state: OrderPaid(state.paid))
     assert (await sums.load("s")).state.paid == 6
     assert "ZeroDivisionError" in caplog.text
@@ -152,7 +152,8 @@ class Priced:
 types, folded = EventTypes(), []
 types.register("Priced")(Priced)
 with BlockingClient(sys.argv[1], secret=sys.argv[2], timeout_s=60) as client:
-    states = BlockingAggregate(client, types, Priced, lambda state, _: folded.append(1) or state, every=2)
+    evolve = lambda state, _: folded.append(1) or state
+    states = BlockingAggregate(client, types, Priced, evolve, schema_version=1, every=2)
     states.load("s")
     folded.clear()
     print(states.load("s").state.discount, len(folded))
@@ -178,7 +179,7 @@ async def test_an_object_of_an_unknown_kind_counts_as_different(orders, caplog):
         def __post_init__(self):
             self.helper = Helper()
 
-    await Aggregate(orders, State, lambda state, event: state, every=1).load("s")
+    await Aggregate(orders, State, lambda state, event: state, schema_version=1, every=1).load("s")
     assert "helper is a Helper" in caplog.text
 
 
@@ -201,7 +202,7 @@ class Cart(pydantic.BaseModel):
 
 
 async def test_a_model_remembers_which_fields_were_set(orders):
-    carts = Aggregate(orders, Cart, Cart.after, every=1)
+    carts = Aggregate(orders, Cart, Cart.after, schema_version=1, every=1)
     folded = (await carts.load("s")).state
     with counting(orders) as seen:
         cached = (await carts.load("s")).state
@@ -221,7 +222,9 @@ async def test_a_users_codec_is_trusted(orders):
             return cls(defaultdict(int))
 
     cls = holder(dict[str, int])
-    await Aggregate(orders, cls, lambda state, event: cls({}), every=1, codec=Codec()).load("s")
+    await Aggregate(
+        orders, cls, lambda state, event: cls({}), schema_version=1, every=1, codec=Codec()
+    ).load("s")
     assert len(await snapshots_in(orders.base)) == 1
 
 
@@ -268,7 +271,9 @@ async def test_a_shape_has_the_classes_that_a_field_names_indirectly(
     orders, monkeypatch, source, before, after
 ):
     def stream_for(text):
-        return Aggregate(orders, defined(source.format(text), monkeypatch), None).stream_of("s")
+        return Aggregate(
+            orders, defined(source.format(text), monkeypatch), None, schema_version=1
+        ).stream_of("s")
 
     assert stream_for(before) == stream_for(before) != stream_for(after)
 
@@ -280,7 +285,7 @@ async def test_a_class_with_its_own_codec_may_have_any_annotation(orders):
     class Codec:
         encoding, encode, decode = 0, lambda self, value: b"0", lambda self, data: State()
 
-    states = Aggregate(orders, State, lambda state, event: state, every=1, codec=Codec())
+    states = Aggregate(orders, State, lambda state, event: state, schema_version=1, every=1, codec=Codec())
     assert (await states.load("s")).version == len(await snapshots_in(orders.base)) + 1
 
 
@@ -307,7 +312,10 @@ def with_post_init():
     ids=["field", "type", "default", "duration", "tuple", "record", "attribute", "nested", "enum"],
 )
 async def test_each_shape_has_its_own_snapshots(orders, before, after):
-    old, new = (Aggregate(orders, cls, lambda state, event: state, every=1) for cls in (before, after))
+    old, new = (
+        Aggregate(orders, cls, lambda state, event: state, schema_version=1, every=1)
+        for cls in (before, after)
+    )
     await old.load("s")
     with counting(orders) as seen:
         for states in (new, old, new, old):
@@ -341,7 +349,7 @@ async def test_a_snapshot_of_an_earlier_release_is_ignored_and_left_alone(orders
     last = (await orders.base.read_stream("s"))[-1]
     wrong = NewEvent.json("Snapshot", {"paid": 0}, {"stream": "s", "version": 2, "event_id": last.uuid.hex})
     await orders.base.append(of_release_0_6(), wrong)
-    assert (await Aggregate(orders, Sum, Sum.after, every=1).load("s")).state == Sum(3)
+    assert (await Aggregate(orders, Sum, Sum.after, schema_version=1, every=1).load("s")).state == Sum(3)
     assert [event.id for event in await orders.base.read_stream(of_release_0_6())] == [wrong.id]
 
 
@@ -363,7 +371,7 @@ async def test_a_removal_finds_the_snapshots_of_every_class_and_no_others(base, 
 
 @pytest.mark.parametrize("forever", [False, True])
 async def test_a_repeated_deletion_removes_the_snapshots_that_the_first_one_left(orders, forever):
-    sums = Aggregate(orders, Sum, Sum.after)
+    sums = Aggregate(orders, Sum, Sum.after, schema_version=1)
     await sums.take("s")
     await orders.base.delete("s", forever=forever, expected_version=2)
     with pytest.raises(WrongExpectedVersion):
@@ -380,7 +388,7 @@ async def test_an_erasure_finds_this_classs_snapshots_of_an_earlier_release(orde
 
 @pytest.mark.parametrize("operation", ["erase", "delete"])
 async def test_a_load_that_a_removal_overtakes_leaves_no_snapshot(orders, monkeypatch, operation):
-    sums, append = Aggregate(orders, Sum, Sum.after, every=1), orders.base.append
+    sums, append = Aggregate(orders, Sum, Sum.after, schema_version=1, every=1), orders.base.append
 
     async def remove_first(*arguments, **options):
         monkeypatch.undo()

@@ -101,7 +101,7 @@ async def check_states(events, stream, cls, make, all_drawn):
     def initial():
         return make(Draw(Random(0), 0))
 
-    cached = Aggregate(events, cls, evolve, initial=initial, every=1)
+    cached = Aggregate(events, cls, evolve, initial=initial, schema_version=1, every=1)
     plain = Aggregate(events, cls, evolve, initial=initial, every=0, schema_version=2)
     for drawn in all_drawn:
         await events.append(stream, drawn)

@@ -33,12 +33,14 @@ def node(tmp_path):
 async def test_a_grant_on_a_prefix_covers_the_snapshots(node, user, stream):
     async with Client(node.address, secret=token_of(user).text) as client:
         orders = Typed(client, order_types())
-        sums = Snapshots(orders, Sum, Sum.after, every=0)
+        sums = Snapshots(orders, Sum, Sum.after, schema_version=1, every=0)
         await orders.append(stream, [OrderPaid(1), OrderPaid(2)])
         await sums.take(stream)
         await orders.append(stream, OrderPaid(4))
         with counting(orders) as seen:
-            later = sums if user == "reader" else Snapshots(orders, Sum, Sum.after, every=0)
+            later = (
+                sums if user == "reader" else Snapshots(orders, Sum, Sum.after, schema_version=1, every=0)
+            )
             assert await later.load(stream) == Loaded(Sum(7), 3)
         assert seen == [4]
         assert "{" not in sums.stream_of(stream), "it would use up the tag's numbers"
@@ -48,8 +50,8 @@ async def test_other_streams_stay_closed_and_consumers_get_no_snapshots(node):
     async with node.client() as admin, Client(node.address, secret=token_of("orders").text) as client:
         everything, orders = Typed(admin, order_types()), Typed(client, order_types())
         await everything.append("invoice-1", OrderPaid(1))
-        await (shared := Snapshots(everything, Sum, Sum.after)).take("invoice-1")
-        sums = Snapshots(orders, Sum, Sum.after, every=0)
+        await (shared := Snapshots(everything, Sum, Sum.after, schema_version=1)).take("invoice-1")
+        sums = Snapshots(orders, Sum, Sum.after, schema_version=1, every=0)
         with pytest.raises(AccessDenied):
             await sums.load("invoice-1")
         with pytest.raises(AccessDenied):

@@ -14,7 +14,8 @@ from allsource.client import Event, InvalidRequest, NewEvent, NotFound, Unavaila
 from allsource.storage.model.answers import StreamAppend
 from allsource.storage.repository import open_repository
 from allsource.typed import Loaded, Snapshots, Typed
-from allsource.typed.bases import Base, append
+from allsource.typed.bases import PAGE, Base, append
+from allsource.typed.codecs import codec_for
 from tests.support.snapshots import Sum, counting
 from tests.typed.orders import OrderEvent, OrderPaid, order_types
 
@@ -30,7 +31,7 @@ def orders(base: Base) -> Typed[OrderEvent]:
 async def test_only_events_after_the_newest_snapshot_are_read(
     orders: Typed[OrderEvent], stream: str
 ) -> None:
-    sums = Snapshots(orders, Sum, Sum.after, every=3)
+    sums = Snapshots(orders, Sum, Sum.after, schema_version=1, every=3)
     assert await sums.load(stream) == Loaded(Sum(0), 0)
     await orders.append(stream, [OrderPaid(1), OrderPaid(2)], 0)
     assert await sums.load(stream) == Loaded(Sum(3), 2)
@@ -44,9 +45,53 @@ async def test_only_events_after_the_newest_snapshot_are_read(
     assert seen == [4]
 
 
+def doubled(state: Sum, event: OrderEvent) -> Sum:
+    return state.after(event).after(event)
+
+
+async def test_a_changed_evolve_takes_effect_without_a_schema_version(orders: Typed[OrderEvent]) -> None:
+    count = PAGE + 1
+    await orders.append("s", [OrderPaid(1)] * count)
+    before = Snapshots(orders, Sum, Sum.after)
+    assert await before.load("s") == Loaded(Sum(count), count)
+    assert not await orders.base.list_streams(prefix="snapshots-")
+    versioned = Snapshots(orders, Sum, Sum.after, schema_version=1)
+    await versioned.load("s")
+    with counting(orders) as seen:
+        assert await versioned.load("s") == Loaded(Sum(count), count)
+    assert seen == []
+    for after in (Snapshots(orders, Sum, doubled), Snapshots(orders, Sum, doubled, schema_version=2)):
+        assert await after.load("s") == Loaded(Sum(2 * count), count)
+    await before.erase("s")
+    assert not await orders.base.list_streams(prefix="snapshots-")
+
+
+async def test_what_needs_snapshots_is_rejected_without_a_schema_version(orders: Typed[OrderEvent]) -> None:
+    await orders.append("s", OrderPaid(1))
+    for argument in ({"every": 10}, {"codec": codec_for(Sum)}):
+        with pytest.raises(InvalidRequest, match="schema_version=1"):
+            Snapshots(orders, Sum, Sum.after, **argument)
+    sums = Snapshots(orders, Sum, Sum.after, every=0)
+    with pytest.raises(InvalidRequest, match="schema_version=1"):
+        await sums.take("s")
+    with pytest.raises(InvalidRequest, match="schema_version=1"):
+        sums.stream_of("s")
+    assert await sums.load("s") == Loaded(Sum(1), 1)
+
+
+async def test_a_state_without_snapshots_needs_no_codec(orders: Typed[OrderEvent]) -> None:
+    class Plain:
+        pass
+
+    await orders.append("s", OrderPaid(1))
+    states = Snapshots(orders, Plain, lambda state, _: state)
+    assert (await states.load("s")).version == 1
+    await states.delete("s")
+
+
 async def test_an_old_and_a_new_schema_have_their_own_snapshots(orders: Typed[OrderEvent]) -> None:
     await orders.append("s", [OrderPaid(1), OrderPaid(2)])
-    old = Snapshots(orders, Sum, Sum.after, every=0)
+    old = Snapshots(orders, Sum, Sum.after, schema_version=1, every=0)
     assert await old.take("s") == Loaded(Sum(3), 2)
     double = Snapshots(
         orders, Sum, lambda state, event: state.after(event).after(event), schema_version=2, every=0
@@ -61,7 +106,7 @@ async def test_an_old_and_a_new_schema_have_their_own_snapshots(orders: Typed[Or
 
 
 async def test_a_snapshot_is_taken_only_once_per_version(orders: Typed[OrderEvent]) -> None:
-    sums = Snapshots(orders, Sum, Sum.after, every=0)
+    sums = Snapshots(orders, Sum, Sum.after, schema_version=1, every=0)
     with pytest.raises(NotFound, match="no stream 's'"):
         await sums.take("s")
     await orders.append("s", OrderPaid(1))
@@ -80,7 +125,7 @@ async def test_a_snapshot_is_taken_only_once_per_version(orders: Typed[OrderEven
 async def test_a_snapshot_that_cannot_be_read_costs_only_time(
     orders: Typed[OrderEvent], caplog: pytest.LogCaptureFixture
 ) -> None:
-    sums = Snapshots(orders, Sum, Sum.after, every=0)
+    sums = Snapshots(orders, Sum, Sum.after, schema_version=1, every=0)
     await orders.append("s", OrderPaid(1))
     kept = sums.stream_of("s")
     for metadata in (b"", b'{"version":1,"event_id":""}'):
@@ -100,7 +145,9 @@ async def test_a_snapshot_that_its_class_rejects_costs_only_time(orders: Typed[O
         def __post_init__(self) -> None:
             assert self.paid <= rule["most"]
 
-    sums = Snapshots(orders, Limited, lambda state, event: Limited(min(5, rule["most"])), every=0)
+    sums = Snapshots(
+        orders, Limited, lambda state, event: Limited(min(5, rule["most"])), schema_version=1, every=0
+    )
     await orders.append("s", OrderPaid(5))
     assert await sums.take("s") == Loaded(Limited(5), 1)
     rule["most"] = 4
@@ -110,11 +157,11 @@ async def test_a_snapshot_that_its_class_rejects_costs_only_time(orders: Typed[O
 async def test_a_snapshot_of_lost_events_is_ignored() -> None:
     """The stream's partition was restored from an older backup than the snapshot's, and then diverged."""
     async with open_repository("memory://") as events, open_repository("memory://") as restored:
-        sums = Snapshots(Typed(events, order_types()), Sum, Sum.after, every=0)
+        sums = Snapshots(Typed(events, order_types()), Sum, Sum.after, schema_version=1, every=0)
         await sums._events.append("s", [OrderPaid(1), OrderPaid(2)])
         await sums.take("s")
         snapshot = (await events.read_stream(sums.stream_of("s")))[0]
-        again = Snapshots(Typed(restored, order_types()), Sum, Sum.after, every=0)
+        again = Snapshots(Typed(restored, order_types()), Sum, Sum.after, schema_version=1, every=0)
         await restored.append_to_stream(sums.stream_of("s"), NewEvent.again(snapshot))
         assert await again.load("s") == Loaded(Sum(0), 0)
         await again._events.append("s", OrderPaid(5))
@@ -133,7 +180,7 @@ async def test_a_failed_snapshot_is_logged_and_the_state_still_loads(
         return Own("a dataclass takes it")  # type: ignore[arg-type]
 
     await orders.append("s", OrderPaid(1))
-    sums = Snapshots(orders, Own, wrongly, every=1)
+    sums = Snapshots(orders, Own, wrongly, schema_version=1, every=1)
     caplog.set_level(logging.WARNING)
     assert (await sums.load("s")).version == 1
     assert "this Own cannot be stored" in caplog.text
@@ -145,7 +192,7 @@ async def test_a_state_loads_while_its_snapshots_are_unavailable(
     orders: Typed[OrderEvent], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Snapshots are in a different partition from their stream."""
-    sums = Snapshots(orders, Sum, Sum.after, every=1)
+    sums = Snapshots(orders, Sum, Sum.after, schema_version=1, every=1)
     await orders.append("s", [OrderPaid(1), OrderPaid(2)])
     await sums.take("s")
     read, kept = orders.base.read_stream, sums.stream_of("s")
@@ -174,7 +221,7 @@ async def _events(read_stream: Callable[[str], Awaitable[Any]], stream: str) -> 
 
 async def test_classes_with_the_same_name_have_separate_snapshots(orders: Typed[OrderEvent]) -> None:
     """A class whose fields have defaults would decode any other class's snapshot."""
-    sums = Snapshots(orders, Sum, Sum.after, every=0)
+    sums = Snapshots(orders, Sum, Sum.after, schema_version=1, every=0)
 
     def local() -> type:
         @dataclass
@@ -184,7 +231,9 @@ async def test_classes_with_the_same_name_have_separate_snapshots(orders: Typed[
         return Sum
 
     Count = local()
-    counts = Snapshots(orders, Count, lambda state, event: Count(state.events + 1), every=0)
+    counts = Snapshots(
+        orders, Count, lambda state, event: Count(state.events + 1), schema_version=1, every=0
+    )
     await orders.append("s", [OrderPaid(5), OrderPaid(5)])
     await sums.take("s")
     assert await counts.load("s") == Loaded(Count(2), 2)
@@ -202,13 +251,13 @@ async def test_a_state_may_be_of_a_generic_class(orders: Typed[OrderEvent]) -> N
     def after(state: Newest[Any], event: OrderEvent) -> Newest[Any]:
         return Newest(event)
 
-    payments = Snapshots(orders, Newest[OrderPaid], after, every=0)
+    payments = Snapshots(orders, Newest[OrderPaid], after, schema_version=1, every=0)
     await orders.append("s", OrderPaid(5))
     await payments.take("s")
     with counting(orders) as seen:
         assert await payments.load("s") == Loaded(Newest(OrderPaid(5)), 1)
     assert seen == []
-    assert payments.stream_of("s") != Snapshots(orders, Newest[int], after).stream_of("s")
+    assert payments.stream_of("s") != Snapshots(orders, Newest[int], after, schema_version=1).stream_of("s")
 
 
 class Model(pydantic.BaseModel):
@@ -231,7 +280,7 @@ async def test_a_state_that_does_not_round_trip_is_not_stored(
     class Own(Model):
         """A class is reported once in a process."""
 
-    sums = Snapshots(orders, Own, Own.after, every=1)
+    sums = Snapshots(orders, Own, Own.after, schema_version=1, every=1)
     for _ in range(2):
         assert (await sums.load("s")).state._paid == 3
     assert "this Own cannot be stored: _paid" in caplog.text

@@ -511,7 +511,7 @@ def test_keys_and_snapshots_stay_valid_and_cursors_do_not(source, start):
 
     async def add(store):
         async with store.node.client(timeout_s=60) as client:
-            totals = Aggregate(Typed(client, types), Total, after, every=2)
+            totals = Aggregate(Typed(client, types), Total, after, schema_version=1, every=2)
             for key in "abcde":
                 await totals.update("total", lambda _: [Added(1), Added(2)], key=key, fingerprint="same")
             return await totals.load("total")

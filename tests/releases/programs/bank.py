@@ -54,7 +54,7 @@ class Statement:
 
 
 def aggregate(store, state=Account):
-    return Aggregate(Typed(store, types), state, state.after, every=3)
+    return Aggregate(Typed(store, types), state, state.after, schema_version=1, every=3)
 
 
 def summary(result):
