@@ -16,7 +16,6 @@ loading         folds a stream's events, and takes its snapshots
 snapshot_store  stores, finds and deletes snapshots
 blocking        `BlockingAggregate` and `BlockingTyped`
 commands        the idempotency keys of commands
-ignored         warns of arguments that have no effect
 updates         the loop that loads, decides and appends, and its `Decision`
 matching_events reads the events that `Typed.update` decides on
 command_queue   lets the commands of one process on one stream wait for each other

@@ -113,8 +113,8 @@ class Aggregate(Generic[S, V]):
         `duplicate` set, and nothing is decided or checked. If both calls have a `fingerprint`, such as the
         request's body, and the two differ, it raises `KeyReused`. With a key, an append with an unknown
         outcome is repeated up to `attempts` times. Without one, it raises `OutcomeUnknown` at once. It
-        ignores a `fingerprint` without a key, and the key of a decision that only changes timers, and warns
-        once of each.
+        raises `InvalidRequest` for a `fingerprint` without a key, and for a key whose decision only changes
+        timers.
         """
         check_stream_id(stream)
         expected, events = parse_expected(expected_version), self._events

@@ -84,14 +84,14 @@ class KeyedCommand:
     ) -> AppendResult:
         """Pass the events to `append` as its `values`, unless another call with the key is first. Raises
         `KeyReused`."""
-        values = [*map(self._as_first, events[:1]), *events[1:]]
+        values = [self._as_first(events[0]), *events[1:]]
         try:
             result = await resolving(partial(append, values=values), self._attempts)
         except EventIdConflict:
             if (stored := await self.earlier_result()) is None:
                 raise
             return stored
-        if result.duplicate and values:  # a retry need not have the same metadata
+        if result.duplicate:  # a retry need not have the same metadata
             await self._check_fingerprint(result.streams[0].first_version)
         return result
 

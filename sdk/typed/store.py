@@ -24,7 +24,6 @@ from allsource.storage.subscriptions.subscription import OnDeleted, Start, Subsc
 from allsource.typed.bases import Base, append, checked_base, pages
 from allsource.typed.commands import KeyedCommand
 from allsource.typed.equal_retries import as_stored
-from allsource.typed.ignored import warn_ignored
 from allsource.typed.matching_events import read_all, read_newest
 from allsource.typed.registry import EventTypes, Recorded, UnreadableEvent
 from allsource.typed.runners import Runner
@@ -33,6 +32,11 @@ from allsource.typed.updates import Values as Values
 
 V = TypeVar("V")
 C = TypeVar("C")
+
+_METADATA_WITHOUT_EVENTS = (
+    "`metadata` is for the append's events, and it has only timers. Give the metadata to a timer's event"
+    " with types.to_event"
+)
 
 
 class TypedBatch(NamedTuple, Generic[V]):
@@ -185,8 +189,8 @@ class Typed(Generic[V]):
         a caller that then decides again acts twice.
         """
         events, timers = self._events(values, metadata), self._timers(timers)
-        if metadata and not events:
-            warn_ignored(self.types, "metadata", stream)
+        if metadata and timers and not events:
+            raise InvalidRequest(_METADATA_WITHOUT_EVENTS)
         part = StreamAppend(
             stream, events, expected_version, labels=labels, timers=timers, cancel_timers=cancel_timers
         )
@@ -210,8 +214,8 @@ class Typed(Generic[V]):
             if "timers" in options:
                 options = options | {"timers": self._timers(options["timers"])}
             packed.append(StreamAppend(stream, self._events(values, metadata), expected, **options))
-        if metadata and packed and not any(part.events for part in packed):
-            warn_ignored(self.types, "metadata", packed[0].stream)
+        if metadata and any(part.timers for part in packed) and not any(part.events for part in packed):
+            raise InvalidRequest(_METADATA_WITHOUT_EVENTS)
         return await self._append(packed, expected_tag, marks, fail_if)
 
     async def _append(
@@ -297,7 +301,10 @@ class Typed(Generic[V]):
         if key is not None:
             return KeyedCommand(self.base, stream, key, fingerprint, attempts)
         if fingerprint is not None:
-            warn_ignored(self.types, "fingerprint", stream)
+            raise InvalidRequest(
+                "a fingerprint without a key does not keep a repeated command from acting twice. Pass `key`"
+                " too, or neither"
+            )
         return None
 
     def _store(
@@ -312,10 +319,12 @@ class Typed(Generic[V]):
         if command is None:
             return append(**vars(decision))
         arguments = vars(decision) | {"timers": self._timers(decision.timers)}
-        if events := self._events(arguments.pop("values"), decision.metadata):
-            arguments["metadata"] = None
-        else:
-            warn_ignored(self.types, "key", stream)
+        if not (events := self._events(arguments.pop("values"), decision.metadata)):
+            raise InvalidRequest(
+                "a key is stored with an event, and this decision only changes timers, so a repeated"
+                " command would change them again. Add an event to the decision, or drop `key`"
+            )
+        arguments["metadata"] = None
         return command.store(events, partial(append, **arguments))
 
     def _matched_by(self, query: Sequence[Match], decision: Decision[V]) -> list[Match]:

@@ -111,29 +111,45 @@ async def test_a_key_resolves_an_unknown_outcome_with_the_same_timers(orders, su
 
 
 @pytest.mark.parametrize(
-    ("decision", "arguments", "ignored"),
+    ("decision", "arguments", "named"),
     [
-        (Decision([], timers=[FEE]), {"key": "k"}, ["key"]),
-        (Decision([], cancel_timers=["fee"]), {"key": "k"}, ["key"]),
-        (Decision([], clear_timers=["fee"], metadata={"a": 1}), {"key": "k"}, ["key", "metadata"]),
-        (Decision([], timers=[FEE], metadata={"a": 1}), {}, ["metadata"]),
-        (OrderPaid(1), {"fingerprint": "f"}, ["fingerprint"]),
-        (Decision(OrderPaid(1), timers=[FEE], metadata={"a": 1}), {"key": "k", "fingerprint": "f"}, []),
-        (None, {"key": "k"}, []),
+        (Decision([], timers=[FEE]), {"key": "k"}, "`key`"),
+        (Decision([], cancel_timers=["fee"]), {"key": "k"}, "`key`"),
+        (Decision([], clear_timers=["fee"]), {"key": "k"}, "`key`"),
+        (Decision([], timers=[FEE], metadata={"a": 1}), {}, "`metadata`"),
+        (OrderPaid(1), {"fingerprint": "f"}, "`key`"),
     ],
 )
-async def test_an_ignored_argument_causes_one_warning(caplog, decision, arguments, ignored):
+async def test_an_argument_that_would_have_no_effect_is_rejected(decision, arguments, named):
+    async with open_repository("memory://") as events:
+        orders = Typed(events, order_types())
+        with pytest.raises(InvalidRequest, match=named):
+            await Aggregate(orders, Sum, Sum.after).update(STREAM, lambda _: decision, **arguments)
+        with pytest.raises(InvalidRequest, match=named):
+            await orders.update(STREAM, Match(), lambda _: decision, **arguments)
+        assert not await events.timers(STREAM)
+        assert not await events.list_streams(prefix=STREAM)
+
+
+@pytest.mark.parametrize(
+    ("decision", "arguments"),
+    [
+        (Decision(OrderPaid(1), timers=[FEE], metadata={"a": 1}), {"key": "k", "fingerprint": "f"}),
+        (Decision([], timers=[FEE]), {}),
+        (Decision([], clear_timers=["fee"], metadata={"a": 1}), {}),
+        (None, {"key": "k"}),
+    ],
+)
+async def test_a_command_whose_arguments_have_their_effect_is_accepted(decision, arguments):
     async with open_repository("memory://") as events:
         sums = Aggregate(Typed(events, order_types()), Sum, Sum.after)
-        for _ in range(2):
-            await sums.update(STREAM, lambda _: decision, **arguments)
-    assert [message.split()[0] for message in caplog.messages] == ignored
+        await sums.update(STREAM, lambda _: decision, **arguments)
+        assert len(await events.timers(STREAM)) == len(decision.timers if decision else ())
 
 
-async def test_metadata_is_ignored_only_if_no_part_has_events(caplog):
+async def test_metadata_is_rejected_only_if_no_part_has_events():
     async with open_repository("memory://") as events:
         orders, timers = Typed(events, order_types()), StreamAppend(STREAM, [], timers=[FEE])
         await orders.append_many([timers, ("other-{t}", OrderPaid(1), "any")], metadata={"a": 1})
-        assert not caplog.messages
-        await orders.append_many([timers], metadata={"a": 1})
-    assert [message.split()[0] for message in caplog.messages] == ["metadata"]
+        with pytest.raises(InvalidRequest, match="`metadata`"):
+            await orders.append_many([timers], metadata={"a": 1})

@@ -189,12 +189,6 @@ async def test_an_erasure_removes_the_fingerprint_and_leaves_the_key(sums):
     assert (await sums.update("s", never, key="k", fingerprint="b")).duplicate
 
 
-async def test_a_fingerprint_without_a_key_is_ignored(sums):
-    for _ in range(2):
-        await sums.update("s", pay(1), key=None, fingerprint=b"body")
-    assert await sums.load("s") == (Sum(2), 2)
-
-
 async def test_an_invalid_fingerprint_is_rejected(sums):
     with pytest.raises(InvalidRequest, match="fingerprint"):
         await sums.update("s", never, key="k", fingerprint={"a": 1})
