@@ -471,7 +471,8 @@ class EventTypes(Generic[V]):
         cannot be decoded counts as a failure of the handler. With `notices`, a value can be a `Notice`.
 
         The consumer's `types` and `not_types` also apply to the former names of those types. A consumer
-        with either closes the registry when it starts to run or rebuild, and warns of unknown `types`.
+        with either closes the registry when it starts to run or rebuild. It then raises `InvalidRequest`
+        for `types` that are not registered, or at its declaration if the registry is closed already.
         """
 
         def values_of(given: Event | list[Event]) -> Any:
@@ -490,7 +491,8 @@ class EventTypes(Generic[V]):
             handle(values_of(given), context)
 
         handler = recorded if is_async(handle) else recorded_blocking
-        vars(handler)["__type_names__"] = lambda: self._renames  # see `TypeNames` in the client
+        # See `TypeNames` in the client.
+        vars(handler)["__type_names__"] = lambda closes: self._renames if closes or self._closed else None
         return handler
 
     def _missing_version(self, event: Event | NewEvent) -> int:

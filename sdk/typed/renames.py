@@ -6,18 +6,16 @@ can be upcast to different types, so the reader then checks each event that it g
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
-from allsource.storage.model.errors import TooLarge
+from allsource.storage.model.deletion.deletions import TYPES as NOTICE_TYPES
+from allsource.storage.model.errors import InvalidRequest, TooLarge
 from allsource.storage.model.events import Event
 from allsource.storage.model.labels import MATCH_TYPES_MAX, MATCHES_MAX, Match
 from allsource.storage.model.reads.matching import matches
 
 Names = tuple[str, ...]
 """The names that an event has while it is upcast: the stored one first, and that of its class last."""
-
-_log = logging.getLogger("allsource.typed")
 
 
 class Renames:
@@ -34,39 +32,37 @@ class Renames:
             if any(len(each) > 1 for each in versions.values())
         }
         self._version_of = version_of
-        self._known = frozenset(names)
-        self._reported: set[str] = set()
-        self._reported_unknown: set[tuple[str, str]] = set()
+        self._known = frozenset((*names, *NOTICE_TYPES.values()))
 
-    def report_unknown(self, types: Collection[str], subject: str) -> None:
-        """Warn once of each type that has no class and no upcaster. `subject` says what names them."""
+    def check(self, types: Collection[str], not_types: Collection[str], subject: str) -> None:
+        """Raise `InvalidRequest` if a filter would miss events: it has a type without a class or an
+        upcaster, or a former name without its current one. `subject` says whose filter it is."""
         for type_ in types:
-            if type_ not in self._known and (subject, type_) not in self._reported_unknown:
-                self._reported_unknown.add((subject, type_))
-                _log.warning(
-                    "%s names the event type %r, which is not registered. If it is misspelt, the events"
-                    " that were meant are passed over. Correct the name, or register the type",
-                    *(subject, type_),
+            if type_ not in self._known:
+                raise InvalidRequest(
+                    f"{subject} names the event type {type_!r}, which is not registered. Correct the name,"
+                    " or register the type"
                 )
+            if type_ in self._renamed:
+                current = sorted({names[-1] for names in self._renamed[type_].values()})
+                if not any(name in types or name in not_types for name in current):
+                    raise InvalidRequest(
+                        f"{subject} names the former type {type_!r}, and would miss the events that are"
+                        f" stored as {' or '.join(map(repr, current))}. Name the current type to get both"
+                    )
+
+    def check_query(self, query: Iterable[Match], subject: str) -> None:
+        """`check` for the types of all items."""
+        self.check([type_ for item in query for type_ in item.types], (), subject)
 
     def former(self, types: Collection[str], not_types: Collection[str] = ()) -> tuple[str, ...]:
-        """The other stored names whose events can pass this filter. Warns once about a former name that the
-        filter has without its current one."""
-        if not types:
-            return ()
-        former = []
-        for type_, versions in self._renamed.items():
-            current = {names[-1] for names in versions.values()}
-            if type_ not in types:
-                if any(_passes(names, types, not_types) for names in versions.values()):
-                    former.append(type_)
-            elif type_ not in self._reported and current.isdisjoint([*types, *not_types]):
-                self._reported.add(type_)
-                _log.warning(
-                    "a filter or query names the former type %r, so it misses the events that are stored as"
-                    " %s. Name the current type to get both",
-                    *(type_, " or ".join(map(repr, sorted(current)))),
-                )
+        """The other stored names whose events can pass this filter."""
+        former = [
+            type_
+            for type_, versions in self._renamed.items()
+            if types and type_ not in types
+            if any(_passes(names, types, not_types) for names in versions.values())
+        ]
         return tuple(sorted(former))
 
     def passes(self, event: Event, types: Collection[str], not_types: Collection[str]) -> bool:

@@ -180,8 +180,8 @@ class Typed(Generic[V]):
         cancel_timers: Iterable[str] = (),
     ) -> AppendResult:
         """Append one or more values to a stream atomically, each with `metadata`. The other arguments are
-        those of `Client.append`. The event of a timer may be a value too. A type in `fail_if`
-        includes its former names.
+        those of `Client.append`. The event of a timer may be a value too. A type in `fail_if` must
+        be registered, and includes its former names.
 
         After `OutcomeUnknown` it is safe to append the same *events* again, but not the same values,
         because each call gives them new ids. To retry, create the events once with `types.to_event` and
@@ -227,6 +227,7 @@ class Typed(Generic[V]):
     ) -> AppendResult:
         """A context adds `metadata` to `NewEvent`s and timers too. A retry may have other values in it."""
         if isinstance(fail_if, Condition):  # the store rejects anything else
+            self.types._renames.check_query(fail_if.query, "fail_if")
             fail_if = fail_if._replace(query=self.types._renames.widened(fail_if.query))
         with context(metadata=self._metadata()) if self._metadata else nullcontext():
             marks = list(marks) if isinstance(marks, Iterator) else marks
@@ -250,7 +251,7 @@ class Typed(Generic[V]):
     ) -> AppendResult | None:
         """Read the values that match `query` under the stream's `{tag}`, pass them to `decide`, and append
         its result to the stream unless another event has matched meanwhile. Otherwise start again. A type
-        in `query` includes its former names.
+        in `query` must be registered, and includes its former names.
 
         With `last`, `decide` gets only the newest `last` events of each item of the query, oldest first and
         each once. Any new event that matches is still a conflict.
@@ -266,8 +267,7 @@ class Typed(Generic[V]):
         count = None if last is None else whole_number("last", last)
         command = self._command(stream, key, fingerprint, attempts)
         renames = self.types._renames
-        for item in items:
-            renames.report_unknown(item.types, "a query of Typed.update")
+        renames.check_query(items, "the query")
 
         async def load() -> tuple[list[V], Condition] | AppendResult:
             if count is None:

@@ -3,11 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import sqlite3
+from contextlib import closing
 from typing import Any
 
 import pytest
 
-from allsource.client import Backoff, Context, InvalidRequest, Match, NewEvent, Notice
+from allsource.client import (
+    Backoff,
+    Condition,
+    Context,
+    InvalidRequest,
+    Match,
+    NewEvent,
+    Notice,
+    SqliteTable,
+)
 from allsource.testing.node import MemoryNode
 from allsource.typed import Recorded, Typed
 from tests.typed.orders import OrderPaid, OrderPlaced, order_types
@@ -102,19 +113,27 @@ def test_a_handler_takes_notices(allsource_node: MemoryNode, options: dict[str, 
     assert handled == [Notice("delete", "order-1", 2, (), forever=False)]
 
 
-async def test_a_type_that_the_registry_does_not_know_causes_one_warning(allsource_node, caplog) -> None:
-    types, names = order_types(), ["OrderPayed", "OrderPlaced", "OrderCreated"]
+async def test_a_type_that_the_registry_does_not_know_is_rejected(allsource_node, tmp_path) -> None:
+    types, names = order_types(), ["OrderPayed", "OrderPlaced"]
+
+    @types.handler
+    async def bill(order: Any, context: Context) -> None: ...
+
     async with allsource_node.client(timeout_s=60) as client:
-
-        @client.consumer("billing", types=names, not_types=["OfAnotherService"])
-        @types.handler
-        async def bill(order: Any, context: Context) -> None: ...
-
-        for _ in range(2):
-            bill.stop()
-            await bill.run()
-            await Typed(client, types).update("{t}s", Match(types=names), lambda _: None)
-    of_group, of_query = [each for each in caplog.messages if "not registered" in each]
-    assert "group billing" in of_group
-    assert "Typed.update" in of_query
-    assert all("'OrderPayed'" in each for each in (of_group, of_query))
+        early = client.consumer("billing", types=names)(bill)  # the type may still be registered
+        with pytest.raises(InvalidRequest, match="'OrderPayed'"):
+            await asyncio.wait_for(early.run(), 60)
+        with pytest.raises(InvalidRequest, match="'OrderPayed'"):
+            client.consumer("billing", types=names)(bill)
+        with (
+            closing(sqlite3.connect(tmp_path / "bills.db", check_same_thread=False)) as connection,
+            pytest.raises(InvalidRequest, match="'OrderPayed'"),
+        ):
+            client.read_model("billing", table=SqliteTable(connection), types=names)(bill)
+        orders = Typed(client, types)
+        with pytest.raises(InvalidRequest, match="'OrderPayed'"):
+            await orders.update("{t}s", Match(types=names), lambda _: OrderPaid(1))
+        with pytest.raises(InvalidRequest, match="'OrderPayed'"):
+            await orders.append("{t}s", OrderPaid(1), fail_if=Condition(Match(types=names)))
+        assert not await client.list_streams()
+        client.consumer("billing", types=["OrderPaid"], not_types=["OfAnotherService"])(bill)

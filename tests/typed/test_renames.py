@@ -73,7 +73,7 @@ def member(client, types, seats, /, **options):
     [
         ({"types": ["Reserved"]}, [1, 2, 3, 4]),
         ({"types": ["Freed"], "batch": 10, "ordered": True}, [5, 6]),
-        ({"types": ["Taken"]}, [1, 2]),
+        ({"types": ["Taken"], "not_types": ["Reserved"]}, [1, 2]),
         ({"types": ["Reserved", "Changed"]}, [1, 2, 3, 4, 6]),
         ({"not_types": ["Reserved"]}, [5, 6]),
         ({"types": ["Reserved"], "not_types": ["Taken"]}, [3, 4]),
@@ -203,24 +203,28 @@ async def test_a_condition_fails_for_a_former_name(base):
 
 
 async def test_former_names_may_exceed_the_types_of_one_item(base):
-    seats = Typed(base, seat_types())
+    types, others = seat_types(), [f"Other{number}" for number in range(255)]
+    for name in others:
+        types.upcast(name, 1, to=("Freed", 1))(dict)
+    seats = Typed(base, types)
     await base.append(STREAM, event("Taken", 1))
-    full = Match(types=["Reserved", *[f"Other{number}" for number in range(255)]])
+    full = Match(types=["Reserved", "Freed", *others[1:]])
     with pytest.raises(ConditionFailed):
         await seats.append(STREAM, Reserved(1), fail_if=Condition(full))
     with pytest.raises(TooLarge, match="former names"):
         await seats.append(STREAM, Reserved(1), fail_if=Condition([full] * 33))
 
 
-async def test_a_query_with_only_a_former_name_warns_once(base, caplog):
-    seats, seen = Typed(base, seat_types()), []
-    await base.append(STREAM, history())
-    await seats.update(STREAM, Match(types=seats.types.event_types(Freed)), lambda _: None)
-    for _ in range(2):
+async def test_a_former_name_without_its_current_one_is_rejected(client):
+    seats, seen = Typed(client, seat_types()), []
+    await client.append(STREAM, history())
+    with pytest.raises(InvalidRequest, match="'Reserved'"):
         await seats.update(STREAM, Match(types=["Booked"]), seen.append)
-    assert seen == [[Reserved(1)]] * 2
-    warnings = [record.args for record in caplog.records if record.name == "allsource.typed"]
-    assert warnings == [("Booked", "'Reserved'")]
+    with pytest.raises(InvalidRequest, match="'Reserved'"):
+        member(client, seats.types, [], types=["Booked"])
+    await seats.update(STREAM, Match(types=seats.types.event_types(Freed)), lambda _: None)
+    await seats.update(STREAM, [Match(types=["Booked"]), Match(types=["Reserved"])], seen.append)
+    assert seen == [RESERVED]
 
 
 async def test_a_reader_of_one_class_gets_no_other_version_of_its_former_name(base):

@@ -256,7 +256,7 @@ class Consumer(Generic[_H]):
         """This member's name in the group. It is generated at the first run, because a program may create
         the consumer before it forks its workers."""
         self._access = access
-        self._options = options
+        self._options = options.for_handler(handler, closes=False)
         self._worker_tasks: dict[int, asyncio.Task[None]] = {}
         self._held: dict[int, PartitionWorker | OrderedWorker] = {}
         """By partition. An ordered member has one worker for all, under the number 0."""
@@ -325,7 +325,7 @@ class Consumer(Generic[_H]):
         """
         if self._is_running:
             raise InvalidRequest("this consumer is already running")
-        # Not when the consumer is declared: the program may register more event types after that.
+        # The program may have registered more event types since the consumer was declared.
         self._options = self._options.for_handler(self.handler)
         self._is_running = True
         self.member = self.member or _new_name()

@@ -104,14 +104,15 @@ class ParkingTable(Protocol):
 
 class TypeNames(Protocol):
     """What a handler knows about renamed event types. Such a handler has the attribute `__type_names__`,
-    which `functools.wraps` copies: a function that returns this object."""
+    which `functools.wraps` copies: a function that returns this object. Unless its argument is true, it
+    returns None while more types can be registered."""
 
     def former(self, types: Collection[str], not_types: Collection[str]) -> tuple[str, ...]:
         """The other stored names whose events can pass this filter."""
         ...
 
-    def report_unknown(self, types: Collection[str], subject: str) -> None:
-        """Warn of the types that the handler cannot decode. `subject` says what names them."""
+    def check(self, types: Collection[str], not_types: Collection[str], subject: str) -> None:
+        """Raise `InvalidRequest` if the filter would miss events. `subject` says whose it is."""
         ...
 
     def passes(self, event: Event, types: Collection[str], not_types: Collection[str]) -> bool:
@@ -147,8 +148,9 @@ class Options(NamedTuple):
     handler_timeout_s: float | None = None
     clear: Callable[[Any], Any] | None = None
 
-    def for_handler(self, handler: object) -> Options:
-        """The options with the former names that the handler knows. Raises `InvalidRequest`.
+    def for_handler(self, handler: object, *, closes: bool = True) -> Options:
+        """The options with the former names that the handler knows. Raises `InvalidRequest`. Without
+        `closes`, they stay as they are while more types can be registered.
 
         They widen `types`, and so the group's stored filter, which keeps a member without them from
         skipping their events. `not_types` stays as it is, because a narrower filter could not replace the
@@ -157,8 +159,10 @@ class Options(NamedTuple):
         selection, find_names = self.selection, getattr(handler, "__type_names__", None)
         if self.names is not None or find_names is None or not (selection.types or selection.not_types):
             return self
-        names: TypeNames = find_names()
-        names.report_unknown(selection.types, f"the filter of group {self.group}")
+        names: TypeNames | None = find_names(closes)
+        if names is None:
+            return self
+        names.check(selection.types, selection.not_types, f"the filter of group {self.group!r}")
         former = names.former(selection.types, selection.not_types)
         widened = selection._replace(types=selection.types + former)
         return self._replace(selection=widened, names=names, former_types=former)
