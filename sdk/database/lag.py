@@ -36,7 +36,7 @@ _COUNTS = f"""
                min(timestamp) AS first_at, max(timestamp) AS last_at, max(position) AS last
         FROM (
             SELECT position, timestamp, event_type AS type,
-                   CASE WHEN stream_id ^@ '{SYSTEM_PREFIX}' OR event_type = '{SNAPSHOT}'
+                   CASE WHEN stream_id ^@ '{SYSTEM_PREFIX}' OR event_type LIKE '%{SNAPSHOT}'
                         THEN stream_id ELSE '' END AS stream,
                    CASE WHEN $8 AND {IS_RECORD} THEN data END AS command,
                    CASE WHEN $8 AND {IS_RECORD} THEN metadata_bytes END AS state
@@ -66,7 +66,7 @@ async def count_lag(store: Store, read: ReadLag) -> Lag:
 
 def _is_handled(row: Any, read: ReadLag) -> bool:
     if not row["stream"].startswith(DELETIONS):
-        return not is_bookkeeping(row["stream"], row["type"])
+        return not is_bookkeeping(row["stream"], row["type"], read.types, read.prefixes or read.prefix)
     if read.notices:
         return record_of(row["command"], row["state"])[1].is_notice
     return read.prefix.startswith(SYSTEM_PREFIX)

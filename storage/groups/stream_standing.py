@@ -242,7 +242,8 @@ async def _next_wanted(store: GroupReader, stream: str, version: int, wanted: Gr
     left, page = EXAMINED_MAX, 100 if wanted.types or wanted.not_types else 1
     async with aclosing(store.stream(stream, from_version=version, page=page)) as events:
         async for event in events:
-            if not left or (wanted.matches_type(event.type) and not is_bookkeeping(stream, event.type)):
+            is_own = is_bookkeeping(stream, event.type, wanted.types, wanted.prefixes or wanted.prefix)
+            if not left or (wanted.matches_type(event.type) and not is_own):
                 return event.version
             left -= 1
     return 0

@@ -124,7 +124,7 @@ class Backlog:
         types = {
             type_
             for type_ in part.types
-            if wanted.matches_type(type_) and not is_bookkeeping(stream, type_)
+            if wanted.matches_type(type_) and not is_bookkeeping(stream, type_, wanted.types, prefix)
         }
         if not types or len(types) == len(part.types):
             return max(0, part.count - skip) if types else 0

@@ -8,6 +8,7 @@ from allsource.cluster.protocol.requests import ReadLag
 from allsource.database import lag
 from allsource.database.store import Store
 from allsource.storage.model.partition import partition_of
+from allsource.storage.model.stream_names.snapshots import stream_of_snapshots
 
 pytestmark = pytest.mark.postgres
 
@@ -39,3 +40,18 @@ async def test_a_backlog_is_counted_within_bounds_and_in_few_rows(own_url, monke
         assert await counted(prefix="b") == (1, False)
         monkeypatch.setattr(lag, "COUNTED_MAX", 10)
         assert await counted(22) == (80, False)
+
+
+async def test_a_backlog_has_only_the_snapshots_that_the_group_selects(own_url):
+    snapshots = {
+        stream_of_snapshots("a", "State", is_scoped=False): "Snapshot",
+        "{B/snapshots}/1": "b:Snapshot",
+    }
+    async with (
+        without_maintenance(Client(own_url, timeout_s=60)) as client,
+        Store(own_url, maintains=False) as store,
+    ):
+        for stream, type_ in snapshots.items():
+            read = ReadLag((await client.append(stream, NewEvent.json(type_))).partition, 0)
+            assert (await lag.count_lag(store, read)).events == 0
+            assert (await lag.count_lag(store, read._replace(types=(type_,)))).events == 1

@@ -28,6 +28,10 @@ class Filter(NamedTuple):
     def matches(self, event: Stored) -> bool:
         return event.stream.startswith(self.prefix) and (not self.types or event.type in self.types)
 
+    def handles(self, event: Stored) -> bool:
+        """Whether a group with this filter gets the event. A subscription gets all that match."""
+        return self.matches(event) and not event.is_snapshot
+
 
 def key_of(event: Stored | Event) -> bytes:
     """What identifies an event in every cluster. An id alone does not: a deleted event's can be reused."""

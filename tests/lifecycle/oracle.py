@@ -96,7 +96,7 @@ def may_expire(world: World) -> list[Stored]:
     """The events that the policies may delete now: none that a group still owes, parked or not."""
 
     def is_owed(event: Stored) -> bool:
-        groups = [world.groups[name] for name, one in world.model.filters.items() if one.matches(event)]
+        groups = [world.groups[name] for name, one in world.model.filters.items() if one.handles(event)]
         return any(event.key not in group.done and event.key not in group.released for group in groups)
 
     return list(world.model.over_limit(world.now_us(), is_owed, surely=False))
@@ -206,13 +206,11 @@ async def effects_happen_once(world: World, group: Group) -> None:
 
 async def events_are_handled(world: World, group: Group) -> None:
     """A group with members handles or parks each matching event, or reports that it was deleted (rule 103).
-    A removed snapshot needs no report."""
+    It gets no snapshot."""
     wanted, events = world.model.filters[group.name], world.model.events.values()
     skips = group.options["on_deleted"] == "skip"
     group.done |= {
-        e.key
-        for e in events
-        if not wanted.matches(e) or not e.position or (e.deleted and (skips or e.is_snapshot))
+        e.key for e in events if not wanted.handles(e) or not e.position or (e.deleted and skips)
     }
     group.parked = {(one.partition, one.position) for one in await world.client.group(group.name).parked()}
     group.reached |= {event.key: event.place for event in events if event.place in group.parked}

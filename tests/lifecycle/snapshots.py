@@ -1,6 +1,6 @@
 """The states that a lifecycle run loads through `Aggregate`, and what must hold for them.
 
-A snapshot is an event, which groups get, policies delete and exports copy. So the model records it like
+A snapshot is an event, which readers get, policies delete and exports copy. So the model records it like
 any other. A state is a hash of its events, so it differs if any of them does, and a file search finds it.
 """
 

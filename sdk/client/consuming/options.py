@@ -169,7 +169,10 @@ class Options(NamedTuple):
 
     def wanted(self, events: list[Event]) -> list[Event]:
         """Those of the selected events that the handler gets."""
-        events = [event for event in events if not is_bookkeeping(event.stream, event.type)]
+        selected, prefix = self.selection.types, self.selection.prefix
+        events = [
+            event for event in events if not is_bookkeeping(event.stream, event.type, selected, prefix)
+        ]
         if self.names is None:
             return events
         types, not_types = set(self.selection.types) - set(self.former_types), self.selection.not_types

@@ -13,13 +13,14 @@ previous holder. A *link* is a record in a parked stream. An operator can *disca
 from __future__ import annotations
 
 import zlib
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from functools import lru_cache
 
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.partition import GROUPS, POLICY_STREAM, check_name, partition_of
-from allsource.storage.model.stream_names.snapshots import is_scoped_snapshot
+from allsource.storage.model.stream_names.prefixes import Prefix
+from allsource.storage.model.stream_names.snapshots import SNAPSHOT, is_unselected_snapshot
 
 NAME_BYTES_MAX = 64
 ATTEMPTS_BASE = 1024
@@ -51,11 +52,12 @@ def is_group_event(stream: str, event_type: str) -> bool:
     return stream.startswith(GROUPS) and event_type in _TYPES
 
 
-def is_bookkeeping(stream: str, event_type: str) -> bool:
-    """Whether the library wrote this event for itself, so that no handler expects it."""
+def is_bookkeeping(stream: str, event_type: str, types: Collection[str], prefix: Prefix) -> bool:
+    """Whether the library wrote this event for itself, so that the handler of a group with these `types`
+    and this `prefix` does not expect it."""
     return (
         is_group_event(stream, event_type)
-        or is_scoped_snapshot(stream, event_type)
+        or (SNAPSHOT in event_type and is_unselected_snapshot(stream, event_type, types, prefix))
         or stream == POLICY_STREAM
     )
 

@@ -12,9 +12,11 @@ The names of one stream's snapshot streams share a prefix, so that an erasure ca
 from __future__ import annotations
 
 import re
+from collections.abc import Collection
 from hashlib import blake2b
 
 from allsource.storage.model.partition import STREAM_ID_BYTES_MAX
+from allsource.storage.model.stream_names.prefixes import Prefix, each_prefix
 
 SNAPSHOT = "Snapshot"
 """The event type of all snapshots. A subscription can exclude them with `not_types`."""
@@ -26,6 +28,8 @@ _NAME = re.compile(
     rf"(.*{_SCOPED}|{_USUAL}.*~)[0-9a-f]{{{2 * _DIGITS}}}"
     rf"|{_USUAL}([0-9a-f]{{64}}|[\w.]+\.[\w.<>]+(\[.*\])?\.\d+-.+)"  # those of `snapshot_stream`
 )
+_OF_EVENTSOURCING = re.compile(r"\{[^{}]+/snapshots\}/")
+"""The snapshot streams of the `eventsourcing` library. Their event types are topics: `module:Snapshot`."""
 
 
 def snapshots_prefix(stream: str, *, is_scoped: bool) -> str:
@@ -62,9 +66,19 @@ def is_snapshot_stream(stream: str) -> bool:
     return _NAME.fullmatch(stream) is not None
 
 
-def is_scoped_snapshot(stream: str, event_type: str) -> bool:
-    """Whether this event is a snapshot among the application's streams."""
-    return event_type == SNAPSHOT and _SCOPED in stream
+def is_unselected_snapshot(stream: str, event_type: str, types: Collection[str], prefix: Prefix) -> bool:
+    """Whether this event is a snapshot that a group with these `types` and this `prefix` has not asked for.
+    A scoped one is among the application's streams, and is never selected."""
+    if not event_type.endswith(SNAPSHOT):
+        return False
+    if event_type == SNAPSHOT:
+        if _SCOPED in stream:
+            return True
+        is_snapshot = is_snapshot_stream(stream)
+    else:
+        is_snapshot = ":" in event_type and _OF_EVENTSOURCING.match(stream) is not None
+    is_named = any("snapshots" in each and stream.startswith(each) for each in each_prefix(prefix))
+    return is_snapshot and not is_named and event_type not in types
 
 
 def _shortened(name: str, reserved: int) -> str:
