@@ -70,16 +70,14 @@ def _is_of(types: EventTypes[V], classes: Iterable[type[V]]) -> Callable[[Event]
 class TypedSubscription(Generic[V]):
     """The result of `Typed.subscribe`. It is used like `base`, the underlying `Subscription`.
 
-    An event that cannot be decoded ends the iteration with `UnreadableEvent`. The cursor is then after that
-    event, so resuming from it skips the event.
+    An event that cannot be decoded ends the iteration with `UnreadableEvent`. The cursor stays before that
+    event. To skip it, subscribe after the `cursor` in the error's details.
     """
 
     def __init__(self, base: Subscription, types: EventTypes[V], classes: Iterable[type[V]] = ()) -> None:
         self.base = base
         self._types = types
         self._is_wanted = _is_of(types, classes)
-        self._unreported = 0
-        """The deleted events that no batch has counted yet."""
 
     async def __aenter__(self) -> Self:
         await self.base.__aenter__()
@@ -96,7 +94,7 @@ class TypedSubscription(Generic[V]):
 
     @property
     def cursor(self) -> str:
-        """The resume point after the last event or batch that was yielded."""
+        """See `Subscription.cursor`."""
         return self.base.cursor
 
     @property
@@ -108,22 +106,27 @@ class TypedSubscription(Generic[V]):
         async with aclosing(aiter(self.base)) as events:
             async for event in events:
                 if self._is_wanted(event):
-                    yield self._types.recorded(event)
+                    try:
+                        recorded = self._types.recorded(event)
+                    except Exception as error:  # the function for erased events may raise anything
+                        self._stop_at(error)
+                        raise
+                    yield recorded
 
     async def batches(self) -> AsyncGenerator[TypedBatch[V], None]:
         """Yield batches of events, each with the cursor after it."""
         base = self.base
-        while delivery := await base.next_delivery():
-            self._unreported += delivery.deleted
+        while delivery := await base.hand_out(is_batch=True):
             values: list[Recorded[V]] = []
             is_whole = True
             for event in delivery.events:
                 try:
                     if self._is_wanted(event):
                         values.append(self._types.recorded(event))
-                except UnreadableEvent:
+                except Exception as error:
                     if not values:
                         base.passed_event(event)
+                        self._stop_at(error)
                         raise
                     is_whole = False
                     break  # yield the events before it first
@@ -131,10 +134,16 @@ class TypedSubscription(Generic[V]):
             if is_whole:
                 base.passed_all(delivery)
             batch = TypedBatch(values, base.cursor, is_whole and base.is_caught_up)
-            if self._unreported:
+            if delivery.deleted:
                 counted: Any = _TypedBatchWithDeleted(*batch)
-                batch, counted._deleted, self._unreported = counted, self._unreported, 0
+                batch, counted._deleted = counted, delivery.deleted
             yield batch
+
+    def _stop_at(self, error: Exception) -> None:
+        """Move the cursor back before the event that it has just passed, and that cannot be decoded."""
+        if isinstance(error, UnreadableEvent):
+            error.details["cursor"] = self.base.cursor
+        self.base.take_back()
 
 
 class Typed(Generic[V]):

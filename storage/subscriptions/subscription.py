@@ -229,6 +229,8 @@ class Subscription:
         self._ready: deque[tuple[EventSource, Span, int]] = deque()
         """The fetched spans, each with its `size_of`."""
         self._begun: tuple[EventSource, Span] | None = None
+        self._handed_out: tuple[Sequence[Event], bool] = (), False
+        """The events of the iteration's current delivery, and whether the subscriber gets them at once."""
         self._changed = asyncio.Event()
         self._has_capacity = asyncio.Event()
         self._has_capacity.set()
@@ -275,7 +277,14 @@ class Subscription:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        self.end_block(kind)
         await self.close()
+
+    def end_block(self, kind: type[BaseException] | None) -> None:
+        """Settle the cursor when a `with` ends, with this kind of exception or with none."""
+        if kind not in (None, GeneratorExit):
+            self.take_back()
+        self._handed_out = (), False
 
     async def close(self) -> None:
         """Stop fetching, and end the iteration, even if it waits in another task. `cursor` stays valid.
@@ -316,7 +325,8 @@ class Subscription:
 
     @property
     def cursor(self) -> str:
-        """The position after the last delivered event or batch."""
+        """The position after the last delivered event or batch. If an exception has ended the `async with`
+        before the next one was requested, it is the position before that event or batch."""
         if not self._cursor:
             raise InvalidRequest("this subscription is not open: use it in `async with`")
         return write_cursor(self._cursor, self._named_lineages())
@@ -325,7 +335,7 @@ class Subscription:
         return None if len(self._unnamed) == len(self._cursor) else self._lineages
 
     async def __aiter__(self) -> AsyncGenerator[Event, None]:
-        while delivery := await self.next_delivery():
+        while delivery := await self.hand_out(is_batch=False):
             stops = self._stops
             for event in delivery.events:
                 if self._stops != stops:
@@ -337,7 +347,7 @@ class Subscription:
 
     async def batches(self) -> AsyncGenerator[Batch, None]:
         """Iterate over batches of events, each with its cursor. This is faster than event by event."""
-        while delivery := await self.next_delivery():
+        while delivery := await self.hand_out(is_batch=True):
             self.passed_all(delivery)
             yield self.batch_of(delivery)
 
@@ -364,6 +374,23 @@ class Subscription:
             return None
         source, span = fetched
         return Delivery(span.events, {source.partition: span.next}, span.deleted)
+
+    async def hand_out(self, *, is_batch: bool) -> Delivery | None:
+        """`next_delivery` for an application's loop, which thereby has finished with the one before."""
+        self._handed_out = (), is_batch
+        if delivery := await self.next_delivery():
+            self._handed_out = delivery.events, is_batch
+        return delivery
+
+    def take_back(self) -> None:
+        """Move the cursor before the last event or batch that was handed out, because its reader failed."""
+        (events, is_batch), self._handed_out = self._handed_out, ((), False)
+        for event in reversed(events):
+            source = self._sources.get(event.partition) or next(iter(self._cursor))
+            if source.number_of(event) < self._cursor[source]:
+                self._cursor[source] = source.number_of(event)
+                if not is_batch:
+                    break
 
     def passed_event(self, event: Event) -> None:
         """Record that the next event of the current delivery was delivered."""

@@ -155,10 +155,13 @@ async def test_a_subscription_continues_after_an_unreadable_event(
     await store("s", NewEvent.json("OrderPaid", "nonsense"))
     await orders.append("s", OrderPaid(1))
     async with orders.subscribe(stream="s") as subscription:
+        for _ in range(2):
+            with pytest.raises(UnreadableEvent, match="event 1 of stream 's'") as raised:
+                await anext(aiter(subscription))
+    async with orders.subscribe(stream="s", after=subscription.cursor) as subscription:
         with pytest.raises(UnreadableEvent, match="event 1 of stream 's'"):
             await anext(aiter(subscription))
-        cursor = subscription.cursor
-    async with orders.subscribe(stream="s", after=cursor) as subscription:
+    async with orders.subscribe(stream="s", after=raised.value.details["cursor"]) as subscription:
         assert (await anext(aiter(subscription))).value == OrderPaid(1)
 
 
@@ -172,11 +175,11 @@ async def test_batches_deliver_events_before_an_unreadable_one_and_continue_afte
         found = subscription.batches()
         before = await anext(found)
         assert ([one.value.amount for one in before.events], before.caught_up) == ([0, 1], False)
-        with pytest.raises(UnreadableEvent, match="event 3 of stream 's'"):
-            await anext(found)
-        cursor = subscription.cursor
-        assert [one.event.version for one in (await anext(subscription.batches())).events] == [4, 5]
-    async with orders.subscribe(stream="s", after=cursor) as subscription:
+        for batches in (found, subscription.batches()):
+            with pytest.raises(UnreadableEvent, match="event 3 of stream 's'") as raised:
+                await anext(batches)
+            assert subscription.cursor == before.cursor
+    async with orders.subscribe(stream="s", after=raised.value.details["cursor"]) as subscription:
         assert [one.event.version for one in (await anext(subscription.batches())).events] == [4, 5]
 
 
