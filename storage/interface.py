@@ -48,6 +48,7 @@ from allsource.storage.model.log import (
     TagHead,
     TagSlice,
 )
+from allsource.storage.model.recovery.copies import Site
 
 INDEX_MAX = 2**63 - 1
 """An upper bound for log indexes."""
@@ -117,6 +118,15 @@ class IndexesInSteps(Protocol):
 
     def index_some(self) -> None:
         """Work for a few milliseconds, in the writing thread. It fails as `write` does."""
+        ...
+
+
+@runtime_checkable
+class HasSite(Protocol):
+    """What a storage offers that can be copied."""
+
+    def site(self) -> Site | None:
+        """Where the store is; None if it is read-only."""
         ...
 
 

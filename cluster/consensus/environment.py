@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from allsource.storage.model.history import Fork
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +44,9 @@ class ConsensusConfig:
     to outside readers only on a sync."""
     founding_history: int = 0
     """The history that the first leader of a new log starts (rule 40); 0 for none."""
+    forks_due: Mapping[int, Fork] = field(default_factory=dict)
+    """By partition, the fork that this node logs if it leads before it follows, because its data directory
+    may be an older copy (rule 40)."""
     pause_memory_us: int = 0
     """How long a node that pauses repeatedly yields after its last pause (rule 48); 0 for not at all."""
 

@@ -96,6 +96,8 @@ class Group:
         self._transferred = False
         self._led_by: str | None = None
         """The leader of the current term, even if it has stepped down. No other node can lead this term."""
+        self._fork_due: Fork | None = environment.config.forks_due.get(self.partition)
+        """None once this replica has known a leader, which has the newest log or has logged a fork."""
         self._leader_contact_us = 0
         self._early_pre_votes: dict[str, tuple[RequestVote, int]] = {}
         """By sender, the last pre-vote request that was refused because the leader seemed alive, and
@@ -468,6 +470,7 @@ class Group:
             self._campaign_soon(now)
         else:
             self._led_by = leader
+            self._fork_due = None
             self._candidacy.leader_found()
             self._leader_contact_us = now
             self._await_leader(now)
@@ -620,15 +623,20 @@ class Group:
     def _lead(self, now: int) -> None:
         """Become the leader, and append a no-op: only an entry of this term can commit older ones (rule
         3). The first leader of a new log repeats the configuration instead, with the fork of the founding
-        (rule 40). The founders cannot write that fork themselves: they may run different versions."""
+        (rule 40). The founders cannot write that fork themselves: they may run different versions. The
+        first leader of logs that may all be older copies does the same."""
         self.role = Role.LEADER
         self.leader = self._led_by = self.node_id
         self._candidacy.leader_found()
         self.leadership = Leadership(self.term, self.log, self._environment, self.replica, now)
         log, history = self.log, self._environment.config.founding_history
+        fork, self._fork_due = self._fork_due, None
         if history and log.last_term == 0:
             founded = Configuration(log.configuration.voters, fork=Fork(0, history, FOUNDED))
             self._append_own(CONFIG, (), log.last_timestamp_us, founded.encode())
+        elif fork is not None and fork.after == log.last_index:
+            continued = log.configuration._replace(fork=fork)
+            self._append_own(CONFIG, (), log.last_timestamp_us, continued.encode())
         else:
             self._append_own(NOOP, (), log.last_timestamp_us)
         self._wake(now + self._environment.config.suspicion_us // 4)

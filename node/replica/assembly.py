@@ -75,6 +75,7 @@ from allsource.node.requests.write.policy import AppendPolicy
 from allsource.node.requests.write.run_clock import RunClock
 from allsource.node.retention.service import Retention
 from allsource.node.retention.stored_errors import StoredErrors
+from allsource.storage.copies import forks_due
 from allsource.storage.interface import IndexesInSteps, OnLocalDisk, Remote, Storage
 from allsource.storage.model.history import ORIGIN, history_id
 from allsource.storage.model.identity import FOUNDING_ID
@@ -562,6 +563,7 @@ def _build_core(
     states: Mapping[int, PartitionState],
 ) -> MultiRaft:
     settings = context.settings
+    event_logs = {partition: state for partition, state in states.items() if partition != present.control}
     return MultiRaft(
         context.node_id,
         tuple(member.id for member in present.members),
@@ -575,6 +577,7 @@ def _build_core(
             catch_up_bytes_per_s=settings.storage.catch_up_bytes_per_s,
             syncs_commits=settings.storage.traits.shows_at_sync,
             founding_history=_founding_history(context),
+            forks_due=forks_due(context.storage, event_logs, counts_mounts=True),
             pause_memory_us=MEMORY_US,
         ),
         replication_factor=present.replication_factor,

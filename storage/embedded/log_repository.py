@@ -23,6 +23,7 @@ from typing import Self
 from allsource.config.schema import Limits
 from allsource.storage.concurrency.event_loop import has_other_work
 from allsource.storage.concurrency.threads import in_thread
+from allsource.storage.copies import forks_due
 from allsource.storage.embedded.append_order import AppendOrder, PartitionTurns
 from allsource.storage.embedded.group_sync import GroupSync
 from allsource.storage.embedded.log_writer import LogWriter
@@ -65,7 +66,7 @@ from allsource.storage.model.chunks import (
     compress_chunks,
 )
 from allsource.storage.model.deletion.views import head_of, state_at
-from allsource.storage.model.entry import NewAppend
+from allsource.storage.model.entry import Configuration, NewAppend
 from allsource.storage.model.errors import (
     Corrupt,
     DiskFull,
@@ -75,7 +76,7 @@ from allsource.storage.model.errors import (
     StreamDeleted,
 )
 from allsource.storage.model.events import Event
-from allsource.storage.model.history import CONTINUED, Lineage, current_history, history_id
+from allsource.storage.model.history import CONTINUED, Lineage, current_history, history_id, restores_of
 from allsource.storage.model.log import (
     MarkAt,
     PartitionState,
@@ -102,7 +103,7 @@ from allsource.storage.model.reads.pages import (
     read_from,
 )
 from allsource.storage.model.reads.subscriptions import EventSource
-from allsource.storage.model.recovery.forced import found_history
+from allsource.storage.model.recovery.forced import found_history, reconfigured
 from allsource.storage.model.timer_rules.timed_append import Decision, with_timers
 from allsource.storage.model.timer_state import timer_records
 from allsource.storage.model.timer_state.timer_scan import TimerScan
@@ -450,8 +451,10 @@ class LogRepository(EventStreamRepository):
             with suppress(Corrupt):  # the calls that it affects report it
                 end = self._stored_end(partition)
                 forks = forks_in(end.configurations)
-                if not forks or forks[-1].cause != CONTINUED or end.last_index > forks[-1].after + 1:
+                if not (restores := restores_of(forks)) or restores[-1].cause != CONTINUED:
                     return False
+                if end.last_index > restores[-1].after + len(forks) - forks.index(restores[-1]):
+                    return False  # it has more entries than those of the later forks
         return True
 
     def _timers_changed(self, partition: int) -> None:
@@ -519,7 +522,7 @@ class LogRepository(EventStreamRepository):
     def _has_inherited_policies(self) -> bool:
         partition = partition_of(POLICY_STREAM, self.partition_count)
         head = self._storage.head(partition, POLICY_STREAM)
-        forks = forks_in(self._end(partition).configurations)
+        forks = restores_of(forks_in(self._end(partition).configurations))
         return head is not None and any(head.index <= fork.after for fork in forks)
 
     async def _durable_end(self, partition: int) -> int:
@@ -539,6 +542,9 @@ class LogRepository(EventStreamRepository):
             fork._replace(after=self._reader.newest(read, partition, fork.after))
             for fork in forks_in(self._end(partition).configurations)
         )
+
+    def _history_of(self, source: EventSource) -> int:
+        return current_history(forks_in(self._end(self._partition_of(source.read())).configurations))
 
     async def _newest(self, source: EventSource) -> int:
         kind, partition, name = source
@@ -742,13 +748,20 @@ def _open(opener: Callable[[], Storage], opening: Future[Storage]) -> None:
 
 
 def _start_history(storage: Storage) -> None:
-    """Give a new store a history of its own, so that it rejects the cursors of any other store. The
-    first append's sync makes it durable."""
-    partitions = range(storage.partition_count)
-    with suppress(Corrupt, DiskFull):  # the calls that these errors affect report them
-        if not any(storage.load(partition).last_index for partition in partitions):
+    """Give a new store, or one that may be an older copy, a history of its own, so that it rejects the
+    cursors of any other store. The first append's sync makes it durable."""
+    states = {}
+    for partition in range(storage.partition_count):
+        with suppress(Corrupt):  # the calls that these errors affect report them
+            states[partition] = storage.load(partition)
+    # A short job in a container would start a history with each run.
+    forks = forks_due(storage, states, counts_mounts=False)
+    with suppress(DiskFull):
+        if forks:
+            storage.write([reconfigured(states[p], Configuration((), fork=forks[p])) for p in forks])
+        elif sum(not state.last_index for state in states.values()) == storage.partition_count:
             history = history_id(os.urandom(8))
-            storage.write([found_history(partition, history) for partition in partitions])
+            storage.write([found_history(partition, history) for partition in states])
 
 
 def _close_again(opening: Future[Storage]) -> None:

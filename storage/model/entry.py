@@ -764,7 +764,7 @@ class Configuration(NamedTuple):
         fields = {"voters": self.voters, "learners": self.learners, "outgoing": self.outgoing}
         optional: dict[str, object] = {"why": why}
         if (fork := self.fork) is not None:
-            optional.update(fork=(fork.after, fork.history), cause=fork.cause)
+            optional.update(fork=(fork.after, fork.history), cause=fork.cause, intact=fork.is_intact)
         return pack({**fields, **{key: value for key, value in optional.items() if value}})
 
     @classmethod
@@ -775,7 +775,8 @@ class Configuration(NamedTuple):
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise Corrupt(f"unreadable configuration entry: {error}") from error
         # `decoded.fork` is `(after, history)`. Its default, with `ORIGIN`, means that there is no fork.
-        fork = None if decoded.fork[1] == ORIGIN else Fork(decoded.fork[0], decoded.fork[1], decoded.cause)
+        after, history = decoded.fork
+        fork = None if history == ORIGIN else Fork(after, history, decoded.cause, decoded.intact)
         return cls(decoded.voters, decoded.learners, decoded.outgoing, fork)
 
     def members(self) -> tuple[str, ...]:
@@ -795,6 +796,7 @@ class _Configuration(msgspec.Struct):
     outgoing: tuple[str, ...]
     fork: tuple[_Natural, Annotated[int, msgspec.Meta(ge=1, le=HISTORY_MAX)]] = (0, ORIGIN)
     cause: str = ""
+    intact: bool = False
 
 
 _decode_configuration = msgspec.msgpack.Decoder(_Configuration).decode

@@ -2,9 +2,9 @@
 
 A restore and `unsafe-recover` continue a log from a point before its real end, so later events reuse the
 indexes, positions and versions of events that were lost. Each such continuation starts a new *history*: the
-Raft configuration entry that starts it carries a random id. A new cluster or store reuses all numbers
-of the one that it replaces, so it starts a history too, before its first event. A store that was created
-without such an id begins in the history `ORIGIN`.
+Raft configuration entry that starts it carries a random id. A store that may be an older copy of itself
+starts one too (`recovery.copies`). So does a new cluster or store, before its first event, because it
+reuses all numbers of the one that it replaces. A store that was created without an id begins in `ORIGIN`.
 
 A history id is used by one log only, and a log is linear within a history. So two logs that have the same
 history at some number are equal up to that number, as Raft's logs are with terms. Cursors, consistency
@@ -14,7 +14,7 @@ tokens and read models therefore store the history of the last event that they h
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import dropwhile
 from typing import Any, NamedTuple
 
@@ -38,6 +38,9 @@ class Fork(NamedTuple):
     cause: str = ""
     """`FOUNDED`, `CONTINUED`, or empty if it was not recorded. It is serialized apart from the other two
     fields, which form a pair (`pairs_of`)."""
+    is_intact: bool = False
+    """Whether the store continued as it found itself, with the record of every deletion. A restore or a
+    forced recovery may instead continue a replica that was catching up."""
 
 
 Lineage = Sequence[Fork]
@@ -48,6 +51,14 @@ def history_id(entropy: bytes) -> int:
     """A history id that depends on these bytes alone. It is at least 2: 0 is `ORIGIN`, and 1 is taken by
     logs that were restored without a random id."""
     return zlib.crc32(entropy) % (HISTORY_MAX - 1) + 2
+
+
+def unused_history(history: int, used: Collection[int]) -> int:
+    """The first id from `history` on that is not `used`. Ids are short, so those of a long lineage would
+    collide."""
+    while history in used:
+        history = history + 1 if history < HISTORY_MAX else 2
+    return history
 
 
 def lineage_of(pairs: Iterable[Sequence[int]]) -> Lineage:
@@ -62,13 +73,17 @@ def pairs_of(lineage: Lineage) -> list[tuple[int, int]]:
 
 def lineage_details(lineage: Lineage) -> dict[str, Any]:
     """A lineage as the details of a `HistoryChanged` error."""
-    return {"forks": pairs_of(lineage), "causes": [fork.cause for fork in lineage]}
+    details: dict[str, Any] = {"forks": pairs_of(lineage), "causes": [fork.cause for fork in lineage]}
+    if intact := [fork.history for fork in lineage if fork.is_intact]:
+        details["intact"] = intact
+    return details
 
 
 def lineage_in(details: Mapping[str, Any]) -> Lineage:
     """The inverse of `lineage_details`. Empty if the details hold no lineage."""
-    pairs, causes = details.get("forks", ()), details.get("causes", ())
-    return tuple([Fork(pair[0], pair[1], cause) for pair, cause in zip(pairs, causes, strict=True)])
+    forks = zip(details.get("forks", ()), details.get("causes", ()), strict=True)
+    intact = set(details.get("intact", ()))
+    return tuple([Fork(pair[0], pair[1], cause, pair[1] in intact) for pair, cause in forks])
 
 
 def founding_of(lineage: Lineage) -> Lineage:
@@ -81,8 +96,13 @@ def founding_of(lineage: Lineage) -> Lineage:
 
 
 def continuations_of(lineage: Lineage) -> Lineage:
-    """The forks of restores and recoveries."""
+    """The forks after the founding."""
     return lineage[len(founding_of(lineage)) :]
+
+
+def restores_of(lineage: Lineage) -> Lineage:
+    """The forks of restores and forced recoveries, without those of copies and restarts."""
+    return tuple([fork for fork in continuations_of(lineage) if not fork.is_intact])
 
 
 def current_history(lineage: Lineage) -> int:

@@ -3,7 +3,8 @@
 A row of `meta` records the identity of the data: which tables hold it, and which run of which server. A
 process compares that identity before it uses a connection. After a failover, a restore or a crash, the
 first process records a fork at the partitions' ends. It needs no lock on them, because every process waits
-for that record before it appends. A clean restart loses nothing, and only updates the identity.
+for that record before it appends. It does so after a clean restart too, because SQL cannot tell one from
+the start of an older file copy. A fork that has lost nothing rejects no position.
 
 A connection that cannot write the record stays in the recorded history. That is correct until another
 process records the fork, so such a connection compares the record again with every call.
@@ -24,8 +25,16 @@ from uuid import uuid4
 import msgspec
 
 from allsource.storage.model.errors import Corrupt, Unavailable
-from allsource.storage.model.history import CONTINUED, Fork, Lineage, current_history, history_id
+from allsource.storage.model.history import (
+    CONTINUED,
+    Fork,
+    Lineage,
+    current_history,
+    history_id,
+    unused_history,
+)
 from allsource.storage.model.reads.subscriptions import EventSource
+from allsource.storage.model.recovery.copies import RESTART_FORKS_MAX
 from allsource.storage.postgres.driver import IS_WRITABLE, Fetch, is_subscribed, literal, quoted
 from allsource.storage.postgres.failures import driver
 from allsource.storage.postgres.lookups import last_until
@@ -84,7 +93,7 @@ class DataIdentity(msgspec.Struct, frozen=True):
         return self.tables == earlier.tables and self.system == earlier.system != ""
 
     def continues(self, earlier: DataIdentity) -> bool:
-        """Whether a server that has started since `earlier` is known to have all its commits."""
+        """Whether the server has restarted cleanly since `earlier`, or a cold copy of it has."""
         return (
             self.tables == earlier.tables
             and self.recovered == earlier.recovered != ""
@@ -98,6 +107,8 @@ class RecordedFork(msgspec.Struct, frozen=True):
     history: int
     ends: tuple[int, ...]
     is_from_dump: bool = False
+    is_restart: bool = False
+    """Whether the server had stopped cleanly."""
 
 
 class _Record(msgspec.Struct, frozen=True):
@@ -151,7 +162,10 @@ class Histories(NamedTuple):
                 FROM unnest($2::bigint[]) WITH ORDINALITY AS fork (last, place) ORDER BY place"""
             ends = [last if end is None else end for (end,) in await fetch(query, source.name, ends)]
         forks = zip(ends, self.forks, strict=True)
-        return (*self.founding, *[Fork(end, fork.history, CONTINUED) for end, fork in forks])
+        return (
+            *self.founding,
+            *[Fork(end, fork.history, CONTINUED, fork.is_restart) for end, fork in forks],
+        )
 
 
 async def load_histories(connection: Any, target: Target, intent: Intent = "write") -> Histories:
@@ -211,8 +225,12 @@ def _updated(
 ) -> _Record:
     if record is None:
         return _Record(identity)
-    fork = RecordedFork(history, ends, identity.is_dump_of(record.identity))
-    return _Record(identity, record.forks if identity.continues(record.identity) else (*record.forks, fork))
+    is_restart = identity.continues(record.identity)
+    if is_restart and len(record.forks) >= RESTART_FORKS_MAX:
+        return _Record(identity, record.forks)
+    history = unused_history(history, {fork.history for fork in record.forks})
+    fork = RecordedFork(history, ends, identity.is_dump_of(record.identity), is_restart=is_restart)
+    return _Record(identity, (*record.forks, fork))
 
 
 def _decode(stored: bytes, target: Target) -> _Record | None:

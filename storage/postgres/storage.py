@@ -73,6 +73,7 @@ from allsource.storage.model.log import (
 from allsource.storage.model.lookups import until_bytes
 from allsource.storage.model.partition import DELETION_MARKS, PARTITION_COUNT, tag_of
 from allsource.storage.model.recent import Recent
+from allsource.storage.model.recovery.copies import Site
 from allsource.storage.model.recovery.verification import audit
 from allsource.storage.postgres import log_indexes, log_tables
 from allsource.storage.postgres.driver import NO_CHECKPOINTS
@@ -611,6 +612,10 @@ class PostgresStorage:
         return sorted(heads.items(), key=lambda item: item[0].encode())[:limit]
 
     # -- metadata, verification and lifecycle
+
+    def site(self) -> Site:
+        """See `storage.interface.HasSite`."""
+        return self._session.query(log_tables.site)
 
     def get_meta(self, key: str) -> bytes | None:
         self._check_open()

@@ -22,7 +22,9 @@ from threading import Lock
 
 from allsource.storage.files.directory import CHECKPOINTS, DataDirectory, claim_directory
 from allsource.storage.files.disk_full import disk_ran_full, means_full
+from allsource.storage.files.durable import explained
 from allsource.storage.files.format import STANDALONE
+from allsource.storage.files.site import site_of
 from allsource.storage.interface import Refusal
 from allsource.storage.migration.format1_directory import ConvertedCopy, migrated
 from allsource.storage.model.entry import (
@@ -46,6 +48,7 @@ from allsource.storage.model.log import (
     TermStart,
     combined,
 )
+from allsource.storage.model.recovery.copies import Site
 from allsource.storage.model.recovery.verification import audit
 from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.batch import BatchBuilder, Tail, dropping
@@ -168,6 +171,11 @@ class RocksStorage(RocksReader):
         super().__init__(database, LabelBacklog(database, self._commit))
 
     # -- startup
+
+    def site(self) -> Site | None:
+        """See `storage.interface.HasSite`."""
+        with explained(self.path, "use"):
+            return site_of(self._directory) if self._fault is None else None
 
     def _check_logs(self, partitions: int) -> list[int]:
         """Look for holes in the logs of a database that was just recovered. Returns the partitions that

@@ -45,7 +45,7 @@ class Losses:
     async def are_possible(self, first: int, lineage: Lineage) -> bool:
         """Whether deleted positions from `first` on, which the caller has already read, can be a loss.
         Raises `Unavailable` and `Corrupt`."""
-        if any(fork.after >= first for fork in lineage):
+        if any(fork.after >= first and not fork.is_intact for fork in lineage):
             return True  # the replica that was restored or recovered may have had a gap, but not its record
         known, history = self._known, current_history(lineage)
         if known is None or known.history != history or known.lost_at < first < known.clean_from:

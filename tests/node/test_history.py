@@ -28,13 +28,11 @@ from allsource.storage.model.partition import partition_of
 from allsource.storage.model.reads.subscriptions import Selection, read_cursor, write_cursor
 from allsource.storage.repository import RocksDBEventStreamRepository
 from tests.support.consumers import Running
+from tests.support.cursors import OTHER, SELECTIONS, STREAM, check_cursors, cursors, follow, write
 from tests.support.nodes import Nodes
 from tests.waiting import until
 
 pytestmark = pytest.mark.long
-
-STREAM, OTHER = "order-{t}", "other"
-SELECTIONS = [{}, {"stream": STREAM}, {"tag": "t"}, {"prefix": "order-"}]
 
 
 class Store:
@@ -88,11 +86,12 @@ class Store:
             shutil.rmtree(self._directory / "first")
             shutil.copytree(saved, self._directory / "first")
             command = ["unsafe-recover", str(self._file), "--id", "n1", "--partitions", "0", "--yes"]
-        assert await asyncio.to_thread(run, command) == 0
+        if self._how != "copy":
+            assert await asyncio.to_thread(run, command) == 0
         await self.start()
 
 
-@pytest.fixture(params=["restore", "recover"])
+@pytest.fixture(params=["restore", "recover", "copy"])
 async def store(request, tmp_path, monkeypatch):
     monkeypatch.setattr(consumer_module, "BEAT_S", 0.05)
     monkeypatch.setattr(coordinator, "SETTLING_US", 100_000)
@@ -101,43 +100,6 @@ async def store(request, tmp_path, monkeypatch):
     await store.start()
     yield store
     await store.nodes.stop()
-
-
-async def write(append, era, count):
-    """Append `count` events to STREAM, each after an event of another stream. Return the first one's
-    token."""
-    results = []
-    for _ in range(count):
-        results.append(await append(OTHER, NewEvent.json("T", "other")))
-        await append(STREAM, NewEvent.json("T", era))
-    return results[0].token
-
-
-async def follow(source, selection, **where):
-    """The events of STREAM after a cursor or start, and the final cursor."""
-    eras = []
-    async with asyncio.timeout(60), source.subscribe(**selection, **where) as subscription:
-        async for batch in subscription.batches():
-            eras += [event.json() for event in batch.events if event.stream == STREAM]
-            if batch.caught_up:
-                break
-    return eras, batch.cursor
-
-
-async def cursors(source):
-    return [(await follow(source, selection))[1] for selection in SELECTIONS]
-
-
-async def check_cursors(source, kept, lost):
-    """Three events are new. The `kept` cursors deliver them; the `lost` ones report how to get them."""
-    for selection, before, after in zip(SELECTIONS, kept, lost, strict=True):
-        eras, end = await follow(source, selection, after=before)
-        assert eras == ["new"] * 3
-        assert (await follow(source, selection, after=end))[0] == []
-        with pytest.raises(HistoryChanged) as refused:
-            await follow(source, selection, after=after)
-        assert (await follow(source, selection, after=refused.value.details["cursor"]))[0] == ["new"] * 3
-        assert await follow(source, selection, start="end") == ([], end)
 
 
 async def check_rejected(source, foreign):

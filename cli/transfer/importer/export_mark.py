@@ -8,7 +8,7 @@ from hashlib import blake2b
 from typing import NamedTuple
 
 from allsource.client import Client, Mark, MarkRefused
-from allsource.storage.model.history import continuations_of
+from allsource.storage.model.history import restores_of
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.reads.subscriptions import EventSource
 
@@ -38,7 +38,7 @@ async def _recovery_suffix(client: Client, partitions: int) -> str:
     """
     sources = (EventSource("partition", partition) for partition in range(partitions))
     lineages = await asyncio.gather(*map(client._feed.lineage, sources))
-    histories = [{fork.history for fork in continuations_of(each)} for each in lineages]
+    histories = [{fork.history for fork in restores_of(each)} for each in lineages]
     forced = sorted(histories[0].union(*histories) - histories[0].intersection(*histories))
     return f"/{blake2b(repr(forced).encode(), digest_size=6).hexdigest()}" if forced else ""
 

@@ -73,7 +73,6 @@ from allsource.storage.model.errors import (
     ShuttingDown,
 )
 from allsource.storage.model.history import (
-    Fork,
     end_of,
     founding_of,
     history_at,
@@ -458,8 +457,7 @@ class Reads:
         )
         if isinstance(request, PageRead) and (not context.local or lineage == founding_of(lineage)):
             forks = [
-                Fork(self._pages.newest(request, partition, fork.after), fork.history, fork.cause)
-                for fork in lineage
+                fork._replace(after=self._pages.newest(request, partition, fork.after)) for fork in lineage
             ]
             error.details.update(lineage_details(forks))
         return error

@@ -10,7 +10,7 @@ import asyncio
 
 from allsource.client.consuming.store import Access
 from allsource.storage.model.errors import NotFound
-from allsource.storage.model.history import Lineage, continuations_of, current_history, end_of
+from allsource.storage.model.history import Lineage, current_history, end_of, restores_of
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.model.stream_names.groups import deleted_mark, mark_of_group, stream_of_group
@@ -21,7 +21,7 @@ async def has_lost_its_stream(access: Access, group: str) -> bool:
     """Whether a member has worked in some partition, although the group's own stream does not exist."""
     store, count = access.store, access.feed.partition_count
     own = EventSource("partition", partition_of(stream_of_group(group), count))
-    if not continuations_of(await access.feed.lineage(own)):
+    if not restores_of(await access.feed.lineage(own)):
         return False
 
     async def was_held(partition: int) -> bool:
@@ -42,7 +42,7 @@ async def lost_start(
     `met_in` is the history in which this member first met the partition."""
     if met_in != current_history(lineage):
         return end_of(lineage, met_in) or 0
-    if not (forks := continuations_of(lineage)):
+    if not (forks := restores_of(lineage)):
         return None
     try:
         created = (await access.store.read_stream(stream_of_group(group), limit=1)).events[0].timestamp

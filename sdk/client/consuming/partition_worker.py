@@ -64,7 +64,7 @@ from allsource.storage.model.errors import (
     Unavailable,
 )
 from allsource.storage.model.events import Event
-from allsource.storage.model.history import Lineage, current_history
+from allsource.storage.model.history import Lineage, current_history, restores_of
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.queries import MarksIn
@@ -465,7 +465,7 @@ class PartitionWorker:
         forks = await self._feed.lineage(
             EventSource("stream", partition_of(stream, self._feed.partition_count), stream)
         )
-        if any(fork.after for fork in forks):
+        if any(fork.after for fork in restores_of(forks)):
             raise HandlerFailed(
                 f"group {group!r} is older than a restore, and has no position in partition {partition}."
                 f" Its `start` could skip events. Choose a position with `allsource groups reset {group}"

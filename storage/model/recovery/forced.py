@@ -52,8 +52,15 @@ def forced(
     reached. If the log may have lost entries, pass the id of a new `history`, so that readers can detect
     reused positions. That history's `cause` is `FOUNDED` for a new store, and otherwise `CONTINUED`.
     """
-    term = max(term, state.hard.term, state.last_term) + 1
     fork = Fork(_last_certain_index(state), history, cause) if history else None
+    return reconfigured(state, Configuration(tuple(sorted(voters)), fork=fork), why, term)
+
+
+def reconfigured(
+    state: PartitionState, configuration: Configuration, why: str = "", term: int = 0
+) -> PartitionWrite:
+    """Return the write that appends and commits this configuration, in a new term above `term`."""
+    term = max(term, state.hard.term, state.last_term) + 1
     entry = make_entry(
         partition=state.partition,
         index=state.last_index + 1,
@@ -61,7 +68,7 @@ def forced(
         kind=CONFIG,
         first_position=state.next_position,
         timestamp_us=state.last_timestamp_us,
-        payload=Configuration(tuple(sorted(voters)), fork=fork).encode(why),
+        payload=configuration.encode(why),
     )
     return PartitionWrite(state.partition, HardState(term, vote="", commit=entry.index), None, [entry])
 

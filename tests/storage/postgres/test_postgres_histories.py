@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
+import subprocess
 from collections.abc import Iterator
 from contextlib import AsyncExitStack
 from itertools import count
@@ -146,22 +148,45 @@ async def test_cursors_stay_valid_when_the_events_around_their_forks_are_deleted
             assert (await resume(events, kind, cursor, "Last"))[0] == ["Last"]
 
 
-async def test_a_crash_starts_a_history_and_a_clean_restart_does_not(server, schema, url):
+async def test_a_saved_cursor_raises_only_if_a_cold_copy_lacks_its_events(server, url):
+    async with open_repository(url) as events:
+        await append(events, "Kept")
+        kept = [(await resume(events, kind, "", "Kept"))[1] for kind in KINDS]
+    data, saved = server.directory / "data", server.directory / "saved"
+    server.stop()
+    await asyncio.to_thread(subprocess.run, ["cp", "-a", data, saved], check=True)
+    server.start()
+    async with open_repository(url) as events:
+        await append(events, "Lost")
+        lost = [
+            (await resume(events, kind, valid, "Lost"))[1] for kind, valid in zip(KINDS, kept, strict=True)
+        ]
+    server.stop()
+    shutil.rmtree(data)
+    saved.rename(data)
+    server.start()
+    async with open_repository(url) as events:
+        await append(events, "New", "Last")
+        for kind, valid, invalid in zip(KINDS, kept, lost, strict=True):
+            assert (await resume(events, kind, valid, "Last"))[0] == ["New", "Last"]
+            with pytest.raises(HistoryChanged):
+                await resume(events, kind, invalid, "Last")
+
+
+async def test_a_clean_restart_is_told_from_a_crash(server, schema, url):
     """The role is not a superuser, and the server hides its timeline."""
     server.psql(
         f"CREATE ROLE plain LOGIN; CREATE SCHEMA {schema} AUTHORIZATION plain;"
         " REVOKE EXECUTE ON FUNCTION pg_walfile_name FROM PUBLIC"
     )
     async with open_repository(url.replace("postgres@", "plain@")) as events:
-        for gently, forks in ((True, 0), (False, 1)):
+        for gently, forks in ((True, 1), (False, 2)):
             server.restart(gently=gently)
             await asyncio.gather(*[append(events, "New", stream=f"s-{number}") for number in range(4)])
             assert await fork_count(events) == forks
-        assert not events._pool.histories.forks[0].is_from_dump, "that would suspend retention"
-    server.restart(gently=True)
-    server.psql("SELECT pg_stat_reset_shared('archiver')")  # as the manual advises for a file copy
-    async with open_repository(url.replace("postgres@", "plain@")) as events:
-        assert await fork_count(events) == 2
+        assert not events._pool.histories.forks[1].is_from_dump, "that would suspend retention"
+        _, restart, crash = await feed_of(events).lineage(EventSource("partition", 0))
+        assert (restart.is_intact, crash.is_intact) == (True, False)
 
 
 async def test_a_role_that_only_reads_learns_of_a_fork_that_another_records(server, schema, url):

@@ -1,0 +1,48 @@
+"""Where a data directory's files are. A copy has the contents of its original, but another site."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import struct
+from contextlib import suppress
+from pathlib import Path
+
+from allsource.storage.files.directory import DataDirectory
+from allsource.storage.model.recovery.copies import Site
+
+_BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+# From <linux/stat.h> and <fcntl.h>: the flags of statx(2), and its fields `stx_mask`, `stx_btime` and
+# `stx_mnt_id`.
+_AT_FDCWD, _BIRTH_TIME, _MOUNT_ID, _UNIQUE_MOUNT_ID = -100, 0x800, 0x1000, 0x4000
+_STATX = struct.Struct("=I76xqI52xQ104x")
+
+
+def site_of(directory: DataDirectory) -> Site:
+    """The site of an open store. Raises `OSError`.
+
+    SYNCED stands for the files, because it changes with the data: even a tool that skips unchanged files
+    replaces it. The database's lock file is never written, so it changes only if a copy overwrites it.
+    """
+    status, (birth, mount) = directory.synced.stat(), _birth_and_mount(directory.synced)
+    # A new file can get the inode number of a deleted one, so that is the last resort.
+    files = birth or str(getattr(status, "st_birthtime", status.st_ino))
+    boot = overwritten = ""
+    with suppress(OSError):
+        boot = _BOOT_ID.read_text().strip()
+    with suppress(FileNotFoundError):
+        overwritten = str((directory.database / "LOCK").stat().st_ctime_ns)
+    return Site(files, f"{boot}/{status.st_dev}/{overwritten}", mount)
+
+
+def _birth_and_mount(path: Path) -> tuple[str, str]:
+    """When the file was created, and the id of its mount. Each is empty if the system does not tell."""
+    statx, result = getattr(ctypes.CDLL(None), "statx", None), ctypes.create_string_buffer(_STATX.size)
+    wanted = _BIRTH_TIME | _MOUNT_ID | _UNIQUE_MOUNT_ID
+    if statx is None or statx(_AT_FDCWD, os.fsencode(path), 0, wanted, result):
+        return "", ""
+    known, seconds, nanoseconds, mount = _STATX.unpack(result.raw)
+    return (
+        f"{seconds}.{nanoseconds:09}" if known & _BIRTH_TIME and seconds else "",
+        str(mount) if known & (_MOUNT_ID | _UNIQUE_MOUNT_ID) else "",
+    )
