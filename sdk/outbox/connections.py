@@ -26,7 +26,11 @@ _ASYNC = (
 def execute(connection: Any, statements: Statements, values: Sequence[object] = ()) -> None:
     """Run the statements of the connection's dialect. Raises `InvalidRequest` for an unknown connection."""
     kinds = _kinds(connection)
-    if kinds & {"sqlalchemy.Session", "sqlalchemy.scoped_session"}:
+    if "sqlalchemy.scoped_session" in kinds:
+        execute(connection(), statements, values)
+    elif "sqlalchemy.Session" in kinds:
+        if values:  # an append follows the changes before it, whose row locks put transactions in order
+            connection._autoflush()  # unlike `flush`, it obeys `autoflush`, and works in a flush's hook
         execute(connection.connection(), statements, values)
     elif "sqlalchemy.Connection" in kinds:
         named = {f"p{number}": value for number, value in enumerate(values, 1)}

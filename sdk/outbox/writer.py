@@ -67,9 +67,10 @@ class Outbox:
         """Write an append in the connection's transaction, without a call to the cluster. The caller
         commits, unless the connection is in autocommit mode. Pass the result to a group's `wait_for`.
 
-        `connection` is from psycopg or sqlite3, or is a `Connection` or `Session` of SQLAlchemy. The other
-        arguments are those of `Client.append`. An invalid append raises `InvalidRequest` or `TooLarge`, and
-        writes nothing. The store checks `expected_version` only after the commit: a mismatch holds the row.
+        `connection` is from psycopg or sqlite3, or is a `Connection` or `Session` of SQLAlchemy. A session
+        with `autoflush` is flushed first. The other arguments are those of `Client.append`. An invalid
+        append raises `InvalidRequest` or `TooLarge`, and writes nothing. The store checks
+        `expected_version` only after the commit: a mismatch holds the row.
         """
         append = StreamAppend(
             stream, events, expected_version, labels=labels, timers=timers, cancel_timers=cancel_timers

@@ -14,6 +14,7 @@ import psycopg_pool
 import pytest
 import sqlalchemy
 import wrapt
+from sqlalchemy import orm
 
 from allsource.client import Client, InvalidRequest, NewEvent, Timer, TooLarge
 from allsource.outbox import Outbox, Relay
@@ -91,6 +92,35 @@ async def test_every_connection(
                     await finished(wrong(connection, "order-1", NewEvent.json("Lost")))
     await shop.drain(client)
     assert await types_of(client, "order-1") == ["Kept"] * 3 * len(urls)
+
+
+class Price(orm.declarative_base()):
+    __tablename__ = "prices"
+    id = sqlalchemy.Column(sqlalchemy.Integer, primary_key=True)
+
+
+@pytest.mark.parametrize("kind", ["sa-session", "sa-scoped", "asyncsa-session", "asyncsa-scoped"])
+@pytest.mark.parametrize("autoflush", [True, False])
+async def test_an_append_follows_the_changes_of_its_session(
+    sqlite: Shop, kind: str, autoflush: bool
+) -> None:
+    sqlite.sql("CREATE TABLE prices (id int)")
+    append = OUTBOX.append_async if kind.startswith("async") else OUTBOX.append
+    async with connected(kind, sqlite.url) as session:
+        session.autoflush = autoflush
+        session.add(price := Price(id=1))
+        await finished(append(session, "price-1", NewEvent.json("Set")))
+        assert sqlalchemy.inspect(price).persistent == autoflush
+
+
+@pytest.mark.parametrize("hook", ["before_flush", "after_flush"])
+async def test_the_hook_of_a_flush_can_append(sqlite: Shop, hook: str) -> None:
+    sqlite.sql("CREATE TABLE prices (id int)")
+    async with connected("sa-session", sqlite.url) as session:
+        sqlalchemy.event.listen(session, hook, lambda *_: OUTBOX.append(session, "s", NewEvent.json("Set")))
+        session.add(Price(id=1))
+        session.commit()
+    assert sqlite.rows() == 1
 
 
 async def test_a_pool_or_an_engine_is_rejected(postgres: Shop) -> None:
