@@ -1,4 +1,4 @@
-"""allsource's tables for SQLAlchemy and Alembic, whose autogenerate drops the tables that it does not know.
+"""allsource's tables for SQLAlchemy and Alembic.
 
 The definitions equal those of `schema.py` and of the read models' `tables.py`, as Alembic compares them.
 """

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
+import tomllib
 from collections.abc import Iterator
+from pathlib import Path
 from textwrap import dedent
 from typing import Any
 
@@ -14,10 +17,22 @@ from alembic.autogenerate import compare_metadata, produce_migrations, render_py
 from alembic.migration import MigrationContext
 from alembic.operations import Operations
 
-from allsource.client import Client, SqlAlchemyTable
+from allsource.alembic_plugin import OF_A_STORE
+from allsource.client import BlockingClient, Client, NewEvent, SqlAlchemyTable
 from allsource.outbox import add_tables, include_name
 from tests.outbox.shop import Shop, types_of
+from tests.storage.postgres_server import PostgresServer
 
+ROOT = Path(__file__).parents[2]
+AUTOGENERATE = """
+import sys, sqlalchemy as sa
+from alembic.autogenerate import compare_metadata
+from alembic.migration import MigrationContext
+{imports}
+with sa.create_engine(sys.argv[1].replace("postgresql:", "postgresql+psycopg:")).connect() as connection:
+    context = MigrationContext.configure(connection, opts=dict(include_schemas=True))
+    print(*[f"{{action}}:{{each}}" for action, each in compare_metadata(context, sa.MetaData())])
+"""
 CONVENTION = {"pk": "pk_%(table_name)s", "ix": "ix_%(constraint_name)s", "ck": "ck_%(constraint_name)s"}
 
 
@@ -43,6 +58,46 @@ async def test_nothing_is_proposed_for_existing_tables(shop: Shop, engine: sa.En
     shop.sql("CREATE TABLE unused (id integer)")
     ((action, table),) = changes(engine, sa.MetaData(), include_name=include_name)
     assert (action, table.name) == ("remove_table", "unused")
+
+
+def proposed(url: str, directory: Path, imports: str = "") -> list[str]:
+    """What autogenerate proposes for empty metadata. Without `imports`, it has only our entry points."""
+    if not imports:
+        points = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["entry-points"]
+        lines = [f"{name} = {module}" for name, module in points["alembic.plugins"].items()]
+        (info := directory / "allsource-0.dist-info").mkdir()
+        (info / "entry_points.txt").write_text("\n".join(["[alembic.plugins]", *lines]))
+    command = [sys.executable, "-c", AUTOGENERATE.format(imports=imports), url]
+    return subprocess.check_output(command, cwd=directory, text=True).split()
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("imports", ["", "import allsource"])
+async def test_autogenerate_keeps_the_tables_by_default(sqlite: Shop, tmp_path: Path, imports: str) -> None:
+    engine = sa.create_engine(sqlite.url)
+    await SqlAlchemyTable(engine).claim("totals", 0, 1)
+    sqlite.sql("CREATE TABLE events (id integer)")
+    assert proposed(sqlite.url, tmp_path, imports) == ["remove_table:events"]
+    (metadata := sa.MetaData()).reflect(engine)
+    metadata.drop_all(engine)
+    assert sa.inspect(engine).get_table_names() == []
+    engine.dispose()
+
+
+@pytest.mark.process
+def test_autogenerate_keeps_a_store_in_any_schema(server: PostgresServer, tmp_path: Path) -> None:
+    server.psql("CREATE DATABASE with_store")
+    shop = Shop(server.dsn.replace("/postgres?", "/with_store?"))
+    with BlockingClient(f"{shop.url}&schema=history", timeout_s=60) as client:
+        client.append("order-1", NewEvent.json("Placed"), labels=["customer:1"])
+    shop.sql("CREATE TABLE events (id integer); CREATE TABLE history.unused (id integer)")
+    assert sorted(proposed(shop.url, tmp_path)) == ["remove_table:events", "remove_table:history.unused"]
+
+
+@pytest.mark.completeness
+def test_every_table_of_a_store_is_known() -> None:
+    scripts = "".join(each.read_text() for each in (ROOT / "storage/postgres").rglob("*.sql"))
+    assert {"allsource_migrations", *re.findall(r"CREATE TABLE (\w+)", scripts)} == OF_A_STORE
 
 
 async def test_a_generated_migration_creates_tables_that_work(

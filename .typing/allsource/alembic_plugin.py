@@ -1,0 +1,1 @@
+../../sdk/alembic_plugin.py
