@@ -14,7 +14,7 @@ from django.db import connections
 
 from allsource.client import Client
 from allsource.client.arguments import database_of
-from allsource.django.isolation import in_test_database, is_test_run, warn_once
+from allsource.django.isolation import in_test_database, is_test_run, not_for_tests
 from allsource.outbox import Outbox
 
 _CLIENT_KEYS = [*(name.upper() for name in inspect.signature(Client).parameters), "FOR_TESTS"]
@@ -28,7 +28,7 @@ def client_options() -> dict[str, Any]:
 
 
 def isolated(configured: Mapping[str, Any]) -> dict[str, Any]:
-    """The arguments of a client. A test run gets its test database, or else a warning."""
+    """The arguments of a client. A test run gets its test database, or else `NoTestDatabase`."""
     options = dict(configured)
     is_for_tests = options.pop("for_tests", False)
     if is_test_run():
@@ -36,7 +36,7 @@ def isolated(configured: Mapping[str, Any]) -> dict[str, Any]:
         if url and (followed := in_test_database(url, is_for_tests=is_for_tests)):
             options["addresses"] = followed
         elif not is_for_tests:
-            warn_once()
+            raise not_for_tests()
     return options
 
 

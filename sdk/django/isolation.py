@@ -6,10 +6,8 @@ the real names at its start, and a client compares them with the current ones.
 
 from __future__ import annotations
 
-import logging
 import os
 import sys
-import warnings
 from collections.abc import Mapping
 from functools import cache
 from typing import Any
@@ -26,7 +24,7 @@ _has_seen_tests = False
 
 
 class NoTestDatabase(ImproperlyConfigured):
-    """The store is in one of Django's databases, for which the test run has no test database now."""
+    """The store is neither in a test database now, nor meant for tests."""
 
 
 @cache
@@ -41,11 +39,12 @@ def current_names() -> dict[str, str]:
 
 
 def is_test_run() -> bool:
-    """Whether `setup_test_environment` has run. It stays true for threads that outlive the tests."""
+    """Whether `setup_test_environment` has run, or pytest-django will run it after importing the tests.
+    It stays true for threads that outlive the tests."""
     global _has_seen_tests
     if hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data"):
         _has_seen_tests = True
-    return _has_seen_tests
+    return _has_seen_tests or "pytest_django.plugin" in sys.modules
 
 
 def in_test_database(url: str, *, is_for_tests: bool) -> str | None:
@@ -92,14 +91,10 @@ def _servers(given: Mapping[str, Any]) -> set[tuple[str, str]]:
     }
 
 
-@cache
-def warn_once() -> None:
-    """Report that the tests use a store that may be the real one."""
-    message = (
-        'this test run uses the store at ALLSOURCE["ADDRESSES"], which is not in a test database, so its'
-        f" appends and erasures are permanent. {_OPT_OUT}. Otherwise use `allsource.django.working`"
+def not_for_tests() -> NoTestDatabase:
+    """The error of a test run whose store may be the real one."""
+    return NoTestDatabase(
+        'this test run would use the store at ALLSOURCE["ADDRESSES"], which is not in a test database, so'
+        f" its appends and erasures would be permanent. {_OPT_OUT}. Otherwise use"
+        " `allsource.django.working`"
     )
-    try:
-        warnings.warn(message, RuntimeWarning, stacklevel=2)
-    except RuntimeWarning:  # with `-W error`, one arbitrary test would fail
-        logging.getLogger("allsource").warning(message)

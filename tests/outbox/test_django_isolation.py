@@ -43,6 +43,9 @@ class Simple(SimpleTestCase):
         for client in clients:
             self.assertRaises(ImproperlyConfigured, client.erase, "customer-1")
 """
+AT_IMPORT = """
+Simple().test_erase()
+"""
 ON_A_NODE = """
 from allsource.testing.node import MemoryNode
 
@@ -107,10 +110,18 @@ def test_clients_follow_their_database(server, real_url, tmp_path, runner, tests
         assert [(event.type, event.erased) for event in client.stream("customer-1")] == [("Real", False)]
 
 
-@pytest.mark.parametrize(("is_for_tests", "warnings"), [(False, 1), (True, 0)])
-def test_another_store_gets_one_warning(node, tmp_path, is_for_tests, warnings):
-    setting = {"ADDRESSES": node.address, "SECRET": node.secret, "FOR_TESTS": is_for_tests}
-    assert run(tmp_path, "serial", ERASING, SQLITE, **setting).count("FOR_TESTS") == warnings
+@pytest.mark.parametrize(
+    ("runner", "tests"), [("serial", ""), ("pytest", AT_IMPORT)], ids=["serial", "pytest"]
+)
+def test_another_store_is_refused(node, tmp_path, runner, tests):
+    with node.blocking_client(timeout_s=60) as client:
+        client.append("customer-1", NewEvent.json("Real"))
+        run(tmp_path, runner, WITHOUT_DATABASE + tests, SQLITE, ADDRESSES=node.address, SECRET=node.secret)
+        assert [event.erased for event in client.stream("customer-1")] == [False]
+
+
+def test_a_store_for_tests_is_used(node, tmp_path):
+    run(tmp_path, "serial", ERASING, SQLITE, ADDRESSES=node.address, SECRET=node.secret, FOR_TESTS=True)
 
 
 def test_the_clients_of_modules_follow_working(node, tmp_path):
