@@ -25,7 +25,7 @@ _ROW = click.IntRange(1, NUMBER_MAX)
 @click.command()
 @target_options
 @click.argument("url")
-@click.option("--once", is_flag=True, help="Exit when no row is left to send.")
+@click.option("--once", is_flag=True, help="Exit when no row is left to send, with 1 if one is held.")
 @process_options
 def relay(target: Target, url: str, once: bool, **options: Any) -> int:
     """Move the rows of an outbox into the store.
@@ -33,8 +33,9 @@ def relay(target: Target, url: str, once: bool, **options: Any) -> int:
     URL is the application's database: postgresql://USER@HOST/DATABASE or sqlite:///FILE. Give a password in
     $PGPASSWORD or ~/.pgpass, where other users cannot see it.
 
-    Each committed append is stored exactly once. Several relays may run, of which one is active. A relay
-    waits out outages of the database and the cluster. SIGTERM and Ctrl-C let the appends in flight finish.
+    Each committed append is stored exactly once, in the store of the outbox's first relay. Several relays
+    may run, of which one is active. A relay waits out outages of the database and the cluster. SIGTERM and
+    Ctrl-C let the appends in flight finish.
     """
     opened = asynccontextmanager(relay_target(target.connect(), url, once=once))
 

@@ -10,7 +10,7 @@ from allsource.outbox.databases import Statement, database_of
 from allsource.outbox.schema import HELD, READY
 from allsource.outbox.table import LOCK, RELEASE, listed
 from allsource.storage.model.arguments import flag, whole_number
-from allsource.storage.model.errors import NotFound
+from allsource.storage.model.errors import NotFound, Rejected
 from allsource.storage.model.times import as_datetime
 
 _HELD = f"""SELECT id, stream, created_us, error_code, error, (
@@ -88,6 +88,19 @@ class HeldRows:
             return await database.run(*statements)
         finally:
             await database.close()
+
+
+async def check_none_held(url: str) -> None:
+    """Raise `Rejected` if the outbox has a held row."""
+    if held := await HeldRows(url).list():
+        row = held[0]
+        raise Rejected(
+            f"the store has rejected row {row.id} of the outbox, for stream {row.stream!r}: {row.error}"
+            f" [{row.error_code}]. Retry or discard it with `allsource outbox` or `HeldRows`",
+            reason="held",
+            row=row.id,
+            stream=row.stream,
+        )
 
 
 def _held_row(row: Any) -> HeldRow:

@@ -14,7 +14,9 @@ from contextlib import suppress
 from allsource.client.client import Client, uses_database
 from allsource.client.consuming.retry import pause
 from allsource.client.errors import ClientClosed, ConnectionRefused
+from allsource.outbox.binding import another_store, has_fence, is_of_a_test, stamp_of
 from allsource.outbox.databases import database_of
+from allsource.outbox.held import check_none_held
 from allsource.outbox.table import OutboxTable
 from allsource.outbox.term import LOG, Term
 from allsource.storage.model.arguments import flag
@@ -43,7 +45,8 @@ class Relay:
 
     `client` is an open `Client`. `url` is `postgresql://...`, which needs asyncpg, or `sqlite:///...`.
     Several relays may run: one is active, and another takes over within about three seconds of its death.
-    They log to the logger `allsource.relay`. With `once`, a relay stops when it finds no row to send.
+    They log to the logger `allsource.relay`. With `once`, a relay stops when it finds no row to send, and
+    raises `Rejected` if a row is held.
 
     `is_active` is whether this relay is the one that moves the rows. `last_error` is the failure that it is
     waiting out, or None.
@@ -62,6 +65,8 @@ class Relay:
         self._table = OutboxTable(self._database)
         self._outbox: str | None = None
         """The outbox's identity in the last term."""
+        self._stamp = ""
+        """That of the client's store, once the outbox is known to belong to it."""
         self._stop = asyncio.Event()
         self._is_running = False
         self._retry_s = _FIRST_RETRY_S
@@ -75,7 +80,8 @@ class Relay:
         """Relay until `stop`. It waits out outages of the database and the cluster, and is safe to cancel.
 
         Raises `StorageFault` if the database rejects the login or has no outbox, and `ConnectionRefused` or
-        `AccessDenied` if the cluster rejects the relay itself.
+        `AccessDenied` if the cluster rejects the relay itself. Raises `InvalidRequest` if the outbox
+        belongs to another store than the client's.
         """
         if self._is_running:
             raise InvalidRequest("this relay is already running")
@@ -93,9 +99,13 @@ class Relay:
         finally:
             self._is_running = self._database.awaits_tables = False
             await self._database.close()
+        if self._once:
+            await check_none_held(self._url)
 
     async def _lead_or_stand_by(self) -> None:
-        outbox = await self._table.lease(LEASE_S)
+        if not self._stamp:  # a relay with the wrong store must not wait as a standby
+            await self._check_store(await self._table.identity())
+        outbox = await self._table.lease(LEASE_S, self._stamp)
         if outbox is None:
             self._recovered()
             if self._once and not await self._table.page():
@@ -104,6 +114,8 @@ class Relay:
             return
         renewing = asyncio.create_task(self._renew(outbox))
         try:
+            if not await self._check_store(outbox):
+                return
             await self._warn_if_recreated(outbox)
             await self._warn_if_stranded()
             await self._lead(Term(self._client, self._table, outbox), renewing)
@@ -115,6 +127,20 @@ class Relay:
                 async with asyncio.timeout(LEASE_S):
                     await self._table.end_lease()
 
+    async def _check_store(self, outbox: str | None) -> bool:
+        """Whether the outbox with this identity belongs to the client's store. If not, it raises, or
+        removes the identity that an earlier test has left."""
+        # First, so that a user without grants is told of the one that a relay needs.
+        is_fenced = await has_fence(self._client, outbox or "")
+        stamp = await stamp_of(self._client)
+        is_own = outbox is None or is_fenced or outbox.endswith(stamp)
+        if outbox is not None and not is_own:
+            if not is_of_a_test(outbox):
+                raise another_store()
+            await self._table.forget(outbox)
+        self._stamp = stamp
+        return is_own
+
     async def _warn_if_recreated(self, outbox: str) -> None:
         """A running relay sees another identity. A starting one finds none, although a mark in the store
         says that a relay has served this location before."""
@@ -124,7 +150,7 @@ class Relay:
             LOG.warning(
                 "the outbox was recreated, emptied or replaced, so appends that were committed and not yet"
                 " stored may be lost. If that was not intended, look for them in a backup of the table"
-                " allsource_outbox, and keep migrations from dropping it (`allsource.outbox.add_tables`)"
+                " allsource_outbox"
             )
         self._outbox = outbox
         if not was_served:
@@ -167,7 +193,7 @@ class Relay:
         found: str | None = outbox
         while found == outbox:
             await asyncio.sleep(LEASE_S / 4)
-            found = await self._table.renew(outbox, LEASE_S)
+            found = await self._table.renew(outbox, LEASE_S, self._stamp)
         if found is None:
             LOG.info("another relay has taken over")
 

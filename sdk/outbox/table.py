@@ -45,28 +45,38 @@ class OutboxTable:
         self.created: str | None = None
         """The last identity that this relay has given to an outbox without one."""
 
-    async def lease(self, lease_s: float) -> str | None:
-        """Take or renew the lease, and return the outbox's identity. None if another relay has it."""
+    async def identity(self) -> str | None:
+        """The outbox's identity; None before its first relay."""
+        found = await self._database.run(("SELECT outbox FROM allsource_outbox_relay", ()))
+        return found[0][0] if found else None
+
+    async def forget(self, outbox: str) -> None:
+        """Remove this identity, so that the next lease gives the outbox another."""
+        await self._database.run(("DELETE FROM allsource_outbox_relay WHERE outbox = ?", [outbox]))
+
+    async def lease(self, lease_s: float, stamp: str = "") -> str | None:
+        """Take or renew the lease, and return the outbox's identity. None if another relay has it. A new
+        identity ends in `stamp` (`binding`)."""
         extend, is_running = self._lease_sql(lease_s)
         held = f"SELECT 1 FROM allsource_outbox_relay WHERE holder <> ? AND {is_running}"
         if await self._database.run((held, [self._holder])):
             return None
         take = f"{extend}, holder = ? WHERE holder = ? OR NOT {is_running}"
         found = await self._database.run(
-            (_IDENTIFY, [self._proposed]),
+            (_IDENTIFY, [self._proposed + stamp]),
             (take, [self._holder, self._holder]),
             ("SELECT outbox FROM allsource_outbox_relay WHERE holder = ?", [self._holder]),
         )
         outbox = found[0][0] if found else None
-        if outbox == self._proposed:
+        if outbox == self._proposed + stamp:
             self.created, self._proposed = outbox, secrets.token_hex(8)
         return outbox
 
-    async def renew(self, outbox: str, lease_s: float) -> str | None:
+    async def renew(self, outbox: str, lease_s: float, stamp: str) -> str | None:
         """Like `lease`, for the relay that has the lease of this outbox. It usually takes one statement."""
         extend = f"{self._lease_sql(lease_s)[0]} WHERE holder = ? AND outbox = ?"
         is_extended = await self._database.try_update((extend, [self._holder, outbox]))
-        return outbox if is_extended else await self.lease(lease_s)
+        return outbox if is_extended else await self.lease(lease_s, stamp)
 
     def _lease_sql(self, lease_s: float) -> tuple[str, str]:
         """The update that extends a lease, and the condition that one is running. A lease that ends too

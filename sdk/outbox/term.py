@@ -66,7 +66,7 @@ class Term:
     def __init__(self, client: Client, table: OutboxTable, outbox: str) -> None:
         self._client = client
         self._table = table
-        self._name = f"outbox:{outbox}"
+        self._name = fence_of(outbox)
         self._fences: dict[int, _Fence] = {}
         self._stored: dict[tuple[int, int], Row] = {}
         """The rows to delete, by partition and slot."""
@@ -175,6 +175,11 @@ class Term:
         stored, self._stored = self._stored, {}
         if stored:
             await self._table.delete(list(stored.values()))
+
+
+def fence_of(outbox: str) -> str:
+    """The name of the fence of the outbox with this identity."""
+    return f"outbox:{outbox}"
 
 
 def _is_rejection(error: AllsourceError) -> bool:

@@ -28,12 +28,13 @@ from allsource.client.blocking import BlockingSchedule
 from allsource.client.consuming.consumer import has_group
 from allsource.client.errors import EventNotHandled, HandlerFailed, WaitTimeout
 from allsource.client.schedules import Series
-from allsource.outbox import HeldRows, Relay
+from allsource.outbox import Relay
 from allsource.outbox.databases import database_of
+from allsource.outbox.held import check_none_held
 from allsource.outbox.schema import HELD, READY
 from allsource.storage.concurrency.forwarding import Blocking, blocking
 from allsource.storage.concurrency.loop_thread import LoopThread
-from allsource.storage.model.errors import InvalidRequest, Rejected
+from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.testing.clock import microseconds_of
 from allsource.worker.targets import Job, load, start
@@ -163,14 +164,7 @@ class Application:
             self._due_in_us = [await _in_loop_of(job, series.append_due()) for job, series in self._series]
             before, ends = ends, await self._ends()
         if self._url is not None and await self._has_rows(HELD):
-            row, *_ = await HeldRows(self._url).list()
-            raise Rejected(
-                f"the store has rejected row {row.id} of the outbox, for stream {row.stream!r}:"
-                f" {row.error} [{row.error_code}]. Retry or discard it with `HeldRows`",
-                reason="held",
-                row=row.id,
-                stream=row.stream,
-            )
+            await check_none_held(self._url)
 
     async def _ends(self) -> list[int]:
         sources = [EventSource("partition", partition) for partition in range(self._feed.partition_count)]

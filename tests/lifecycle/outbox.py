@@ -7,7 +7,7 @@ from contextlib import closing, suppress
 from typing import Any
 from unittest.mock import patch
 
-from allsource.client import AppendResult, NewEvent
+from allsource.client import AppendResult, NewEvent, Rejected
 from allsource.outbox import Outbox, Relay, term
 from allsource.outbox.table import OutboxTable
 from tests.lifecycle.labels import labels_for
@@ -46,9 +46,17 @@ async def relay(world: World, *, is_killed: bool) -> dict[str, AppendResult]:
     with patch.object(term, "send_append", watched):
         if is_killed:
             with patch.object(OutboxTable, "delete", side_effect=Killed), suppress(Killed):
-                await Relay(world.client, url_of(world), once=True).run()
-        await Relay(world.client, url_of(world), once=True).run()
+                await _run_once(world)
+        await _run_once(world)
     return results
+
+
+async def _run_once(world: World) -> None:
+    try:
+        await Relay(world.client, url_of(world), once=True).run()
+    except Rejected as error:  # the step checks the held rows
+        if error.details.get("reason") != "held":
+            raise
 
 
 def require_empty(world: World) -> None:

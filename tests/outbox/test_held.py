@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from allsource.cli.app import run
-from allsource.client import AccessDenied, Client, NewEvent, NotFound, Timer
-from allsource.outbox import HeldRows, Outbox
+from allsource.client import AccessDenied, Client, NewEvent, NotFound, Rejected, Timer
+from allsource.outbox import HeldRows, Outbox, Relay
 from allsource.outbox.table import PAGE_ROWS
 from allsource.testing.node import MemoryNode
 from tests.node.users import grant, listed, token_of, write_users
@@ -77,6 +77,18 @@ async def test_a_stream_continues_if_its_held_row_is_deleted_by_hand(
         shop.sql("DELETE FROM allsource_outbox WHERE id = 1")
         await until(lambda: not shop.rows())
     assert await types_of(client, "order-1") == ["Next"]
+
+
+async def test_a_single_run_fails_while_a_row_is_held(sqlite: Shop, client: Client) -> None:
+    sqlite.append("order-1", "Rejected", 5)
+    sqlite.append("order-2", "Placed")
+    for _ in range(2):
+        with pytest.raises(Rejected) as raised:
+            await Relay(client, sqlite.url, once=True).run()
+        assert raised.value.details == {"reason": "held", "row": 1, "stream": "order-1"}
+    assert await types_of(client, "order-2") == ["Placed"]
+    await HeldRows(sqlite.url).retry(1, force=True)
+    await Relay(client, sqlite.url, once=True).run()
 
 
 def test_the_commands(sqlite: Shop, node: MemoryNode, capsys: pytest.CaptureFixture[str]) -> None:

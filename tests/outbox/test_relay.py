@@ -233,16 +233,6 @@ async def test_a_restored_database_repeats_no_event_and_loses_none(shop: Shop, c
     assert shop.rows() == 0
 
 
-async def test_a_store_without_the_marks_is_served(shop: Shop, client: Client) -> None:
-    shop.append("order-1", "Before")
-    await shop.drain(client)
-    with MemoryNode(partitions=2) as restored:
-        async with restored.client(timeout_s=60) as other:
-            shop.append("order-1", "After")
-            await shop.drain(other)
-            assert await types_of(other, "order-1") == ["After"]
-
-
 async def test_two_outboxes_share_a_cluster(postgres: Shop, sqlite: Shop, client: Client) -> None:
     async with old_term(postgres, client) as (first, _), old_term(sqlite, client) as (second, _):
         for shop, own in ((postgres, first), (sqlite, second)):

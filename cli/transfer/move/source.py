@@ -90,20 +90,19 @@ class Source(NamedTuple):
         }
 
     def marks_to_copy(self, partitions: int, choice: str | None) -> list[list[Mark]]:
-        """For each partition, the marks to copy unchanged. Groups get new marks, and this database's
-        outboxes are empty and need none."""
-        if partitions != len(self.marks):
-            return []
-        dropped = set() if choice == "copy" else self.marks_in_question(partitions)
-        unneeded = mark_of_group(""), *self.outboxes
-        return [
-            [
-                mark
-                for name, mark in by_name.items()
-                if name not in dropped and not name.startswith(unneeded)
+        """For each partition, the marks to set in the cluster. Groups get new marks. An outbox that is
+        empty needs only a fence, which binds it to the cluster (`allsource.outbox.binding`)."""
+        copied: list[list[Mark]] = [[]]
+        if partitions == len(self.marks):
+            dropped = set() if choice == "copy" else self.marks_in_question(partitions)
+            unneeded = mark_of_group(""), *self.outboxes
+            copied = [
+                [m for name, m in by_name.items() if name not in dropped and not name.startswith(unneeded)]
+                for by_name in self.marks
             ]
-            for by_name in self.marks
-        ]
+        fences = {name for name in self.marks[0] if name.startswith(_OUTBOX) and name.count(":") == 1}
+        copied[0] += [Mark(name, 0, 1) for name in fences - {mark.name for mark in copied[0]}]
+        return copied
 
     def obstacles(self, partitions: int, choice: str | None) -> list[Obstacle]:
         """The reasons against a move that lie in the groups, outboxes and marks."""

@@ -30,7 +30,7 @@ from allsource.cli.transfer.importer.storing import Storing
 from allsource.cli.transfer.move import moving
 from allsource.cli.transfer.move.groups import MovedGroup
 from allsource.cli.transfer.stream_state.stream_marks import stream_digest
-from allsource.outbox import Outbox
+from allsource.outbox import Outbox, Relay
 from allsource.outbox.schema import CREATE
 from allsource.outbox.term import _is_rejection
 from allsource.storage.model.deletion.deletions import LABEL_ERASURE_MARK
@@ -41,6 +41,7 @@ from allsource.storage.postgres.target import parse_target
 from allsource.storage.repository import open_repository
 from allsource.typed import Aggregate, EventTypes, Typed
 from tests.node.users import grant
+from tests.outbox.shop import Shop
 from tests.support.postgres import sql
 from tests.support.transfers import in_database, starting
 from tests.waiting import DEADLINE_S
@@ -344,6 +345,24 @@ def test_each_refusal_leaves_the_database_usable(source, start, model, postgres_
     assert [cluster.db.read_mark(1, name).position for name in ("offset", "outbox:elsewhere:0")] == [7, 5]
     cluster.add("s-0", 8)
     assert model.follow(cluster) == list(range(9))
+
+
+@pytest.mark.parametrize("partitions", [PARTITIONS, 2])
+def test_the_outboxes_of_the_database_belong_to_the_cluster(source, start, own_url, tmp_path, partitions):
+    async def relay(store, stream):
+        for shop in shops:
+            shop.append(stream, "Placed")
+            async with store.node.client(timeout_s=60) as client:
+                await Relay(client, shop.url, once=True).run()
+
+    shops = [Shop(own_url.partition("&schema=")[0]), Shop(f"sqlite:///{tmp_path}/shop.db")]
+    try:
+        asyncio.run(relay(source, "order-1"))
+        move(source, cluster := start(partitions=partitions), "--marks", "drop")
+        asyncio.run(relay(cluster, "order-2"))
+    finally:
+        shops[0].sql("DROP TABLE allsource_outbox, allsource_outbox_relay")
+    assert len(cluster.db.read_stream("order-2").events) == 2
 
 
 def test_suspended_policies_do_not_take_effect_by_a_move(source, start, own_url, postgres_server):

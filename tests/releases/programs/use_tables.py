@@ -11,7 +11,7 @@ import json
 import sys
 import threading
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 
 import django
@@ -19,7 +19,7 @@ from django.conf import settings
 from django.core.management import call_command
 from sqlalchemy import MetaData, Table, create_engine, text
 
-from allsource import Backoff, BlockingClient, Client, NewEvent, SqlAlchemyTable, Timer
+from allsource import Backoff, BlockingClient, Client, NewEvent, Rejected, SqlAlchemyTable, Timer
 from allsource.outbox import HeldRows, Outbox, Relay
 
 ACTION, URL, SECRET, ADDRESS = sys.argv[1:]
@@ -58,7 +58,8 @@ def migrate():
 def relay():
     async def once():
         async with Client(ADDRESS, secret=SECRET, timeout_s=60) as own:
-            await Relay(own, URL, once=True).run()
+            with suppress(Rejected):  # for the held row. The outcome shows the others
+                await Relay(own, URL, once=True).run()
 
     asyncio.run(once())
 

@@ -15,7 +15,9 @@ class Command(ProcessCommand):
     help = "Move the rows of the outbox into the store, as `allsource relay` does."
 
     def add_arguments(self, parser: CommandParser) -> None:
-        parser.add_argument("--once", action="store_true", help="Exit when no row is left to send.")
+        parser.add_argument(
+            "--once", action="store_true", help="Exit when no row is left to send, with 1 if one is held."
+        )
         super().add_arguments(parser)
 
     def handle(self, *_: Any, **options: Any) -> None:

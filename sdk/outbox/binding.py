@@ -1,0 +1,48 @@
+"""Binds an outbox to the store of its first relay. A relay deletes each row that it has stored, so rows
+that went to another store would be lost.
+
+The outbox's identity ends in that store's *stamp*: the history with which the store was founded. As with
+the positions of a read model, a restore keeps that history, and a new store has another. An outbox also
+belongs to a store that has its fence (`term`), which `allsource move` takes along. An identity without a
+stamp is bound by the fence alone.
+
+The node of a test ends with the test, so it binds no outbox.
+"""
+
+from __future__ import annotations
+
+from allsource.client.client import Client
+from allsource.outbox.term import fence_of
+from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.history import current_history, founding_of
+from allsource.storage.model.reads.subscriptions import EventSource
+
+_TEST = "test"
+
+
+async def has_fence(client: Client, outbox: str) -> bool:
+    """Whether a relay has served the outbox with this identity in the client's store."""
+    return (await client.read_mark(0, fence_of(outbox))).generation > 0
+
+
+async def stamp_of(client: Client) -> str:
+    """The end of the identities of the outboxes that begin with the client's store."""
+    view = await client.cluster()
+    history = current_history(founding_of(await client._feed.lineage(EventSource("partition", 0))))
+    is_test = (view.get("cluster"), view.get("storage")) == (_TEST, "memory")
+    return f"-{_TEST if is_test else 'store'}-{history:x}"
+
+
+def is_of_a_test(outbox: str) -> bool:
+    """Whether the outbox got this identity on a `MemoryNode`."""
+    return f"-{_TEST}-" in outbox
+
+
+def another_store() -> InvalidRequest:
+    """The error of a relay whose client is not of the outbox's store."""
+    return InvalidRequest(
+        "this outbox belongs to another store than the relay's, so no row was sent. Give the relay that"
+        " store's address, as with --node, and give a test a database of its own. To send the rows to this"
+        " store from now on, run in the outbox's database: DELETE FROM allsource_outbox_relay",
+        reason="another_store",
+    )
