@@ -111,6 +111,7 @@ def test_migrate_append_and_relay(
     printed = Project(tmp_path, node, default=new, other=existing).run(
         """
         from contextlib import suppress
+        from django.core.management import CommandError
 
         for alias in ("default", "other"):
             call_command("migrate", database=alias)
@@ -131,8 +132,10 @@ def test_migrate_append_and_relay(
             raise KeyError
         append("order-1", NewEvent.json("Held"), 7)
 
-        call_command("allsource_relay", "--once")
-        call_command("allsource_outbox", "list")
+        try:
+            call_command("allsource_relay", "--once")
+        except CommandError:
+            call_command("allsource_outbox", "list")
         call_command("allsource_outbox", "retry", "--all", "--force")
         call_command("allsource_relay", "--once")
         call_command("allsource_relay", "--once", database="other")
@@ -181,6 +184,48 @@ def test_a_dump_moves_the_outbox_and_the_positions(
     new.drain_into(node)
     assert stored(node) == ["Early", "Placed", "Paid", "Sent"]
     assert (old.rows(), old.sql("SELECT * FROM allsource_marks")) == (0, [])
+
+
+def test_an_append_in_the_transaction_of_another_database(
+    sqlite: Shop, node: MemoryNode, tmp_path: Path
+) -> None:
+    orders = Shop(f"sqlite:///{tmp_path}/orders.db")
+    Project(tmp_path, node, default=sqlite, orders=orders).run(
+        """
+        from django.test import TestCase
+        from allsource import InvalidRequest
+
+        def place(**options):
+            append("order-1", NewEvent.json("Placed"), **options)
+
+        def refused():
+            TestCase().assertRaisesRegex(InvalidRequest, "using='orders'", place)
+
+        with transaction.atomic("orders"):
+            refused()
+            place(using="orders")
+            place(using="default")
+            with transaction.atomic():
+                refused()
+        place()
+
+        class Both(TestCase):
+            databases = {"default", "orders"}
+
+        blocks = Both._enter_atomics()
+        place()
+        with transaction.atomic("orders"):
+            refused()
+        Both._rollback_atomics(blocks)
+
+        connections["orders"].settings_dict["ATOMIC_REQUESTS"] = True
+        with transaction.atomic("orders"):
+            refused()
+            with transaction.atomic():
+                place()
+        """
+    )
+    assert (sqlite.rows(), orders.rows()) == (3, 1)
 
 
 def test_tests_without_migrations_share_a_node(shop: Shop, node: MemoryNode, tmp_path: Path) -> None:
