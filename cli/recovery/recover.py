@@ -17,6 +17,7 @@ the partition again from the recovered node (`reconcile.controller`).
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
@@ -35,6 +36,7 @@ from allsource.cli.options import (
 )
 from allsource.cli.output import echo_json, echo_table, note, require_terminal, say, to_type
 from allsource.cli.preflight import reject_misplaced_data, require_platform
+from allsource.cli.recovery.survivors import able_to_serve, find_survivors
 from allsource.cli.targets import name_store
 from allsource.cluster.consensus.quorum import has_majority
 from allsource.cluster.consensus.validation import MISSED_TERMS_MAX, SURPLUS
@@ -52,6 +54,7 @@ from allsource.storage.model.chunks import unpack_chunks
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.history import CONTINUED, history_id
+from allsource.storage.model.identity import FOUNDING_ID
 from allsource.storage.model.log import INCOMPLETE, PartitionState
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.recovery.forced import FORCED, forced, own_events
@@ -95,7 +98,7 @@ def unsafe_recover(
 
     Use this when a majority of a partition's replicas is permanently lost. The partition continues from one
     node's data, so acknowledged events may be lost. The command shows how far this node's replicas reach
-    and asks before it changes anything.
+    and asks before it changes anything. It refuses a partition whose majority is still running.
 
     If you can bring back the other nodes or their disks, do that instead. If you have checkpoints of them,
     consider `allsource restore`.
@@ -124,6 +127,7 @@ def unsafe_recover(
             cluster_map, node_id, replica_numbers, [*lost_nodes, *_declared_lost(storage, cluster_map)]
         )
         chosen = [] if dry_run and given is None else _choose_partitions(replicas, empty, given)
+        _refuse_beside_a_quorum(settings, storage, cluster_map, node_id, chosen)
         names = _listed(_partitions_of(chosen))
         if dry_run:
             say(f"partition {names} would be recovered; {NOTHING_CHANGED}" if chosen else NOTHING_CHANGED)
@@ -176,6 +180,8 @@ class _LocalReplica(NamedTuple):
     """A description of its corruption; empty if it is intact."""
     is_new: bool = False
     """The node has no replica of the partition yet; this would be an empty one."""
+    has_surplus: bool = False
+    """It has events that a recovery on another node has discarded."""
 
     @property
     def voters(self) -> Sequence[str]:
@@ -241,7 +247,9 @@ def _load_replica(storage: Storage, partition: int, replica: str) -> _LocalRepli
         damage = recorded_damage(storage, partition)
         if damage == INCOMPLETE:  # it has never voted or acknowledged anything
             return _LocalReplica(PartitionState(partition), replica, damage="")
-        return _LocalReplica(storage.load(partition), replica, "" if damage.startswith(SURPLUS) else damage)
+        if damage.startswith(SURPLUS):
+            return _LocalReplica(storage.load(partition), replica, damage="", has_surplus=True)
+        return _LocalReplica(storage.load(partition), replica, damage)
     except Corrupt as fault:
         return _LocalReplica(PartitionState(partition), replica, fault.message)
 
@@ -311,6 +319,32 @@ def _choose_partitions(
     if blank := _partitions_of(replica for replica in chosen if not replica.state.last_index):
         note(f"Partition {_listed(blank)} restarts EMPTY: all its events and marks are lost.")
     return chosen
+
+
+def _refuse_beside_a_quorum(
+    settings: Settings,
+    storage: Storage,
+    cluster_map: ClusterMap,
+    node_id: str,
+    chosen: Sequence[_LocalReplica],
+) -> None:
+    """Raise `ClickException` if running members can serve a chosen partition. A `SURPLUS` replica may
+    overrule them, because they continue from a recovery that has discarded its events."""
+    states = [each.state for each in chosen if not each.has_surplus]
+    if not states:
+        return
+    founding_id = (storage.get_meta(FOUNDING_ID) or b"").decode()
+    survivors = asyncio.run(find_survivors(settings, cluster_map, node_id, founding_id))
+    able = {
+        state.partition: nodes for state in states if (nodes := able_to_serve(state, node_id, survivors))
+    }
+    if able:
+        running = sorted({node for nodes in able.values() for node in nodes}, key=by_id)
+        raise click.ClickException(
+            f"partition {_listed(able)} has not lost its majority: it is still on {_listed(running)}, and a"
+            f" recovery could discard acknowledged events; nothing was changed. Start {node_id} again, or"
+            " leave out these partitions. To recover them anyway, stop those nodes first"
+        )
 
 
 def _ask_for_lost() -> str:

@@ -1,8 +1,9 @@
-"""A forced recovery on a second node replaces committed entries of a node that keeps running."""
+"""A forced recovery beside running nodes: refused, unless it takes back an earlier recovery."""
 
 from __future__ import annotations
 
 import asyncio
+import shutil
 
 import pytest
 
@@ -48,6 +49,7 @@ async def test_a_node_serves_nothing_of_the_replica_that_it_has_replaced(tmp_pat
         await recover("n1")
         await nodes.start("n2", "n3")
         await nodes.ready("n1")
+        await nodes.shows("n2", lambda view: view["partitions"][0]["damaged"])
         member = nodes.running["n1"].parts.participation.member
         member.requests.pages.committed(
             0, 1, member.core.groups[0].commit
@@ -62,5 +64,45 @@ async def test_a_node_serves_nothing_of_the_replica_that_it_has_replaced(tmp_pat
         _, page = await nodes.http("n1", STREAM)
         assert [event["data"] for event in page["events"]] == list(range(8))
         assert nodes.running["n1"].parts.participation.member.placement.damage.found == {}
+    finally:
+        await nodes.stop()
+
+
+async def test_a_recovery_is_refused_while_a_majority_is_there(tmp_path, capsys):
+    config = write_config(
+        tmp_path, ["n1", "n2", "n3"], cluster_name="c", secret="a-test-secret", partitions=1
+    )
+    nodes = Nodes(load_settings(config))
+
+    async def recover(partitions):
+        command = [
+            "unsafe-recover",
+            str(config),
+            "--id",
+            "n3",
+            "--partitions",
+            partitions,
+            "--lost",
+            "none",
+        ]
+        return await asyncio.to_thread(run, [*command, "--yes"]), capsys.readouterr().err
+
+    try:
+        await nodes.start()
+        await nodes.settled()
+        async with nodes.client() as client:
+            await client.append("s", NewEvent.json("T"))
+        await nodes.shows("n2", lambda view: view["partitions"][0]["last_position"])
+        await nodes.stop("n3")
+        for partitions in ("0", "1", "all"):
+            status, error = await recover(partitions)
+            assert (status, "n1, n2" in error) == (1, True)
+        await nodes.stop("n1")
+        assert (await recover("0"))[0] == 1, "n2 and n3 are a majority"
+
+        await nodes.stop("n2")
+        shutil.rmtree(nodes.settings.node("n2").data_dir)
+        await nodes.start("n2")
+        assert (await recover("all"))[0] == 0, "a node with an empty directory does not count"
     finally:
         await nodes.stop()

@@ -13,6 +13,7 @@ import pytest
 import structlog
 
 from allsource.cli.app import run
+from allsource.cli.control.ports import free_ports
 from allsource.cli.recovery import recover
 from allsource.cluster.consensus.messages import AppendReply
 from allsource.cluster.consensus.validation import SURPLUS, ProtocolViolation
@@ -41,8 +42,10 @@ CONTROL = 4
 def file(tmp_path: Path) -> Path:
     """A three-node cluster whose second node stores two partitions and the cluster map's partition."""
     path = tmp_path / "cluster.yaml"
+    ports = free_ports(6)
     nodes = "".join(
-        f"  - {{id: n{n}, host: 127.0.0.1, port: {7000 + n}, http_port: {8000 + n}}}\n" for n in (1, 2, 3)
+        f"  - {{id: n{n}, host: 127.0.0.1, port: {ports.pop()}, http_port: {ports.pop()}}}\n"
+        for n in (1, 2, 3)
     )
     path.write_text(f"cluster_name: t\nsecret: long enough\npartitions: {CONTROL}\nnodes:\n{nodes}")
     storage = opened(path)
