@@ -23,7 +23,9 @@ from allsource.config.pipes import is_pipe
 from allsource.config.schema import NodeSettings, Settings
 from allsource.config.text_file import read_bounded
 from allsource.config.values import MIB, file_of
-from allsource.storage.files.format import read_format
+from allsource.node.bootstrap.store_record import StoreRecord
+from allsource.storage.files.directory import RESTORING
+from allsource.storage.files.format import FORMAT, read_format
 from allsource.storage.model.errors import StorageFault
 from allsource.storage.platform import require_posix, require_rocksdb
 from allsource.storage.postgres.failures import driver
@@ -109,6 +111,26 @@ def reject_misplaced_data(settings: Settings, file: Path, node_ids: Sequence[str
     stores = [store for node_id in node_ids if (store := misplaced(settings, file, node_id, Path.cwd()))]
     if stores:
         raise MisplacedData(stores)
+
+
+class MissingStore(click.ClickException):
+    """A machine that is the whole cluster would found a second store."""
+
+    exit_code = 73  # EX_CANTCREAT
+
+
+def reject_missing_store(settings: Settings, file: Path, nodes: Sequence[NodeSettings]) -> None:
+    """Raise `MissingStore` if a store was founded on this machine, and none of its `nodes` has data."""
+    record = StoreRecord.of(settings, file)
+    if record is None or not os.path.exists(record.path):
+        return
+    if not any(
+        os.path.exists(node.data_dir / name) for node in nodes for name in (FORMAT, RESTORING, "db")
+    ):
+        raise MissingStore(
+            f"{record.data_dir} had a store, but has none now. Mount its volume, or restore a backup. To"
+            f" start a new, empty store instead, run: rm {shlex.quote(str(record.path))}"
+        )
 
 
 class OutsideVolume(click.ClickException):

@@ -23,7 +23,7 @@ from allsource.cli.options import (
     json_option,
 )
 from allsource.cli.output import note, to_type
-from allsource.cli.preflight import read_pipes, reject_misplaced_data, require_driver
+from allsource.cli.preflight import read_pipes, reject_misplaced_data, reject_missing_store, require_driver
 from allsource.cli.targets import connect
 from allsource.cli.web import web_of
 from allsource.config.durability import guarantee_of
@@ -76,6 +76,7 @@ def launch(file: Path | None, restart: bool, as_json: bool, demo: bool = False) 
     require_driver(settings)
     read_pipes(settings, settings.nodes)
     reject_misplaced_data(settings, file, [node.id for node in settings.nodes])
+    reject_missing_store(settings, file, settings.nodes)
     for sentence in exposures(file):
         note(f"allsource: warning: {sentence}")
     return asyncio.run(_launch(settings, file, restart=restart, as_json=as_json, demo=demo))

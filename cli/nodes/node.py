@@ -12,7 +12,12 @@ import click
 
 from allsource.cli.config_file import config_argument
 from allsource.cli.control.processes import die_with_parent
-from allsource.cli.preflight import reject_leaving_a_volume, reject_misplaced_data, require_platform
+from allsource.cli.preflight import (
+    reject_leaving_a_volume,
+    reject_misplaced_data,
+    reject_missing_store,
+    require_platform,
+)
 from allsource.config.file_permissions import exposures
 from allsource.config.listening import nodes_named
 from allsource.config.load import load_settings
@@ -20,6 +25,7 @@ from allsource.config.machines import nodes_to_run, process_count, share_of, sto
 from allsource.config.pipes import keeping_pipes
 from allsource.config.schema import NodeSettings, Settings
 from allsource.config.values import AUTO, written_address
+from allsource.node.bootstrap.store_record import StoreRecord
 
 
 @click.command()
@@ -79,6 +85,9 @@ def node(
     require_platform(settings.storage.traits)
     me = _node_named(settings, file, _id_of_this_machine(settings, file) if node_id is None else node_id)
     neighbours = nodes_to_run(settings, me.machine_id)
+    if not (join or me.machine):
+        reject_missing_store(settings, file, neighbours)
+    record = None if me.machine else StoreRecord.of(settings, file)
     # Files contain events, so only this user may read them. RocksDB has no option for the file mode.
     os.umask(0o077)
     # A parent starts many nodes from one file and prints the exposures once itself.
@@ -104,7 +113,13 @@ def node(
     from allsource.node.daemon import run_node  # large, so imported only when a node runs
 
     return run_node(
-        settings, me.id, warnings=warnings, join=join, obsolete=obsolete, waits_for_disk_check=waits
+        settings,
+        me.id,
+        warnings=warnings,
+        join=join,
+        obsolete=obsolete,
+        waits_for_disk_check=waits,
+        record=record,
     )
 
 

@@ -33,8 +33,8 @@ def test_the_command_line_runs_a_file_from_init(network: Network, options: list[
     unit = configparser.ConfigParser(interpolation=None)
     unit.read(UNIT)
     service = unit["Service"]
-    variable, _, config = service["Environment"].partition("=")
-    state, etc = f"/var/lib/{service['StateDirectory']}", network.directory / "etc"
+    variable, _, config = service["Environment"].split()[0].partition("=")
+    state, etc = f"/var/lib/{service['StateDirectory'].split()[0]}", network.directory / "etc"
     run(sys.executable, "-m", "allsource", "init", etc, "--hosts", "db1.example", *options)
     (etc / "data").symlink_to(state)
     run("chown", "-R", "-h", "999:999", etc)
