@@ -8,6 +8,7 @@ import os
 import signal
 import sys
 from collections.abc import Generator
+from contextlib import nullcontext
 
 import pytest
 
@@ -45,6 +46,22 @@ def pytest_collection() -> Generator[None, object, object]:
         return (yield)
     finally:
         gc.enable()
+
+
+@pytest.fixture(autouse=True)
+def _members_as_programs(request: pytest.FixtureRequest) -> Generator[None]:
+    """A test's members stand for separate programs, such as the old and the new code of a deployment, so
+    their handlers may differ. A test that asks for `one_program` gets the check of a real process."""
+    consumer = sys.modules.get("allsource.client.consuming.consumer")
+    with pytest.MonkeyPatch.context() as patch:
+        if consumer is not None and "one_program" not in request.fixturenames:
+            patch.setattr(consumer, "checking_group_name", lambda *_: nullcontext())
+        yield
+
+
+@pytest.fixture
+def one_program() -> None:
+    """See `_members_as_programs`."""
 
 
 @pytest.fixture(autouse=True, scope="module")

@@ -637,7 +637,7 @@ def delete(target: Target, name: str, dry_run: bool, yes: bool) -> int:
     before, has_table = _ask(target, name, change, deleted=True)
     say(f"group {name} was deleted")
     if has_table:
-        say("its positions in your database remain; to start over, delete its rows in allsource_marks")
+        say("its positions in your database remain; to use the name again, rebuild the read model")
     if before.members:
         say("it still has members, which create it again; stop them first to delete it for good")
     return 0

@@ -483,12 +483,12 @@ class EventTypes(Generic[V]):
         wraps = functools.wraps(cast("Callable[..., Any]", handle))
 
         @wraps
-        async def recorded(given: Event | list[Event], context: X) -> None:
-            await handle(values_of(given), context)
+        async def recorded(given: Event | list[Event], context: X) -> object:
+            return await handle(values_of(given), context)
 
         @wraps
-        def recorded_blocking(given: Event | list[Event], context: X) -> None:
-            handle(values_of(given), context)
+        def recorded_blocking(given: Event | list[Event], context: X) -> object:
+            return handle(values_of(given), context)
 
         handler = recorded if is_async(handle) else recorded_blocking
         # See `TypeNames` in the client.

@@ -363,10 +363,13 @@ class GroupControl:
 
     async def reset_filter(self) -> None:
         """Forget the stored filter, those that it was widened from, and whether the group is ordered. The
-        widest filter among the members takes its place."""
+        widest filter among the members takes its place, even if that leaves a gap."""
+        await self._define(Definition())
+
+    async def _define(self, definition: Definition) -> None:
         while True:
             share = await self._beat(self.name)
-            events = defining(Definition(), paused=share.paused)
+            events = defining(definition, paused=share.paused)
             with suppress(WrongExpectedVersion):
                 await self._retry(
                     partial(self._store.append, stream_of_group(self.name), events, share.version)

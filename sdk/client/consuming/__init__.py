@@ -25,7 +25,9 @@ retry_reports     records the retry that a partition is in, which a successor co
 database_errors   classifies the errors of the store and of the user's database
 outages           decides which of them do not count as attempts, and waits out an outage
 overload          tells an outage of the store from the load of a handler
-shared_names      warns of different handlers under one group name
+filter_gap        finds the events that a wider filter would miss
+results           refuses a handler that returns its work undone
+shared_names      refuses different handlers under one group name
 shared_state      logs outages of the cluster and partitions without progress, and bounds early saves
 waiting           waits until a group has handled an append; catching_up, everything stored so far
 group             inspects and changes a group from outside

@@ -26,6 +26,7 @@ from allsource.client.consuming.outages import Allowance, Outage, wait_out
 from allsource.client.consuming.parking import ERROR_CHARACTERS_MAX, Parking
 from allsource.client.consuming.positions import ClaimPosition
 from allsource.client.consuming.release import Reason
+from allsource.client.consuming.results import has_not_run
 from allsource.client.consuming.retry import RetryAbandoned, pause, persist
 from allsource.client.consuming.retry_reports import Delay, Report, RetryReports
 from allsource.client.consuming.shared_state import SharedState
@@ -424,9 +425,11 @@ class Attempts:
                 finally:
                     self._isolation.release(call)
             if error is None:
-                await self._position.returned(events[-1], context)
+                await self._position.returned(context)
                 return None
-            await self._raise_if_partial(events, error)
+            await self._raise_if_partial(error)
+            if has_not_run(error):
+                raise error
             is_first = False
             if (outage := await self._wait_out(events, error, allowance, report)) is not None:
                 if outage is Outage.DATABASE and await self._position.has_committed(context):
@@ -440,10 +443,10 @@ class Attempts:
                 return _ParkAsked(error, attempt) if isinstance(error, Park) else error
             await self._release_if_removed(events)
 
-    async def _raise_if_partial(self, events: list[Event], error: BaseException) -> None:
+    async def _raise_if_partial(self, error: BaseException) -> None:
         if isinstance(error, PartlyHandled):
             if error.count:
-                await self._position.returned(events[error.count - 1], error.context)
+                await self._position.returned(error.context)
             if error.error is not None:
                 self._shared.uncounted.add(error.next, error.error)
             raise error

@@ -14,6 +14,7 @@ from random import SystemRandom
 from typing import NamedTuple, Protocol
 
 from allsource.client.consuming.options import Table
+from allsource.client.errors import HandlerFailed
 from allsource.cluster.protocol.requests import AppendResult, MarkState
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.history import Lineage, continuations_of, current_history
@@ -121,6 +122,12 @@ async def claim(  # noqa: C901
     if jumps:  # a rival's claim refuses the first mark, and a reset since the reads refuses the second
         guards = [Mark(restored, 0, 1), Mark(attempts_mark(group), tried.position, generation)]
         generation = max(generation, time.time_ns() // 1000)
+    if table is not None and await _is_deleted(marks, group, partition):
+        known = await table.claim(group, partition, generation)
+        # A rival's claim shows in the marks before it stores its start in the table.
+        if known and known > skipped and await _is_deleted(marks, group, partition):
+            raise _outlived_deletion(group, partition, known)
+        generation += 1
 
     async def take(*others: Mark) -> Mark:
         # The random position tells this claim from a rival's, which would otherwise pass for its retry.
@@ -165,6 +172,26 @@ async def claim(  # noqa: C901
     crashed = await marks.read_mark(partition, crashes_mark(group))
     crashes = crashed.position % ATTEMPTS_BASE if crashed.generation == tried.generation else 0
     return Claim(partition, generation, position, suspect, crashes, parking, skipped)
+
+
+async def _is_deleted(marks: Marks, group: str, partition: int) -> bool:
+    """Whether the group was deleted since its last claim. A rebuild leaves the mark of the table at 1."""
+    kind = await marks.read_mark(partition, table_mark(group))
+    if kind.position or not kind.index:
+        return False
+    return kind.generation != (await marks.read_mark(partition, claim_mark(group))).generation
+
+
+def _outlived_deletion(group: str, partition: int, position: int) -> HandlerFailed:
+    return HandlerFailed(
+        f"group {group!r} was deleted, and its table still has position {position} in partition"
+        f" {partition}, so the read model would get none of the earlier events. Call the consumer's"
+        " `rebuild`. To keep the rows and continue, run"
+        f" `allsource groups skip {group} {partition} {position}`",
+        partition=partition,
+        reason="deleted_group",
+        last_position=position,
+    )
 
 
 async def _place_in(

@@ -23,6 +23,7 @@ from typing import Any, Generic, TypeVar
 
 from allsource.client.consuming.attempts import LastAttempt
 from allsource.client.consuming.failures import record_failure
+from allsource.client.consuming.filter_gap import FilterGap
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.lost_start import has_lost_its_stream
 from allsource.client.consuming.options import Context, Handle, Options, ReplayContext
@@ -31,6 +32,7 @@ from allsource.client.consuming.outages import ProbedConnections
 from allsource.client.consuming.partition_worker import PartitionWorker
 from allsource.client.consuming.positions import EventCalls, Positions, mark_positions
 from allsource.client.consuming.release import check_held
+from allsource.client.consuming.results import check_has_run
 from allsource.client.consuming.retry import RetryAbandoned, aligned, pause, persist
 from allsource.client.consuming.shared_names import checking_group_name
 from allsource.client.consuming.shared_state import Backlog, SharedState
@@ -55,7 +57,12 @@ from allsource.storage.model.errors import (
 from allsource.storage.model.events import Event
 from allsource.storage.model.queries import MarksIn
 from allsource.storage.model.reads.subscriptions import EventSource
-from allsource.storage.model.stream_names.group_filter import Activity, Definition, decide_filter
+from allsource.storage.model.stream_names.group_filter import (
+    Activity,
+    Definition,
+    GroupFilter,
+    decide_filter,
+)
 from allsource.storage.model.stream_names.groups import DELETED, PAUSED, stream_of_group
 from allsource.storage.subscriptions.subscription import OnDeleted
 
@@ -105,16 +112,18 @@ class FilterCheck:
         *,
         vacant_s: float,
         fence: Callable[[], Awaitable[object]],
+        gap: FilterGap,
     ) -> None:
         self._store, self._member, self._stop = store, member, stop
         self._group, self._own, self._is_ordered = options.group, options.filter, options.ordered
-        self._former_types = options.former_types
-        self._vacant_s, self._fence = vacant_s, fence
+        self._vacant_s, self._fence, self._gap = vacant_s, fence, gap
         self._vacant_at: float | None = None
         self._stored = Definition()
         self._version = -1
         """The version of the group's stream at which `_stored` was read."""
         self._action = ""
+        self.is_on_trial = False
+        """Whether the member's filter is stored, and may still be refused for a gap."""
         self.is_superseded = False
         """Whether the group was widened from the member's filter, and no other member holds partitions. It
         does not wait for `vacant_s`, because a deployment would take the member for ready meanwhile."""
@@ -130,7 +139,8 @@ class FilterCheck:
 
     async def update(self, share: MemberShare) -> bool:
         """Handle the response to a heartbeat, and return whether the next one is due at once. Raises
-        `InvalidRequest` if the filter conflicts with that of other members, and `RetryAbandoned`."""
+        `InvalidRequest` if the filter conflicts with that of other members or would leave a gap, and
+        `RetryAbandoned`."""
         if share.version != self._version:
             read = partial(read_definition, self._store, self._group)
             self._stored, self._version = await persist(read, self._stop), share.version
@@ -159,7 +169,14 @@ class FilterCheck:
             self.is_superseded = (
                 action != "work" and others != "busy" and stored.was_widened_from(self._own)
             )
-        if new is not None and not await self._define(new, share):
+        if new is not None and not await self._define(stored.replaced_by(new), share):
+            return True
+        self.is_on_trial = action == "work" and self._stored.former is not None
+        if self.is_on_trial:
+            assert self._stored.former is not None
+            self._action = ""
+            if new is None:  # or else the next heartbeat first brings the version of the group's stream
+                await self._end_trial(self._stored.former, share)
             return True
         if action == self._action:
             return False
@@ -179,13 +196,15 @@ class FilterCheck:
 
     async def _define(self, new: Definition, share: MemberShare) -> bool:
         """Store a definition. Returns False if the group has changed since the heartbeat."""
-        events, old = defining(new, paused=share.paused), self._stored.filter
-        append = partial(self._store.append, stream_of_group(self._group), events, share.version)
-        try:
-            await persist(append, self._stop)
-        except WrongExpectedVersion:
+        old = self._stored.filter
+        if new.former is not None and (missed := await self._gap.find(new.former)):
+            if (
+                await persist(partial(read_definition, self._store, self._group), self._stop)
+            ) != self._stored:
+                return False  # another member may have handled that event
+            raise self._gap.refusal(new.former, missed)
+        if not await self._store_definition(new, share):
             return False
-        self._stored = new
         if old is not None:
             change = f"group {self._group}: the filter changes from ({old}) to ({self._own})"
             if self._own == old:
@@ -194,13 +213,25 @@ class FilterCheck:
                 LOG.get().info("%s", change)
             else:
                 LOG.get().warning("%s; events that only the old one selects are no longer handled", change)
-            if missed := [type_ for type_ in self._former_types if not old.matches_type(type_)]:
-                LOG.get().warning(
-                    "group %s now also gets the former types %s, but only from its position on. If it needs"
-                    " their earlier events, rebuild or reset it",
-                    *(self._group, missed),
-                )
-            await self._fence()
+            if new.former is None:
+                await self._fence()
+        return True
+
+    async def _end_trial(self, former: GroupFilter, share: MemberShare) -> None:
+        """Members with the former filter may have passed over further events since the first search."""
+        await self._fence()
+        missed = await self._gap.find(former)
+        if await self._store_definition(self._stored.after_trial(has_passed=not missed), share) and missed:
+            raise self._gap.refusal(former, missed)
+
+    async def _store_definition(self, new: Definition, share: MemberShare) -> bool:
+        events = defining(new, paused=share.paused)
+        append = partial(self._store.append, stream_of_group(self._group), events, share.version)
+        try:
+            await persist(append, self._stop)
+        except WrongExpectedVersion:
+            return False
+        self._stored = new
         return True
 
     async def _report(self) -> None:
@@ -274,6 +305,7 @@ class Consumer(Generic[_H]):
         self._heard_at = -inf
         """When the coordinator last responded to a heartbeat."""
         self._on_call: OnCall | None = None
+        self._checking: asyncio.Task[None] | None = None
 
     def _new_state(self) -> SharedState:
         positions = self._positions_of(self._options, self._probed)
@@ -339,6 +371,9 @@ class Consumer(Generic[_H]):
         finally:
             watching.cancel()
             probing.cancel()
+            if self._checking is not None:
+                self._checking.cancel()
+                self._checking = None
             self._shared.positions.close()
             for task in self._worker_tasks.values():
                 task.cancel()
@@ -398,8 +433,10 @@ class Consumer(Generic[_H]):
             self._stop,
             vacant_s=VACANT_BEATS * BEAT_S,
             fence=self._fence,
+            gap=FilterGap(self._access, options, self._shared.positions.resumes_after, self._stop),
         )
         try:
+            await persist(partial(self._shared.positions.check_new_group, self._access), self._stop)
             await self._store_start()
             share = await persist(lambda: self._beat(check), self._stop)
         except RetryAbandoned:
@@ -419,8 +456,10 @@ class Consumer(Generic[_H]):
                     if await check.update(share):  # it also creates a deleted group that has members
                         self._wakeup.set()
                     self._is_superseded = check.is_superseded
-                    self._has_group = True
+                    self._has_group = self._has_group or not check.is_on_trial
+            self._check_others(share)
             if self._stop.is_set() and not self._worker_tasks:
+                self._reap_workers()
                 return
             self._take_up(
                 share if check.may_work and not self._stop.is_set() else share._replace(partitions=())
@@ -438,6 +477,23 @@ class Consumer(Generic[_H]):
             except (Unavailable, OutcomeUnknown):  # no coordinator: keep the current partitions
                 share = share._replace(partitions=self.partitions)
                 check.lost_contact()
+
+    def _check_others(self, share: MemberShare) -> None:
+        """Start a check of the other members, which must not delay a heartbeat."""
+        others = [held for held in share.holders if held[1] != self.member]
+        if others and (self._checking is None or self._checking.done()):
+            self._checking = asyncio.create_task(self._look_at(others))
+
+    async def _look_at(self, others: list[tuple[int, str]]) -> None:
+        try:
+            await self._shared.positions.check_others(self._access.store, others)
+        except HandlerFailed as failure:
+            self._fail(failure)
+
+    def _fail(self, failure: HandlerFailed | EventsDeleted) -> None:
+        LOG.get().error("%s", failure.message)
+        self._failure = self._failure or failure
+        self.stop()
 
     def _owes_confirmation(self, share: MemberShare) -> bool:
         return share.paused and bool(self._worker_tasks)
@@ -558,9 +614,7 @@ class Consumer(Generic[_H]):
                 try:
                     task.result()
                 except (HandlerFailed, EventsDeleted) as failure:
-                    LOG.get().error("%s", failure.message)
-                    self._failure = self._failure or failure
-                    self.stop()
+                    self._fail(failure)
         if self._failure is not None and not self._worker_tasks:
             raise self._failure
 
@@ -582,8 +636,12 @@ class Consumer(Generic[_H]):
                 running.pop(call, None)
                 CONTEXT.reset(token)
 
+        async def checked(event: Event, connection: object) -> None:
+            if (result := await self.handler(event, connection)) is not None:
+                check_has_run(result)
+
         in_thread = getattr(self.handler, "__in_thread__", None)
-        return EventCalls(self.handler, call, partial(is_releasing, self), in_thread)
+        return EventCalls(checked, call, partial(is_releasing, self), in_thread)
 
     def _adapted_handler(self) -> Handle:
         """The handler, adapted to take a list of events."""
@@ -601,7 +659,7 @@ class Consumer(Generic[_H]):
             with batch_handler(), only(CONTEXT.get() or NO_CONTEXT), call_of(events, context) as call:
                 try:
                     running[call] = work = handler(events, context)
-                    await (calls.with_timeout(call) if calls.cancels else work)
+                    check_has_run(await (calls.with_timeout(call) if calls.cancels else work))
                 except Exception as error:
                     if call.must_divide:
                         raise LastAttempt(_OVERLAPS, context.attempt, parks=False) from error
@@ -620,7 +678,8 @@ class Consumer(Generic[_H]):
             try:
                 with call:
                     running[call] = work = handler(events[0], context)
-                    await (calls.with_timeout(call) if calls.cancels else work)
+                    if (result := await (calls.with_timeout(call) if calls.cancels else work)) is not None:
+                        check_has_run(result)
             finally:
                 running.pop(call, None)
                 CONTEXT.reset(token)

@@ -161,7 +161,7 @@ class ConsumerGroup(GroupControl):
 
     async def delete(self) -> None:
         """Delete the group's positions and parked events. Present and future members start as in a new
-        group, except that positions in a table stay until you delete them there."""
+        group. A member whose table still has positions stops, until the read model is rebuilt."""
         await self._pause_if_ordered()
         await self._forget()
         await self._record(DELETED)

@@ -136,7 +136,7 @@ class Options(NamedTuple):
     total_concurrency: int | None = None
     prefetch_bytes: int = PREFETCH_BYTES
     ordered: bool = False
-    on_empty_table: OnEmptyTable = "replay"
+    on_empty_table: OnEmptyTable = "raise"
     causation: bool = False
     names: TypeNames | None = None
     former_types: tuple[str, ...] = ()
@@ -147,6 +147,8 @@ class Options(NamedTuple):
     """Whether the member opens the transactions, and passes the handler one event and a connection."""
     handler_timeout_s: float | None = None
     clear: Callable[[Any], Any] | None = None
+    needs_whole_history: bool = False
+    """Whether a table refuses to start at the beginning of streams that have lost events."""
 
     def for_handler(self, handler: object, *, closes: bool = True) -> Options:
         """The options with the former names that the handler knows. Raises `InvalidRequest`. Without

@@ -311,6 +311,7 @@ class PartitionWorker:
         stored = await persist(read, self._given_up)
         if not stored.admits(options.filter, is_ordered=options.ordered):
             raise PartitionLost(f"the filter has changed since {self.source} was assigned")
+        await self._position.check_suspect(self._claim, self._feed.partition_count)
         self.parking = Parking(
             self._store,
             self._links,
@@ -417,6 +418,7 @@ class PartitionWorker:
             await persist(partial(position.convert, self._store, partition), self._given_up)
 
         async def begin() -> int:
+            await position.check_start(self._access, partition)
             return await first_of(self._feed, self.source, options.start) - 1
 
         async def begin_new() -> int:

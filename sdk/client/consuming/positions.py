@@ -8,7 +8,7 @@ marks. Such a handler's effects are invisible to the member, so no failed call c
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, NamedTuple
 
 from allsource.client.consuming.claim import Claim
@@ -59,11 +59,18 @@ class Positions:
         """Whether a call that has returned may have moved its position, so that it must not be repeated."""
         return False
 
-    def tick(self) -> None:
-        """Run the member's periodic checks."""
+    async def resumes_after(self, partition: int, mark: int) -> int:
+        """The position after which a claim would resume, if the group's mark is at `mark`."""
+        return mark
+
+    async def check_new_group(self, access: Access) -> None:
+        """Before the member joins, raise `EventsDeleted` if the group is new and needs deleted events."""
+
+    async def check_others(self, store: ConsumerStore, holders: Sequence[tuple[int, str]]) -> None:
+        """Raise `HandlerFailed` if the holder of one of these partitions keeps its positions elsewhere."""
 
     def close(self) -> None:
-        """Log what the checks have found and not yet reported."""
+        """End the run."""
 
     async def rebuild(
         self,
@@ -93,10 +100,16 @@ class ClaimPosition:
         """Convert positions that are from before `allsource move`."""
 
     async def report_missing(self, partition: int, handled: int) -> None:
-        """Warn or raise, because `table` lacks the position of a group whose mark is at `handled`."""
+        """Raise unless a group at `handled` may start again, now that `table` lacks its position."""
+
+    async def check_start(self, access: Access, partition: int) -> None:
+        """As `Positions.check_new_group`, before the start of a partition is stored."""
 
     async def check_claimed(self, claim: Claim, newest: Callable[[], Awaitable[int]]) -> None:
         """Refuse a position that would skip events. `newest` reads the partition's last position."""
+
+    async def check_suspect(self, claim: Claim, partitions: int) -> None:
+        """Refuse to repeat the call during which a member has crashed, if that could double its effect."""
 
     async def prepare_for_move(self, store: ConsumerStore, claim: Claim) -> None:
         """Begin to record what `convert` will need, in a store that can move."""
@@ -121,8 +134,8 @@ class ClaimPosition:
     async def check_call(self, context: Context) -> None:
         """After any call, raise if it was not allowed to move the position."""
 
-    async def returned(self, event: Event, context: Context) -> None:
-        """Note a successful call, whose last event this is."""
+    async def returned(self, context: Context) -> None:
+        """Note a successful call."""
 
     async def has_committed(self, context: Context) -> bool:
         """Whether a call that an outage has interrupted is known to have committed."""

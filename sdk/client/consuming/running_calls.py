@@ -128,7 +128,7 @@ class RunningCalls:
         self.probes: set[asyncio.Task[Probed]] = set()
         """The member cancels them at the end of its run."""
 
-    async def with_timeout(self, call: HandlerCall) -> None:
+    async def with_timeout(self, call: HandlerCall) -> object:
         """Await a call. After its timeout, raises `HandlerTimeout` even if the handler returns."""
         loop, timeout_s = asyncio.get_running_loop(), self._options.handler_timeout_s
         assert timeout_s is not None
@@ -150,7 +150,7 @@ class RunningCalls:
         try:
             with requests.recording():
                 async with limit:
-                    await self.coroutines[call]
+                    result = await self.coroutines[call]
         except Exception as error:
             if not limit.expired() or isinstance(error, Park | RetryAfter | PartitionLost):
                 raise
@@ -161,6 +161,7 @@ class RunningCalls:
             _TIMER.reset(token)
         if limit.expired():
             raise timeouts[0]
+        return result
 
     async def _probe(self, began: float, *, was_late: bool) -> Probed:
         now = asyncio.get_running_loop().time

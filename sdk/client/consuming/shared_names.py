@@ -1,4 +1,4 @@
-"""Warns of different handlers that run under one group name in this process.
+"""Refuses different handlers that run under one group name in this process.
 
 Members of a group divide its events, so each such handler misses some. Several members with one handler are
 normal, and a factory makes a new function for each. Handlers are therefore compared by their code.
@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
-from allsource.client.consuming.log import LOG
+from allsource.storage.model.errors import InvalidRequest
 
 
 class _Member(NamedTuple):
@@ -28,19 +28,19 @@ _running: dict[object, _Member] = {}
 
 @contextmanager
 def checking_group_name(store: Hashable, group: str, handler: object) -> Iterator[None]:
-    """Count the handler as running in the block, and warn if the group has another one."""
+    """Count the handler as running in the block. Raises `InvalidRequest` if the group has another one."""
     token, code = object(), set[object]()
     _collect_code(handler, code)
     own = _running[token] = _Member(store, group, frozenset(code), _name_of(handler))
     try:
         for other in _running.copy().values():
             if (other.store, other.group) == (store, group) and other.code != own.code:
-                LOG.get().warning(
-                    "group %s has two different handlers in this process, %s and %s. They divide its"
-                    " events, so each misses some. Give each handler a group name of its own",
-                    *(group, other.handler_name, own.handler_name),
+                raise InvalidRequest(
+                    f"group {group!r} has two different handlers in this process, {other.handler_name} and"
+                    f" {own.handler_name}. They would divide its events, so each would miss some. Give each"
+                    " handler a group name of its own",
+                    reason="handler_conflict",
                 )
-                break
         yield
     finally:
         del _running[token]

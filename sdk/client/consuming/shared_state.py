@@ -222,6 +222,5 @@ class SharedState:
         for tick in count(1):
             await asyncio.sleep(TICK_S)
             self.outages.tick(await troubles())
-            self.positions.tick()
             if tick % (REMINDER_TICKS // 2) == 0:
                 self.stalls.check(tick, await backlogs())

@@ -1,63 +1,76 @@
-"""Logs a handler that never calls its table's `advance`, which otherwise looks like a member at work."""
+"""Keeps a handler that never calls its table's `advance` from applying events twice.
+
+A handler may omit `advance` for an event without an effect, so one such call shows nothing. Until the
+handler has advanced once, the member moves the position after each call itself. A restart then repeats
+nothing. That move is not in the handler's transaction, so after a crash nobody knows whether the next event
+has taken effect, and the claim is refused.
+
+The row `GROUP/advanced` says which is the case in a partition. Without that row, a position above 0 is the
+handler's own, if the group has started at the beginning.
+"""
 
 from __future__ import annotations
 
-from contextlib import suppress
+from allsource.client.consuming.claim import Claim
+from allsource.client.consuming.options import Context, Options, ParkingTable, parts_of
+from allsource.client.errors import HandlerFailed
+from allsource.client.read_models.retrying_table import RetryingTable
+from allsource.client.read_models.tables import VOID, RowsTable
 
-from allsource.client.consuming.log import LOG, named
-from allsource.client.consuming.options import Context, Options, ParkingTable
-from allsource.client.consuming.shared_state import LATE_TICKS
-from allsource.storage.model.events import Event
-from allsource.storage.model.printable import pluralize
-
-CALLS_WITHOUT_ADVANCE = 1000
-"""A table that has advanced in an earlier run is reported only after this many calls without it."""
+_NEVER, _ADVANCED = 0, 1
 
 
 class AdvanceCheck:
-    """Reports once that a handler with a table never calls `advance`. A handler may omit it for an event
-    without an effect, so the first call that has moved the table ends the check."""
+    """For one run of a member. Calls raise as `RetryingTable` does."""
 
     def __init__(self, options: Options) -> None:
-        self._options = options
-        table = None if options.is_read_model else options.table
-        self._table = table if isinstance(table, ParkingTable) else None
-        """None once the check has ended."""
-        self._has_advanced_before = False
-        self._first = ""
-        self._calls = self._ticks = 0
+        self._options, self._row = options, f"{options.group}/advanced"
+        self.is_needed = not options.is_read_model and isinstance(options.table, ParkingTable)
+        """False once the handler has advanced."""
+        self._implies_advance = options.start == "beginning" and isinstance(options.table, RowsTable)
+        self._states: dict[tuple[int, int], int] = {}
+        """By the partition and generation of a claim."""
 
-    def claimed(self, position: int) -> None:
-        """Note the table's position in a partition."""
-        self._has_advanced_before |= position > 0 and self._options.start == "beginning"
-
-    async def returned(self, event: Event, context: Context) -> None:
-        """Note a successful call of the handler, whose last event this is."""
-        if self._table is None:
+    async def check_claim(self, table: RetryingTable, claim: Claim, partitions: int) -> None:
+        """Raise `HandlerFailed` if the claim could repeat an effect."""
+        if not (self.is_needed and claim.suspect and self._options.on_empty_table == "raise"):
             return
-        with suppress(Exception):  # whatever the database's library raises; the next call is checked too
-            if await self._table.position(context.row, context.partition) >= context.position:
-                self._table = None
-            self._first = self._first or named(event)
-            self._calls += 1
-        if self._calls >= CALLS_WITHOUT_ADVANCE:
-            self.report()
+        if await self._read_state(table, claim.partition) != _NEVER:
+            return
+        for partition in range(partitions):
+            if await self._read_state(table, partition) == _ADVANCED:
+                return
+        raise HandlerFailed(
+            f"group {self._options.group!r}: a member has ended abruptly in partition {claim.partition},"
+            " and the handler has never called the table's `advance`, so an event could take effect twice."
+            " Call `advance` in the transaction of each event that has an effect, and rebuild the read"
+            ' model. If no event has had an effect yet, pass on_empty_table="replay"',
+            partition=claim.partition,
+            reason="never_advanced",
+        )
 
-    def tick(self) -> None:
-        """Report calls without `advance` once they are some ticks old."""
-        self._ticks += bool(self._calls)
-        if self._ticks >= LATE_TICKS:
-            self.report()
+    async def returned(self, table: RetryingTable, context: Context, *, has_advanced: bool) -> None:
+        """After a successful call. `has_advanced` is False if only the table can tell."""
+        group = context.group
+        if context.row != group:
+            return
+        if has_advanced or await table.position(group, context.partition) >= context.position:
+            self.is_needed = False
+            if await self._read_state(table, context.partition) != _ADVANCED:
+                await table.put_row(group, context.partition, context.generation, self._row, _ADVANCED)
+            return
+        for part in parts_of(context):
+            claim = part.partition, part.generation
+            if claim not in self._states:
+                self._states[claim] = await self._read_state(table, part.partition)
+            if self._states[claim] == VOID:
+                await table.put_row(group, *claim, self._row, _NEVER)
+                self._states[claim] = _NEVER
+            if self._states[claim] == _NEVER:
+                await table.move_past(group, *claim, part.position)
 
-    def report(self) -> None:
-        """Log the warning, if the calls so far justify it."""
-        if self._table is not None and self._calls >= (
-            CALLS_WITHOUT_ADVANCE if self._has_advanced_before else 1
-        ):
-            self._table = None
-            LOG.get().warning(
-                "group %s: the handler has returned %s without committing the table's `advance`, first at"
-                " %s. These events are delivered again after a restart or a rebalance. Call `advance` in"
-                " the transaction of each event that has an effect",
-                *(self._options.group, pluralize(self._calls, "time"), self._first),
-            )
+    async def _read_state(self, table: RetryingTable, partition: int) -> int:
+        state = (await table.rows(self._row, partition)).get(self._row, VOID)
+        if state == VOID and self._implies_advance:
+            return _ADVANCED if await table.position(self._options.group, partition) > 0 else VOID
+        return state

@@ -16,6 +16,7 @@ from typing import Any, Protocol
 
 from allsource.client.consuming.options import Context
 from allsource.client.consuming.outages import take_replacement
+from allsource.client.consuming.results import check_has_run
 from allsource.client.read_models.driver import Driver, Outcome, Statement, commits_each, with_placeholders
 from allsource.client.read_models.open_transaction import OpenTransaction
 from allsource.client.read_models.tables import SqlTable, rows_of
@@ -172,7 +173,9 @@ class OwnTable:
                 setattr(self, name, partial(self._call, method))
 
     async def _call(self, method: Callable[..., Any], *arguments: Any) -> Any:
-        return await self.threads.call(partial(method, *arguments))
+        result = await self.threads.call(partial(method, *arguments))
+        check_has_run(result, "a method of the table")
+        return result
 
 
 class HandlerConnections(Protocol):

@@ -7,6 +7,7 @@ import inspect
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from allsource.client.consuming.results import check_has_run
 from allsource.client.read_models.driver import Driver, Statement
 from allsource.client.read_models.open_transaction import ended_by_handler, run_blocking
 from allsource.storage.model.arguments import describe_value, is_async
@@ -34,7 +35,10 @@ class DeclaredClear:
                 "clear must be a plain function, because the table's own `rebuild` calls it, not"
                 f" {describe_value(self._clear)}"
             )
-        return self._clear(connection)
+        result = self._clear(connection)
+        if not (self._is_awaited and inspect.isawaitable(result)):
+            check_has_run(result, "clear")
+        return result
 
     async def transact(self, driver: Driver, statements: Sequence[Statement]) -> None:
         """Run the statements and then the function, in one transaction."""
@@ -55,5 +59,5 @@ class DeclaredClear:
             raise ended_by_handler()
 
     async def _as_handler(self, _: object, connection: Any) -> None:
-        if inspect.isawaitable(pending := self._clear(connection)):
-            await pending
+        result = self._clear(connection)
+        check_has_run(await result if inspect.isawaitable(result) else result, "clear")

@@ -9,6 +9,7 @@ paused, and running it again completes it.
 from __future__ import annotations
 
 import asyncio
+import inspect
 from collections.abc import Callable
 from contextlib import aclosing, suppress
 from typing import Any, TypeGuard
@@ -16,6 +17,7 @@ from typing import Any, TypeGuard
 from allsource.client.consuming.group import ConsumerGroup
 from allsource.client.consuming.options import Options, ParkingTable
 from allsource.client.consuming.positions import cannot_rebuild
+from allsource.client.consuming.results import check_has_run
 from allsource.client.consuming.store import Access
 from allsource.client.errors import PartitionLost
 from allsource.client.read_models.blocking_tables import OwnTable
@@ -26,7 +28,7 @@ from allsource.storage.groups.group_records import read_definition
 from allsource.storage.model.arguments import describe_value, is_async
 from allsource.storage.model.errors import EventsDeleted, InvalidRequest, NotFound
 from allsource.storage.model.partition import SYSTEM_PREFIX, deletions_stream
-from allsource.storage.model.reads.notices import loss_in
+from allsource.storage.model.reads.notices import Notice, loss_in
 from allsource.storage.model.stream_names.groups import mark_of_group
 from allsource.storage.subscriptions.subscription import OnDeleted, check_on_deleted
 
@@ -64,9 +66,13 @@ async def rebuild(
             await group.resume()
         raise
     await group._forget(above=generation, has_table=True)
-    stored = (await read_definition(access.store, name)).filter
-    if not share.holders and stored is not None and not stored.covers(options.filter):
-        await group.reset_filter()  # or a wait would pass over the events that only the new one selects
+    stored = await read_definition(access.store, name)
+    # Otherwise old members and waits would pass over the events that only the new filter selects.
+    if stored.filter is not None and not stored.filter.covers(options.filter):
+        if options.filter.covers(stored.filter) and (share.holders or stored.ordered == options.ordered):
+            await group._define(stored.widened_to("", options.filter))
+        elif not share.holders:
+            await group.reset_filter()
     await group.resume()
 
 
@@ -98,7 +104,22 @@ def table_and_clear(options: Options, clear: object) -> tuple[RebuildableTable, 
     if not callable(clear) or (is_known and is_async(clear) != is_awaited):
         kind = "an `async def`" if is_awaited else "a plain function"
         raise InvalidRequest(f"clear must be {kind} that takes the connection, not {describe_value(clear)}")
-    return table, clear
+    return table, _checked(clear, may_be_awaited=not is_known)
+
+
+def _checked(clear: Callable[[Any], Any], *, may_be_awaited: bool) -> Callable[[Any], Any]:
+    """Wrap the function, so that it raises if it leaves its work undone."""
+
+    async def awaited(connection: object) -> None:
+        check_has_run(await clear(connection), "clear")
+
+    def plain(connection: object) -> object:
+        result = clear(connection)
+        if not (may_be_awaited and inspect.isawaitable(result)):
+            check_has_run(result, "clear")
+        return result
+
+    return awaited if is_async(clear) else plain
 
 
 def _can_rebuild(table: object) -> TypeGuard[RebuildableTable]:
@@ -108,14 +129,22 @@ def _can_rebuild(table: object) -> TypeGuard[RebuildableTable]:
 
 async def check_nothing_deleted(access: Access, options: Options) -> None:
     """Raise `EventsDeleted` if one of the group's streams has lost events."""
-    for partition in range(access.feed.partition_count):
-        await _check_partition(access, options, partition)
-
-
-async def _check_partition(access: Access, options: Options, partition: int) -> None:
     advice = 'pass on_deleted="skip"'
     if options.on_deleted == "raise":
         advice += " to `rebuild` and to the consumer, which would otherwise stop at the deleted events"
+    for partition in range(access.feed.partition_count):
+        if lost := await first_loss(access, options, partition):
+            raise EventsDeleted(
+                f"group {options.group!r}: events of stream {lost.stream!r} were deleted, so a rebuild may"
+                f" lack their effects. Nothing was changed. To rebuild from the remaining events, {advice}",
+                stream=lost.stream,
+                partition=partition,
+                count=lost.first_version - 1,
+            )
+
+
+async def first_loss(access: Access, options: Options, partition: int) -> Notice | None:
+    """The notice of any of the group's streams in the partition that has lost events."""
     name = deletions_stream(partition, access.feed.partition_count)
     records = access.store.stream(name, backward=True)  # the role `read` allows only this direction
     with suppress(NotFound):
@@ -123,11 +152,5 @@ async def _check_partition(access: Access, options: Options, partition: int) -> 
             async for record in records:
                 notice = loss_in(record, options.selection.prefix)  # deleted events have no known types
                 if notice and not notice.stream.startswith(SYSTEM_PREFIX):
-                    raise EventsDeleted(
-                        f"group {options.group!r}: events of stream {notice.stream!r} were deleted, so a"
-                        " rebuild may lack their effects. Nothing was changed. To rebuild from the"
-                        f" remaining events, {advice}",
-                        stream=notice.stream,
-                        partition=partition,
-                        count=notice.first_version - 1,
-                    )
+                    return notice
+    return None

@@ -11,7 +11,7 @@ from typing import TypeVar
 
 from allsource.client.consuming.database_errors import is_timeout, kind_of
 from allsource.client.consuming.log import LOG
-from allsource.client.consuming.options import Backoff, Context, Options, ParkingTable, Table
+from allsource.client.consuming.options import Backoff, Context, ParkingTable, Table
 from allsource.client.consuming.outages import Allowance, Database, waiting_for
 from allsource.client.consuming.release import Reason, Release
 from allsource.client.consuming.retry import RetryAbandoned, pause
@@ -275,25 +275,15 @@ class RetryingTable:
             attempt += 1
 
 
-def report_empty_table(options: Options, partition: int, handled: int) -> None:
-    """A started group has no position in its table. `handled` is its position in the cluster. Raises
-    `HandlerFailed` or logs a warning."""
-    group = options.group
-    found = (
+def empty_table(group: str, partition: int, handled: int) -> HandlerFailed:
+    """The error of a started group without a position in its table. `handled` is that in the cluster."""
+    return HandlerFailed(
         f"group {group!r} has handled partition {partition} up to position {handled}, and {TABLE} has no"
-        " position for it. A migration may have dropped the table, or a copy of the database lacks it"
-    )
-    if options.on_empty_table == "raise":
-        raise HandlerFailed(
-            f"{found}. Call the consumer's `rebuild`, or restore the whole database. If the read model is"
-            f" empty too, run `allsource groups delete {group}`",
-            partition=partition,
-            reason="empty_table",
-        )
-    LOG.get().warning(
-        "%s. The group begins at its `start` again, so a read model that was not emptied too counts those"
-        " events twice. The consumer's `rebuild` repairs that",
-        found,
+        " position for it. A migration may have dropped the table, or this is another database. Call the"
+        " consumer's `rebuild`, or restore the whole database. If the read model is empty too, run"
+        f' `allsource groups delete {group}`, or pass on_empty_table="replay"',
+        partition=partition,
+        reason="empty_table",
     )
 
 

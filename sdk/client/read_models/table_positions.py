@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, cast
 from weakref import WeakKeyDictionary
 
 from allsource.client.consuming.claim import Claim
+from allsource.client.consuming.group import ConsumerGroup
 from allsource.client.consuming.options import Context, Handle, Options, ParkingTable, Table
 from allsource.client.consuming.outages import Database, ProbedConnections
 from allsource.client.consuming.parking import Parking
@@ -19,15 +20,23 @@ from allsource.client.consuming.store import Access, ConsumerStore
 from allsource.client.read_models.advance_check import AdvanceCheck
 from allsource.client.read_models.held_positions import HeldPositions
 from allsource.client.read_models.last_commit import LastCommit
-from allsource.client.read_models.rebuild import rebuild
-from allsource.client.read_models.retrying_table import RetryingTable, report_empty_table
+from allsource.client.read_models.other_members import OtherMembers
+from allsource.client.read_models.rebuild import first_loss, rebuild
+from allsource.client.read_models.retrying_table import RetryingTable, empty_table
 from allsource.client.read_models.shared_claims import SharedClaims
 from allsource.client.read_models.shared_transactions import SharedTransactions
 from allsource.client.read_models.table_parking import TableParking
-from allsource.client.read_models.tables import SqlTable, ahead_of_store, rows_of, standard_rows
+from allsource.client.read_models.tables import (
+    RebuildableTable,
+    SqlTable,
+    ahead_of_store,
+    rows_of,
+    standard_rows,
+)
+from allsource.storage.groups.group_records import read_definition
 from allsource.storage.groups.origin import read_origin
 from allsource.storage.model.entry import Mark
-from allsource.storage.model.errors import MarkRefused
+from allsource.storage.model.errors import EventsDeleted, MarkRefused
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import Lineage, current_history
 from allsource.storage.model.stream_names.groups import committed_mark, own_table_mark
@@ -53,6 +62,8 @@ class TablePositions(Positions):
         super().__init__(Database(table, options.group, self._driver, are_lost=self.held.are_lost))
         self.options, self._table = options, table
         self.advances = AdvanceCheck(options)
+        checked = self._standard_rows if options.on_empty_table == "raise" else None
+        self._others = checked and OtherMembers(checked, options.group)
         self._claims = SharedClaims(table)
         # An application's own class of table advances only one partition for each call.
         self.can_span_partitions = isinstance(table, SqlTable)
@@ -91,11 +102,47 @@ class TablePositions(Positions):
             return await self._table.position(context.row, context.partition) >= context.position
         return True
 
-    def tick(self) -> None:
-        self.advances.tick()
+    async def resumes_after(self, partition: int, mark: int) -> int:
+        """The table stays at the last event that it has handled. In an ordered group, the events from there
+        to the mark would come after their effects."""
+        if isinstance(self._table, ParkingTable):
+            with suppress(Exception):  # whatever the database's library raises
+                position = await self._table.position(self.options.group, partition)
+                return max(position, mark) if self.options.ordered else position
+        return mark
+
+    async def check_new_group(self, access: Access) -> None:
+        group = self.options.group
+        if not self.options.needs_whole_history or (await read_definition(access.store, group)).filter:
+            return
+        if await ConsumerGroup(access, group).has_table():  # its filter was reset, or it was rebuilt
+            return
+        try:
+            for partition in range(access.feed.partition_count):
+                await self.check_history(access, partition)
+        except EventsDeleted:
+            with suppress(Exception):  # the table lacks the method, or its database is unavailable
+                if await cast(RebuildableTable, self._table).generation(group):
+                    return  # it is older than the store's record of the group, so its claims decide
+            raise
+
+    async def check_history(self, access: Access, partition: int) -> None:
+        """Raise `EventsDeleted` if the group needs events that the partition has lost."""
+        if self.options.needs_whole_history and (lost := await first_loss(access, self.options, partition)):
+            raise EventsDeleted(
+                f"group {self.options.group!r}: events of stream {lost.stream!r} were deleted, so a new"
+                " read model may lack their effects. To build it from the remaining events, pass"
+                ' on_deleted="skip"',
+                stream=lost.stream,
+                partition=partition,
+                count=lost.first_version - 1,
+            )
+
+    async def check_others(self, store: ConsumerStore, holders: Sequence[tuple[int, str]]) -> None:
+        if self._others is not None:
+            await self._others.check(store, holders)
 
     def close(self) -> None:
-        self.advances.report()
         self._claims.close()
 
     async def rebuild(
@@ -147,16 +194,18 @@ class _TablePosition(ClaimPosition):
 
     async def report_missing(self, partition: int, handled: int) -> None:
         await self.table.check_not_hidden(self._member.options.group, partition)
-        if handled:
-            report_empty_table(self._member.options, partition, handled)
+        if handled and self._member.options.on_empty_table == "raise":
+            raise empty_table(self._member.options.group, partition, handled)
+
+    async def check_start(self, access: Access, partition: int) -> None:
+        await self._member.check_history(access, partition)
 
     async def check_claimed(self, claim: Claim, newest: Callable[[], Awaitable[int]]) -> None:
         if claim.position > (end := await newest()):
             raise ahead_of_store(self._member.options.group, claim.partition, claim.position, end)
 
-    async def open(self, claim: Claim, parking: Parking) -> None:
-        await super().open(claim, parking)
-        self._member.advances.claimed(claim.position)
+    async def check_suspect(self, claim: Claim, partitions: int) -> None:
+        await self._member.advances.check_claim(self.table, claim, partitions)
 
     async def watch(self, claim: Claim) -> None:
         with self._member.held.holding(claim, self._last):
@@ -168,9 +217,10 @@ class _TablePosition(ClaimPosition):
     async def check_call(self, context: Context) -> None:
         await self.table.check_advance(context.group)
 
-    async def returned(self, event: Event, context: Context) -> None:
+    async def returned(self, context: Context) -> None:
         await self.table.returned(context)
-        await self._member.advances.returned(event, context)
+        if (advances := self._member.advances).is_needed:
+            await advances.returned(self.table, context, has_advanced=self._last.advanced == context)
 
     async def has_committed(self, context: Context) -> bool:
         return await self.table.has_committed(context)

@@ -5,6 +5,9 @@ the group's position past the Bs. So only a member whose filter covers the store
 A wider filter replaces the stored one at once. Any other filter is stored only while no member is at work.
 A filter that a wider one has replaced is never stored again, so the old worker cannot undo a deployment.
 
+A filter that selects further events is first stored on trial. No member works until one has fenced the
+others, and has found that the group has passed over none of those events. Otherwise the former one returns.
+
 A group also stores whether it is ordered. It becomes ordered only while no member is at work, and stays so
 until its filter is reset.
 
@@ -14,6 +17,7 @@ The definition is the data of the newest `CREATED` event in the group's stream.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import takewhile
 from typing import Literal, NamedTuple
 
 import msgspec
@@ -39,6 +43,10 @@ class GroupFilter(msgspec.Struct, frozen=True):
     def matches_type(self, event_type: str) -> bool:
         """Whether events of this type pass."""
         return (not self.types or event_type in self.types) and event_type not in self.not_types
+
+    def matches(self, event: Event) -> bool:
+        """Whether an ordinary event passes."""
+        return self.matches_type(event.type) and event.stream.startswith(self.prefixes or self.prefix)
 
     def covers(self, other: GroupFilter) -> bool:
         """Whether every event that passes `other` passes this filter."""
@@ -69,6 +77,26 @@ class Definition(msgspec.Struct, frozen=True):
     """None if no member has stored one since the group was created or its filter was reset."""
     widened_from: tuple[GroupFilter, ...] = ()
     ordered: bool = False
+    former: GroupFilter | None = None
+    """While `filter` is on trial, the one with which the group has reached its positions."""
+
+    def replaced_by(self, new: Definition) -> Definition:
+        """The new definition, on trial if it selects further events."""
+        former = self.former or self.filter
+        is_safe = former is None or new.filter is None or former.covers(new.filter)
+        return msgspec.structs.replace(new, former=None if is_safe else former)
+
+    def after_trial(self, *, has_passed: bool) -> Definition:
+        """The definition with its filter confirmed, or with the former one."""
+        if has_passed:
+            return msgspec.structs.replace(self, former=None)
+        earlier = tuple(takewhile(lambda each: each != self.former, self.widened_from))
+        return Definition(self.by, self.former, earlier, self.ordered)
+
+    def widened_to(self, member: str, wanted: GroupFilter) -> Definition:
+        """The definition with a filter that covers the stored one."""
+        assert self.filter is not None
+        return Definition(member, wanted, (*self.widened_from, self.filter)[-WIDENINGS_MAX:], self.ordered)
 
     def admits(self, wanted: GroupFilter, *, is_ordered: bool) -> bool:
         """Whether a member with this filter and order may handle events."""
@@ -136,9 +164,7 @@ def _decide_by_filter(
     if wanted.covers(current):
         if current.covers(wanted):
             return FilterDecision("work")
-        return FilterDecision(
-            "work", Definition(member, wanted, (*stored.widened_from, current)[-WIDENINGS_MAX:])
-        )
+        return FilterDecision("work", stored.widened_to(member, wanted))
     if others == "busy" and not current.covers(wanted):  # neither filter covers the other
         return FilterDecision("conflict")
     if others != "vacant":

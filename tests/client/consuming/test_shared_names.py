@@ -1,16 +1,16 @@
-"""Different handlers under one group name cause a warning, and several members of one handler do not."""
+"""Different handlers under one group name are refused, and several members of one handler are not."""
 
 import asyncio
+from contextlib import nullcontext
 from functools import partial
 
 import pytest
 
+from allsource.client import InvalidRequest
 from allsource.client.consuming.shared_names import checking_group_name
 from allsource.testing.node import MemoryNode
 from tests.typed.orders import order_types
 from tests.waiting import until
-
-WARNING = "two different handlers"
 
 
 def invoices(event, context): ...
@@ -49,29 +49,31 @@ class Totals(Projection):
         (Totals().handle, Totals().handle, False),
     ],
 )
-def test_handlers_are_compared_by_their_code(one, other, differ, caplog):
-    with checking_group_name("store", "g", one), checking_group_name("store", "g", other):
-        assert (WARNING in caplog.text) == differ
+def test_handlers_are_compared_by_their_code(one, other, differ):
+    outcome = pytest.raises(InvalidRequest) if differ else nullcontext()
+    with checking_group_name("store", "g", one), outcome, checking_group_name("store", "g", other):
+        pass
 
 
-def test_another_group_another_store_and_a_successor_are_no_conflict(caplog):
+def test_another_group_another_store_and_a_successor_are_no_conflict():
     with checking_group_name("store", "g", invoices):
         for store, group in (("store", "h"), ("other", "g")):
             with checking_group_name(store, group, revenue):
                 pass
     with checking_group_name("store", "g", revenue):
-        assert WARNING not in caplog.text
+        pass
 
 
-async def test_the_warning_names_the_handlers_of_two_clients_and_both_run(caplog):
+async def test_the_second_handler_is_refused_and_a_second_member_runs(one_program):
     with MemoryNode(partitions=2) as node, node.blocking_client() as one, node.blocking_client() as other:
-        members = one.consumer("g")(invoices), other.consumer("g")(revenue)
+        members = one.consumer("g")(invoices), other.consumer("g")(invoices)
         runs = asyncio.gather(*[asyncio.to_thread(member.run) for member in members])
         try:
             await until(lambda: all(member.partitions for member in members))
+            with pytest.raises(InvalidRequest, match=r"\.invoices and .*\.revenue") as refused:
+                await asyncio.to_thread(other.consumer("g")(revenue).run)
         finally:
             for member in members:
                 member.stop()
             await runs
-    warning = next(each for each in caplog.messages if WARNING in each)
-    assert all(name in warning for name in ("group g", ".invoices", ".revenue"))
+    assert refused.value.details == {"reason": "handler_conflict"}

@@ -1,16 +1,13 @@
-"""What a member logs: the event that failed, an outage, and a handler that never calls `advance`."""
+"""What a member logs: the event that failed, and an outage."""
 
-import asyncio
-import sqlite3
-from contextlib import closing
 
 import pytest
 
-from allsource.client import Backoff, NewEvent, SqliteTable, Unavailable
+from allsource.client import Backoff, NewEvent, Unavailable
 from allsource.client.consuming import consumer, shared_state
 from allsource.testing.node import MemoryNode
 from tests.support.consumers import Running, until_parked
-from tests.waiting import DEADLINE_S, until
+from tests.waiting import until
 
 
 @pytest.fixture
@@ -71,28 +68,3 @@ def test_a_long_outage_of_a_partition_is_logged_rarely_and_a_short_one_never(cap
             log.heartbeat(None)
             log.tick(troubles)
     assert [len(lines(caplog, text)) for text in ("", "partitions [3]", "available again")] == [3, 2, 1]
-
-
-@pytest.mark.parametrize(("advances_at", "warnings"), [(None, 1), (1, 0)])
-async def test_only_a_handler_that_never_advances_is_reported(
-    client, caplog, monkeypatch, advances_at, warnings
-):
-    monkeypatch.setattr(shared_state, "TICK_S", 3600)
-    append, handled = await client.append("a", [NewEvent.json("T", number) for number in range(3)]), []
-    with closing(sqlite3.connect(":memory:")) as db:
-        table = SqliteTable(db)
-
-        async def handle(event, context):
-            if event.json() == advances_at:
-                with db:
-                    table.advance(context)
-            handled.append(event.json())
-
-        for run in (1, 2):  # the second run gets the events after the last `advance` again
-            member = client.consumer("g", table=table)(handle)
-            running = asyncio.create_task(member.run())
-            await until(lambda: handled.count(2) == run)  # noqa: B023 (awaited here)
-            await client.group("g").wait_for(append, timeout_s=DEADLINE_S)
-            member.stop()
-            await running
-            assert len(lines(caplog, "`advance`, first at version 1 of stream 'a'")) == warnings * run
