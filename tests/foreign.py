@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from allsource.storage.model.events import NewEvent, _made, new_event_id
+from allsource.storage.model.events import EventWithOwnId, NewEvent, new_event_id
 
 
 def foreign_event(
@@ -13,4 +13,5 @@ def foreign_event(
     id: bytes | None = None,
 ) -> NewEvent:
     """An event that bypasses the validation in `NewEvent`."""
-    return _made(type, data, metadata, encoding, new_event_id() if id is None else id)
+    kind = NewEvent if id is None else EventWithOwnId
+    return tuple.__new__(kind, (id or new_event_id(), type, data, metadata, encoding))

@@ -25,6 +25,7 @@ from allsource.eventsourcing.notification_ids import NotificationIds
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import BINARY, JSON, Event, NewEvent, new_event_id
 from allsource.storage.model.json_text import json_of
+from allsource.storage.model.packing import new_tuple
 
 VERSION = "originator_version"
 HIGHEST = "originator_version_max"
@@ -60,11 +61,13 @@ def new_event(stored: StoredEvent) -> NewEvent:
 
 
 def json_or_binary(event_type: str, data: bytes, metadata: bytes, id_: bytes) -> NewEvent:
-    """An event whose data is JSON if it is valid as such. Raises `InvalidRequest`."""
+    """An event whose data is JSON if it is valid as such. The library has generated its id, so the store
+    need not check it. Raises `InvalidRequest`."""
     try:
-        return NewEvent(event_type, data, metadata, JSON, id_)
+        event = NewEvent(event_type, data, metadata, JSON, id_)
     except InvalidRequest:  # not JSON; any other error is raised again here
-        return NewEvent(event_type, data, metadata, BINARY, id_)
+        event = NewEvent(event_type, data, metadata, BINARY, id_)
+    return new_tuple(NewEvent, event)
 
 
 def behind(event: NewEvent, highest: int) -> NewEvent:

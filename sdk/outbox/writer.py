@@ -112,7 +112,7 @@ class Outbox:
             _check_timers_fit(request, append.stream)
         receipt = 1 + secrets.randbits(62)  # a mark that was never set has position 0
         values = append.stream, rows.FORMAT, rows.encoded(request), receipt, time.time_ns() // 1000
-        first_id, events = (checked[0].first_id, checked[0].count) if checked else (b"", 0)
+        first_id, events = checked[0].first_id if checked else b"", sum([part.count for part in checked])
         return values, OutboxAppend(append.stream, first_id, events)
 
 

@@ -105,8 +105,8 @@ async def _stored_result(request: AppendRequest, send: Send, *, compress: bool) 
 async def _append_each_once(request: AppendRequest, send: Send, *, compress: bool) -> AppendResult:
     """Append those events of the request that are not stored yet; the result covers all of them.
 
-    An append has at most `STREAMS_MAX` parts. More events become several appends, unless the request has a
-    condition, marks or timers: then it must stay atomic, and is sent as it is.
+    More than `STREAMS_MAX` events become several appends, unless the request has a condition, marks or
+    timers: then it must stay atomic, and is sent as it is.
     """
     if not request.parts:  # no stored event can show that an earlier batch has set some of the timers
         return await send_repeating_timers(request, set(), send)

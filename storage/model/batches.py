@@ -24,6 +24,7 @@ from allsource.storage.model.events import (
     JSON,
     Event,
     Events,
+    EventWithOwnId,
     NewEvent,
     as_events,
     check_event_type,
@@ -60,6 +61,8 @@ class EventBatch(Sequence[NewEvent]):
     _COLUMNS: tuple[str, ...] = ("ids", "types", "data", "metadata", "encodings")
     _distinct_types: tuple[str, ...] | None = None
     """Each type once, in order of appearance. Only a batch that the constructor has validated has them."""
+    _event_class: type[NewEvent] = EventWithOwnId
+    """`NewEvent` if the caller gave neither `id` nor `ids`."""
 
     def __init__(
         self,
@@ -139,7 +142,7 @@ class EventBatch(Sequence[NewEvent]):
         return len(self.data)
 
     def __iter__(self) -> Iterator[NewEvent]:
-        return map(new_tuple, repeat(NewEvent), zip(*self._new_event_columns(), strict=True))
+        return map(new_tuple, repeat(self._event_class), zip(*self._new_event_columns(), strict=True))
 
     @overload
     def __getitem__(self, index: int) -> NewEvent: ...
@@ -148,7 +151,7 @@ class EventBatch(Sequence[NewEvent]):
     def __getitem__(self, index: int | slice) -> NewEvent | Self:
         if isinstance(index, slice):
             return self._slice(index)
-        return new_tuple(NewEvent, [column[index] for column in self._new_event_columns()])
+        return new_tuple(self._event_class, [column[index] for column in self._new_event_columns()])
 
     def _slice(self, rows: slice) -> Self:
         """Consecutive rows of a validated batch are validated too, and their ids stay joined."""
@@ -159,6 +162,7 @@ class EventBatch(Sequence[NewEvent]):
         vars(batch).update({name: getattr(self, name)[rows] for name in self._COLUMNS[1:]})
         ids = self._joined_ids[ID_BYTES * start : ID_BYTES * end]
         vars(batch).update(_joined_ids=ids, _distinct_types=kernels.distinct_strings(batch.types))
+        vars(batch)["_event_class"] = self._event_class
         return batch
 
     def __eq__(self, other: object) -> bool:
@@ -176,12 +180,25 @@ class EventBatch(Sequence[NewEvent]):
 
 def rows_of(events: Events) -> Sequence[PackedEvent]:
     """The events of an append in packed field order. Raises `InvalidRequest` for other values."""
-    if type(events) is NewEvent:
+    if type(events) is NewEvent or type(events) is EventWithOwnId:
         return (events,)
     # The test for a list only avoids the slower `isinstance`. `as_events` handles an empty batch.
     if type(events) is not list and isinstance(events, EventBatch) and events.data:
         return events
     return as_events(events)
+
+
+def cut_at_own_ids(rows: Sequence[PackedEvent]) -> Sequence[Sequence[PackedEvent]]:
+    """Cut a result of `rows_of` before each event whose id the caller gave."""
+    if type(rows) is list or (type(rows) is EventBatch and rows._event_class is NewEvent):
+        return (rows,)
+    pieces: list[list[PackedEvent]] = []
+    for event in rows:
+        if pieces and type(event) in (NewEvent, tuple):
+            pieces[-1].append(event)
+        else:
+            pieces.append([event])
+    return pieces
 
 
 def pack_rows(rows: Sequence[PackedEvent], start: int, end: int, *, compress: bool) -> tuple[Chunk, ...]:
@@ -326,7 +343,9 @@ def derived_ids(first: bytes, count: int) -> bytes:
 def _ids(first: object, given: object, count: int) -> dict[str, object]:
     """Convert the arguments `id` (`first`) and `ids` (`given`) to the attribute to set on a batch."""
     if given is None:
-        return {"_joined_ids": derived_ids(new_event_id() if first is None else _id(first, "id"), count)}
+        if first is None:
+            return {"_joined_ids": derived_ids(new_event_id(), count), "_event_class": NewEvent}
+        return {"_joined_ids": derived_ids(_id(first, "id"), count)}
     if first is not None:
         raise InvalidRequest("give id, from which all ids are derived, or the column ids, not both")
     ids = _column("ids", given, count)

@@ -1,17 +1,33 @@
 """The part of the repository contract about lookups, and retries that differ in metadata or labels."""
 
+import asyncio
 from datetime import timedelta
+from functools import partial
 from uuid import UUID, uuid4
 
 import pytest
 
-from allsource import EventIdConflict, InvalidRequest, NewEvent, StreamAppend, Timer, context
+from allsource import (
+    EventBatch,
+    EventIdConflict,
+    InvalidRequest,
+    NewEvent,
+    StreamAppend,
+    Timer,
+    WrongExpectedVersion,
+    context,
+)
 from allsource.storage.appending.outputs import batch_handler
+from allsource.storage.model.appends.append import STREAMS_MAX
 
 HOUR = timedelta(hours=1)
 
 
 def some(count):
+    return [NewEvent.json("Noted", number) for number in range(count)]
+
+
+def own(count):
     return [NewEvent.json("Noted", number, id=uuid4()) for number in range(count)]
 
 
@@ -19,11 +35,71 @@ def traced(events, trace):
     return [event._replace(metadata=b'{"trace":%d}' % trace) for event in events]
 
 
+def as_batch(events):
+    return EventBatch("Noted", [event.data for event in events], ids=[event.id for event in events])[:]
+
+
 def reminder(event, trace):
     return [Timer("reminder", HOUR, traced([event], trace)[0], [f"trace:{trace}"])]
 
 
 class RepeatContract:
+    @pytest.mark.parametrize("form", [list, tuple, as_batch, partial(traced, trace=1)])
+    async def test_an_id_of_the_caller_is_stored_once(self, events, form):
+        a, b, x, n = own(4)
+        first = await events.append("a", form([a, b]), "no_stream")
+        await events.append("a", form([x]))
+        for overlapping in ([b], [n, x], [n, b], [b, n], [b, a], [b, x], [*some(1), b]):
+            with pytest.raises(EventIdConflict):
+                await events.append("a", form(overlapping))
+        with pytest.raises(InvalidRequest):
+            await events.append("a", form([n, n]))
+        with pytest.raises(InvalidRequest):
+            await events.append_many([("a", form([*some(1), n]), "any"), ("a", form([*some(1), n]), "any")])
+        assert await events.append("a", form([a, b]), "no_stream") == first._replace(duplicate=True)
+        assert (await events.append("a", form([n, *own(1)]), 3)).streams == (("a", 4, 5),)
+
+    async def test_other_slices_of_a_batch_with_an_id_store_no_event_twice(self, events):
+        batch = EventBatch("Noted", [b"1"] * 6, id=uuid4())
+        await events.append("a", batch[:4])
+        with pytest.raises(EventIdConflict):
+            await events.append("a", batch[2:])
+        assert (await events.append("a", batch[4:])).streams == (("a", 5, 6),)
+
+    async def test_appends_in_flight_together_store_a_common_id_once(self, events):
+        (common,) = own(1)
+        attempts = [events.append("a", [*own(count % 3), common]) for count in range(1, 7)]
+        outcomes = await asyncio.gather(*attempts, return_exceptions=True)
+        stored = [each for each in outcomes if not isinstance(each, EventIdConflict) and not each.duplicate]
+        assert len(stored) == 1
+        assert (await events.stream_info("a")).current_version == stored[0].streams[0].last_version
+
+    async def test_an_id_of_the_caller_still_counts_after_a_deletion(self, events):
+        sent = own(3)
+        first = await events.append("a", sent, labels=["ada"])
+        for remove in (lambda: events.truncate("a", 3), lambda: events.delete("a")):
+            await remove()
+            with pytest.raises(EventIdConflict):
+                await events.append("a", [*own(1), sent[1]])
+            assert (await events.append("a", sent, labels=["ada"])).streams == first.streams
+
+    async def test_an_append_of_more_own_ids_than_streams_is_atomic_and_checked(self, events):
+        sent = own(STREAMS_MAX + 2)
+        with pytest.raises(WrongExpectedVersion):
+            await events.append("a", sent, 1)
+        first = await events.append("a", sent, 0, labels=["ada"])
+        assert first.streams == (("a", 1, len(sent)),)
+        assert await events.append("a", sent, 0, labels=["ada"]) == first._replace(duplicate=True)
+        with pytest.raises(EventIdConflict):
+            await events.append("a", sent[-1])
+
+    async def test_a_retry_is_recognized_if_only_its_first_id_is_indexed(self, events):
+        generated = some(3)
+        first = await events.append("a", generated)
+        assert list(await events.lookup("a", [event.id for event in generated])) == [generated[0].id]
+        again = [event._replace(id=event.id) for event in generated]
+        assert await events.append("a", again) == first._replace(duplicate=True)
+
     async def test_a_lookup_returns_the_result_of_the_whole_append(self, events):
         a, b, c = some(3), some(2), some(1)
         await events.append("{t}-a", some(1))

@@ -23,6 +23,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Container, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import islice, pairwise
 from typing import NamedTuple
 
@@ -56,7 +57,7 @@ from allsource.client import (
     StreamDeleted,
     WrongExpectedVersion,
 )
-from allsource.storage.model.appends.append import AppendRequest
+from allsource.storage.model.appends.append import AppendRequest, append_parts
 from allsource.storage.model.errors import Rejected
 from allsource.storage.model.events import Events
 from allsource.storage.model.expected import Expectation
@@ -476,9 +477,8 @@ class Storing:
     # -- requests
 
     def _request(self, parts: Sequence[_Part], events: Sequence[Stored]) -> AppendRequest:
-        request = append_request(
-            "parts", parts, expected_tag=None, marks=(), fail_if=None, compress=self._client._compress
-        )
+        as_cut = partial(append_parts, checks_ids=False)  # `_parts` has chosen the ids to index
+        request = append_request("parts", parts, compress=self._client._compress, parts_of=as_cut)
         return request._replace(timestamp_us=events[0].timestamp_us or None)
 
     def _index_for(self, events: Sequence[Stored]) -> Index:

@@ -33,7 +33,7 @@ class StoredPart(NamedTuple):
 
     first_version: int
     last_version: int
-    """An append of a batch handler has a part for each event, so both versions are the same."""
+    """A part ends before the next id that the caller gave, and in a batch handler after one event."""
     result: AppendResult
     """What a retry of the whole append returns."""
 

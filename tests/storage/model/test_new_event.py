@@ -65,7 +65,7 @@ def test_an_event_is_immutable(name: str) -> None:
 
 def test_copies_are_equal_and_of_the_same_class() -> None:
     for other in (copy.copy(EVENT), copy.deepcopy(EVENT), pickle.loads(pickle.dumps(EVENT))):
-        assert (other, type(other)) == (EVENT, NewEvent)
+        assert (other, type(other)) == (EVENT, type(EVENT))
     assert EVENT._replace(type="U") == NewEvent("U", b"\x00", b"m", BINARY, EVENT.id)
     assert hash(EVENT._replace()) == hash(EVENT)
 
