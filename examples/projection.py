@@ -30,13 +30,11 @@ def open_database(file: Path) -> sqlite3.Connection:
     return database
 
 
-def projection(client: Client, database: sqlite3.Connection, prefix: str) -> Consumer:
+def projection(client: Client, database: sqlite3.Connection, group: str, prefix: str) -> Consumer:
     """The consumer that maintains the `accounts` table."""
     table, types = SqliteTable(database), ["Deposited", "Withdrawn"]
 
-    @client.read_model(
-        "accounts", table=table, prefix=prefix, types=types, notices=True, on_empty_table="replay"
-    )
+    @client.read_model(group, table=table, prefix=prefix, types=types, notices=True)
     async def project(event: Event, connection: sqlite3.Connection) -> None:
         if notice := Notice.of(event):
             if notice.operation == "delete":
@@ -54,7 +52,7 @@ def projection(client: Client, database: sqlite3.Connection, prefix: str) -> Con
 
 async def work(file: Path, prefix: str = "account-") -> None:
     async with Client(NODES, secret=SECRET) as client:
-        worker = projection(client, open_database(file), prefix)
+        worker = projection(client, open_database(file), "accounts", prefix)
         # Partitions are reassigned at once after a clean stop, and a few seconds after a kill.
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, worker.stop)
         await worker.run()
@@ -67,7 +65,7 @@ async def main(file: Path) -> None:
             deposits = [NewEvent.json("Deposited", {"cents": 100}) for _ in range(number + 1)]
             await client.append(f"{bank}-{number}", [*deposits, NewEvent.json("Withdrawn", {"cents": 50})])
         database = open_database(file)
-        consumer = projection(client, database, bank)
+        consumer = projection(client, database, bank, bank)
         working = asyncio.create_task(consumer.run())
         total = "SELECT sum(balance) FROM accounts"
         while database.execute(total).fetchone()[0] != 1500 - 250:  # noqa: ASYNC110

@@ -476,7 +476,8 @@ def reset_filter(target: Target, name: str) -> int:
     """Let a group return to a narrower filter.
 
     Use this after you roll back a deployment that widened the filter. The group forgets its stored filter,
-    and takes the widest one among its members. It also forgets whether it is ordered.
+    and takes the widest one among its members, even if that leaves a gap. It also forgets whether it is
+    ordered.
     """
     _ask(target, name, lambda group: group.reset_filter())
     say(f"group {name} takes the widest filter among its members, and passes over all other events")

@@ -36,7 +36,7 @@ class UnreadableAnswer(Unavailable):
 
 class HandlerFailed(AllsourceError):
     """A handler used up its attempts, and the group has `poison="stop"`. Also raised if
-    the database of a `table` kept failing during a claim, or if the table is ahead of the store.
+    the database of a `table` kept failing during a claim, or if the member would miss or repeat events.
 
     `details` identify the event, and the handler's error is the cause. The event is handled again at the
     next run, unless `allsource groups skip` skips it.

@@ -65,7 +65,7 @@ class FilterGap:
         repair = (
             f"stop the group's members and run `allsource groups reset {group} --to start`"
             if self._options.table is None
-            else "run `allsource rebuild` with this consumer"
+            else "call this consumer's `rebuild`, or run `allsource rebuild`"
         )
         return InvalidRequest(
             f"group {group!r} has passed over events that its filter ({former}) does not select and this"
