@@ -18,4 +18,4 @@ curl -s -w '%{http_code}\n' -H "$json" \
     -d '{"expected_version": "no_stream", "events": [{"type": "OrderPlaced", "data": {}}]}' "$stream/events"
 
 echo "read it:"
-curl -s "$stream/events?limit=10"
+curl -s "$stream/events"

@@ -22,6 +22,7 @@ Requests::
     negotiation          `Accept` and `Accept-Encoding`
     callers              authentication, and audit records of administrative requests
     idempotency, identity, receipts, repeats    make a second copy of a request harmless
+    preconditions        `ETag`, `If-Match` and `If-None-Match`
     queries              path and query parameters
     bodies               reads a body: JSON or msgpack, uncompressed, of bounded size
     rawjson, json_bodies, msgpack_bodies    decode bodies by shape; large ones in a thread

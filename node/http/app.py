@@ -12,7 +12,6 @@ from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
 
 from allsource.cluster.budgets.unauthenticated import origin_of
-from allsource.cluster.protocol.origin import FOUNDING_HEADER
 from allsource.config.schema import Limits
 from allsource.node.activity.recorder import ActivityRecorder
 from allsource.node.admission.pipeline import Admission
@@ -40,6 +39,7 @@ from allsource.node.http.groups.workers import WorkerRoutes
 from allsource.node.http.guards import (
     Hosts,
     add_cors_headers,
+    add_founding_header,
     allow_origin,
     check_founding,
     check_host,
@@ -54,6 +54,7 @@ from allsource.node.http.negotiation import check_acceptable
 from allsource.node.http.openapi.asyncapi import PATH as ASYNCAPI
 from allsource.node.http.openapi.document import PATH as OPENAPI
 from allsource.node.http.operations import QUERY_METHOD, handlers_of, operation_of, routes_of
+from allsource.node.http.preconditions import check_preconditions
 from allsource.node.http.proxies import Proxies
 from allsource.node.http.queries import check_query, read_query_body
 from allsource.node.http.reads import ReadRoutes
@@ -252,6 +253,7 @@ async def _add_headers(request: web.Request, response: web.StreamResponse) -> No
     response.headers["X-Content-Type-Options"] = "nosniff"  # stored markup must never render as a page
     add_cors_headers(request, response)
     add_clock_header(request, response)
+    add_founding_header(request, response)
 
 
 def _counting(insecure: InsecureCallers, access: Access) -> Middleware:
@@ -288,15 +290,16 @@ async def _guarded(
         check_origin(headers, forwarded)
     if access.callers is not None:
         await access.callers.admit(request)
-    if FOUNDING_HEADER in request.headers:
-        check_founding(request.headers[FOUNDING_HEADER], access.founding_id())
+    check_founding(request, access.founding_id())
     check_acceptable(request, _media_types(request))
     if (operation := operation_of(request)) is not None and operation.is_versioned:
         if request.method == QUERY_METHOD:
             await read_query_body(request, request.app[_BODY_BYTES_MAX])
         check_query(request, operation)
-        if operation.takes_key and operation.is_remembered:
-            return await repeats.respond(request, handler)
+        if operation.takes_key:
+            check_preconditions(request, operation)
+            if operation.is_remembered:
+                return await repeats.respond(request, handler)
     return await handler(request)
 
 

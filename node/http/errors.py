@@ -49,7 +49,7 @@ from allsource.storage.model.errors import (
 
 
 class PreconditionFailed(Rejected):
-    """The resource has changed since the version in `If-Match`."""
+    """The resource does not have the version that `If-Match` or `If-None-Match` expects."""
 
     code = "precondition_failed"
 

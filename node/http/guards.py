@@ -45,12 +45,14 @@ PREFLIGHT_MAX_AGE_S = 600
 _PREFLIGHT_HEADERS = {
     "Access-Control-Allow-Methods": "GET, HEAD, POST, PUT, DELETE, QUERY",
     "Access-Control-Allow-Headers": (
-        "authorization, content-type, x-allsource-request-key, if-match, last-event-id, x-request-timeout, "
-        f"{CLOCK_HEADER.lower()}, {FOUNDING_HEADER.lower()}"
+        "authorization, content-type, idempotency-key, x-allsource-request-key, if-match, if-none-match, "
+        f"last-event-id, x-request-timeout, {CLOCK_HEADER.lower()}, {FOUNDING_HEADER.lower()}"
     ),
     "Access-Control-Max-Age": str(PREFLIGHT_MAX_AGE_S),
 }
+_EXPOSED_HEADERS = f"ETag, Retry-After, {CLOCK_HEADER}, {FOUNDING_HEADER}"
 _ALLOWED_ORIGIN = web.RequestKey("allowed_origin", str)
+_FOUNDING_ID = web.RequestKey("founding_id", str)
 
 
 class HostRefused(Rejected):
@@ -147,7 +149,7 @@ def add_cors_headers(request: web.BaseRequest, response: web.StreamResponse) -> 
     """Add the CORS headers, if `allow_origin` was called for the request."""
     if (origin := request.get(_ALLOWED_ORIGIN)) is not None:
         response.headers["Access-Control-Allow-Origin"] = origin
-        response.headers["Access-Control-Expose-Headers"] = f"ETag, Retry-After, {CLOCK_HEADER}"
+        response.headers["Access-Control-Expose-Headers"] = _EXPOSED_HEADERS
         response.headers.add("Vary", "Origin")
 
 
@@ -157,15 +159,24 @@ def _proxy_hint(headers: Mapping[str, str], forwarded: Forwarded) -> str:
     return ". The forwarded host was ignored, because the sender's address is not in http.trusted_proxies"
 
 
-def check_founding(meant: str, ours: str) -> None:
+def check_founding(request: web.BaseRequest, ours: str) -> None:
     """Raise `WrongCluster` if a caller means another founding of the cluster. A node without an id is not a
     member yet, or has just joined; it cannot tell."""
+    meant = request.headers.get(FOUNDING_HEADER)
     if meant and ours and meant != ours:
         raise WrongCluster(
-            f"this node belongs to the cluster with founding id {ours}, not {meant[:64]!r}: the cluster "
-            "was re-created, or a wiped node has founded a second one. Nothing was done",
+            f"this node belongs to the cluster with founding id {ours}, not {meant[:64]!r}: the address is "
+            "that of another store, the cluster was re-created, or a wiped node has founded a second one. "
+            "Nothing was done",
             founding_id=ours,
         )
+    request[_FOUNDING_ID] = ours
+
+
+def add_founding_header(request: web.BaseRequest, response: web.StreamResponse) -> None:
+    """Tell a caller that has passed `check_founding` the id, so that it can keep to this cluster."""
+    if (ours := request.get(_FOUNDING_ID)) and request.path.startswith("/v1/"):
+        response.headers[FOUNDING_HEADER] = ours
 
 
 def check_signed(

@@ -1,4 +1,4 @@
-"""`X-Allsource-Request-Key`: the identity that makes a second copy of a request harmless.
+"""`Idempotency-Key`: the identity that makes a second copy of a request harmless.
 
 Proxies and HTTP libraries resend requests unasked, perhaps to another node. The events that a request
 writes therefore get ids that derive from its key, and the store recognizes them as it does any retry. A
@@ -20,17 +20,36 @@ from allsource.cluster.protocol.requests import FindEventId, PartitionPage
 from allsource.node.http.callers import caller_of
 from allsource.node.http.identity import Identity
 from allsource.node.requests.internal import SubmitSystem, call
+from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event, new_event_id
 
+STANDARD_KEY_HEADER = "Idempotency-Key"
 KEY_HEADER = "X-Allsource-Request-Key"
+"""A synonym, which our own programs send."""
 RECEIPT = "receipt"
 """The purpose of the event that shows a request to be complete."""
+
+
+def key_of(request: web.Request) -> str:
+    """The request's key; empty without one. The standard header may have it in quotes."""
+    headers = request.headers
+    if STANDARD_KEY_HEADER not in headers:
+        return headers.get(KEY_HEADER, "")
+    keys = {key.strip('"') for key in headers.getall(STANDARD_KEY_HEADER)} | {
+        *headers.getall(KEY_HEADER, ())
+    }
+    if len(keys) > 1 or "" in keys:
+        raise InvalidRequest(
+            f"a request has one key, which must not be empty: send either {STANDARD_KEY_HEADER} or"
+            f" {KEY_HEADER}, once"
+        )
+    return keys.pop()
 
 
 def identity_of(request: web.Request) -> Identity | None:
     """None without a key. The body is left out, because erased data could be guessed from an event's id.
     So is `timeout`, which differs between a client's attempts."""
-    if not (key := request.headers.get(KEY_HEADER)):
+    if not (key := key_of(request)):
         return None
     query = sorted(pair for pair in request.query.items() if pair[0] != "timeout")
     named = ascii([key, caller_of(request).user.name, request.method, request.rel_url.parts, query])

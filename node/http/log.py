@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass
 from functools import partial
-from typing import Annotated, TypedDict
+from typing import Annotated, NotRequired, TypedDict
 
 from aiohttp import web
 from msgspec import Meta
@@ -48,6 +48,9 @@ class LogPage(TypedDict):
         bool, Meta(description="Whether the page reaches the end, or backward the beginning.")
     ]
     deleted: Annotated[int, Meta(ge=0, description="How many deleted events a forward page passes over.")]
+    beginning: NotRequired[
+        Annotated[str, Meta(description="Where `next_from` is null: the cursor of the beginning.")]
+    ]
     events: list[shapes.StoredEvent]
 
 
@@ -101,6 +104,8 @@ class LogRoutes(ServiceRoutes):
         advance_clock(request, max([clock_in(request), *(event.timestamp_us for event in events)]))
         form = responses.form_of(request)
         fields = {"next_from": next_from, "is_last": is_last, "deleted": deleted}
+        if next_from is None:
+            fields["beginning"] = write_cursor(dict.fromkeys(selection.sources(self.partitions), 1))
         render = partial(responses.events_body, form, fields, events)
         body = await connection_context_of(request).work(size_of(events) // 2, render)
         return responses.answer(body, form, headers=responses.link_header(request, form, next_from))

@@ -80,6 +80,8 @@ class Returns(NamedTuple):
     example: Any = None
     is_page: bool = False
     """Whether its events are available as CloudEvents."""
+    etag: str = ""
+    """Describes its `ETag`, if it can have one."""
 
 
 @dataclass(frozen=True)
@@ -142,7 +144,7 @@ class Operation:
 
     @property
     def takes_key(self) -> bool:
-        """Whether the route may change something, and so takes an `X-Allsource-Request-Key`."""
+        """Whether the route may change something, and so takes an `Idempotency-Key`."""
         return not self.route.startswith("GET ")
 
     @property

@@ -29,6 +29,7 @@ from allsource.node.http import responses, schemas, shapes
 from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.json_bodies import one_query
 from allsource.node.http.operations import NEEDS_LEADER, Operation, Parameter, Returns
+from allsource.node.http.preconditions import etag_header
 from allsource.node.http.queries import (
     CONSISTENCY,
     DIRECTION,
@@ -51,7 +52,13 @@ from allsource.node.http.queries import (
 )
 from allsource.node.http.responses import respond
 from allsource.node.http.submission import ServiceRoutes, effort_of
-from allsource.storage.model.errors import HistoryChanged, NotFound, StreamDeleted, Unavailable
+from allsource.storage.model.errors import (
+    HistoryChanged,
+    InvalidRequest,
+    NotFound,
+    StreamDeleted,
+    Unavailable,
+)
 from allsource.storage.model.partition import partition_of, partitions_of
 from allsource.storage.model.queries import with_query
 from allsource.storage.model.reads.pages import PageRead, addressed_partition, read_from
@@ -69,6 +76,10 @@ _LISTED = (
     PREFIX._replace(about="Only streams whose ids have this prefix.", example="order-"),
     PREFIX._replace(name="after", about="Only streams after this id, which need not exist."),
     LIMIT._replace(about=f"The maximum number of streams, capped at {STREAMS_MAX}."),
+)
+_ALL_OR_LIMIT = LIMIT._replace(
+    about=f"{LIMIT.about} Without it, the response has all events, or is a 400 if they exceed a page.",
+    schema=schemas.NUMBER,
 )
 _FILTERED = (*CONSISTENCY, TYPES, NOT_TYPES, *TIMEOUTS)
 _ERRORS = (*NEEDS_LEADER, HistoryChanged)
@@ -126,13 +137,14 @@ class ReadRoutes(ServiceRoutes):
                 shapes.StreamPage,
                 {**_STREAM, "next_from": None, "events": [_PLACED]},
                 is_page=True,
+                etag="The stream's version, if the page covers it.",
             )
         },
         errors=_STREAM_ERRORS,
-        parameters=(STREAM, ID, _from("version"), LIMIT, DIRECTION, _AS_OF, *_FILTERED),
+        parameters=(STREAM, ID, _from("version"), _ALL_OR_LIMIT, DIRECTION, _AS_OF, *_FILTERED),
     )
     async def read_stream(self, request: web.Request) -> web.Response:
-        """Read a page of a stream.
+        """Read a stream, or with `limit` a page of it.
 
         To follow a growing stream, read again from the last version that you saw plus one.
         """
@@ -142,7 +154,7 @@ class ReadRoutes(ServiceRoutes):
     @Operation(
         "GET /v1/streams/{stream}",
         "describeStream",
-        {200: Returns("The stream's metadata.", shapes.StreamFacts, _STREAM_INFO)},
+        {200: Returns("The stream's metadata.", shapes.StreamFacts, _STREAM_INFO, etag="Its version.")},
         errors=_STREAM_ERRORS,
         parameters=(STREAM, ID, *CONSISTENCY, *TIMEOUTS),
     )
@@ -151,7 +163,8 @@ class ReadRoutes(ServiceRoutes):
         query, stream = Query(request), stream_of(request)
         partition = partition_of(stream, self.partitions)
         asked = ReadStream(stream, limit=0, local=query.is_local(), token=query.token(partition))
-        return respond(request, responses.stream_info(await self.call(request, asked, StreamPage)))
+        page = await self.call(request, asked, StreamPage)
+        return respond(request, responses.stream_info(page), headers=etag_header(page.current_version))
 
     @Operation(
         "GET /v1/streams",
@@ -256,7 +269,7 @@ class ReadRoutes(ServiceRoutes):
             _TAG_NAME,
             ID._replace(schema=_TAG_NAME.schema),
             _from("number"),
-            LIMIT,
+            _ALL_OR_LIMIT,
             DIRECTION,
             *CONSISTENCY,
             TYPES._replace(example=["Noted"]),
@@ -266,7 +279,7 @@ class ReadRoutes(ServiceRoutes):
         ),
     )
     async def read_tag(self, request: web.Request) -> web.Response:
-        """Read a page of the events of all streams with a `{tag}`, by tag number."""
+        """Read the events of all streams with a `{tag}` by tag number, or with `limit` a page of them."""
         return await self._page(request, ReadTag(tag_in(request)), TagPage)
 
     @Operation(
@@ -283,10 +296,12 @@ class ReadRoutes(ServiceRoutes):
 
     async def _page(self, request: web.Request, read: PageRead, kind: type[_P]) -> web.Response:
         """Add the parameters that all reads of events share, and respond in the format that the caller
-        accepts."""
-        query = Query(request)
+        accepts. A stream's version and a tag's last number serve as the condition of an append, so only a
+        caller who has asked for a page gets them with a part of the events."""
+        query, most = Query(request), self.limits.read_events_max
+        wants_all = not isinstance(read, ReadPartition) and query.optional("limit") is None
         read = read_from(read, query.number("from", 0))._replace(
-            limit=query.limit(self.limits.read_events_max),
+            limit=most if wants_all else query.limit(most),
             forward=query.choice("direction", "forward", "backward"),
             types=query.types("type"),
             not_types=query.types("not_type"),
@@ -297,7 +312,20 @@ class ReadRoutes(ServiceRoutes):
             parse = partial(one_query, text.encode(), "query parameter 'query'")
             read = with_query(read, await connection_context_of(request).work(len(text), parse))
         page = await self.call(request, read, kind)
+        if wants_all and page.next_from:
+            raise InvalidRequest(
+                "the read does not fit in one response; add `limit`, and pass each page's `next_from` as"
+                " `from` until it is null"
+            )
         form = responses.form_of(request)
         render = partial(responses.page_body, form, page, read)
         body = await connection_context_of(request).work(effort_of(page), render)
-        return responses.answer(body, form, headers=responses.link_header(request, form, page.next_from))
+        headers = responses.link_header(request, form, page.next_from)
+        if isinstance(read, ReadStream) and isinstance(page, StreamPage) and _is_current(read, page):
+            headers |= etag_header(page.current_version)
+        return responses.answer(body, form, headers=headers)
+
+
+def _is_current(read: ReadStream, page: StreamPage) -> bool:
+    """Whether the page covers the stream's newest version."""
+    return not (read.until_us or (page.next_from if read.forward else read.from_version))

@@ -16,7 +16,7 @@ from allsource.node.http.bodies import read_ahead
 from allsource.node.http.callers import caller_of
 from allsource.node.http.clock import add_clock_header
 from allsource.node.http.errors import PreconditionFailed, error_response
-from allsource.node.http.idempotency import KEY_HEADER, identity_of
+from allsource.node.http.idempotency import identity_of, key_of
 from allsource.node.http.responses import Answer
 from allsource.storage.model.errors import NotFound, WrongExpectedVersion
 
@@ -24,6 +24,7 @@ REMEMBERED_BYTES_MAX = 8 << 20
 BODY_BYTES_MAX = 128 << 10
 """No route that is remembered takes more."""
 _OVERHEAD_BYTES = 1 << 10
+_DISTINGUISHING = ("Accept", "If-Match", "If-None-Match")
 _FINAL = (NotFound, WrongExpectedVersion, PreconditionFailed)
 """The rejections whose late copy could succeed. After any other error, a copy is a new attempt."""
 
@@ -46,7 +47,7 @@ class Repeats:
 
     async def respond(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         """Like `once`, for a request whose body is unread."""
-        if KEY_HEADER not in request.headers or (request.content_length or 0) > BODY_BYTES_MAX:
+        if not key_of(request) or (request.content_length or 0) > BODY_BYTES_MAX:
             return await handler(request)
         return await self.once(request, handler, await read_ahead(request, BODY_BYTES_MAX))
 
@@ -61,7 +62,7 @@ class Repeats:
         handler's. That is remembered if it then `is_needed`."""
         if (identity := identity_of(request)) is None:
             return await handler(request)
-        headers = ascii([request.headers.getall(name, ()) for name in ("Accept", "If-Match")]).encode()
+        headers = ascii([request.headers.getall(name, ()) for name in _DISTINGUISHING]).encode()
         key = blake2b(headers + content, key=identity.digest).digest()
         while (running := self._running.get(key)) is not None:
             await running.wait()

@@ -333,9 +333,7 @@ async def _policies_in(request: web.Request) -> Policies | None:
 def _repeated(request: web.Request, stored: StoredPolicies, given: Policies | None) -> web.Response:
     """The response to a request whose key has already stored policies."""
     if given is not None and encode_policies(given) != encode_policies(stored.policies):
-        raise EventIdConflict(
-            "this X-Allsource-Request-Key was used for other policies; nothing was changed"
-        )
+        raise EventIdConflict("this request's key was used for other policies; nothing was changed")
     return _respond(request, stored)
 
 

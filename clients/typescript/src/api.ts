@@ -9,7 +9,7 @@ export interface paths {
             cookie?: never;
         };
         /**
-         * Read a page of a stream
+         * Read a stream, or with `limit` a page of it
          * @description To follow a growing stream, read again from the last version that you saw plus one.
          */
         get: operations["readStream"];
@@ -150,7 +150,7 @@ export interface paths {
             path?: never;
             cookie?: never;
         };
-        /** Read a page of the events of all streams with a `{tag}`, by tag number */
+        /** Read the events of all streams with a `{tag}` by tag number, or with `limit` a page of them */
         get: operations["readTag"];
         put?: never;
         post?: never;
@@ -870,6 +870,15 @@ export interface components {
             error: "precondition_failed" | "wrong_cluster";
             /** @description What happened, and what to do. */
             message: string;
+            stream?: string;
+            tag?: string;
+            /** @description The version or tag number in the request. */
+            expected?: ("any" | "no_stream" | "exists") | number;
+            /**
+             * Format: int64
+             * @description The stream's version or the tag's newest number; 0 for none.
+             */
+            actual?: number;
         } & {
             [key: string]: unknown;
         };
@@ -1179,6 +1188,8 @@ export interface components {
          * @description A page of the whole store.
          */
         LogPage: {
+            /** @description Where `next_from` is null: the cursor of the beginning. */
+            beginning?: string;
             /**
              * Format: int64
              * @description How many deleted events a forward page passes over.
@@ -1618,7 +1629,7 @@ export interface operations {
                 id?: string;
                 /** @description The first version of the page. By default the page starts at the first event (the newest, if reading backward). */
                 from?: number;
-                /** @description The maximum number of events, capped at `limits.read_events_max`. */
+                /** @description The maximum number of events, capped at `limits.read_events_max`. Without it, the response has all events, or is a 400 if they exceed a page. */
                 limit?: number;
                 /** @description The order of the page. */
                 direction?: "forward" | "backward";
@@ -1657,6 +1668,8 @@ export interface operations {
                 headers: {
                     /** @description With CloudEvents: the URL of the next page (`rel="next"`), if there is one. */
                     Link?: string;
+                    /** @description The stream's version, if the page covers it. */
+                    ETag?: string;
                     /** @description The highest timestamp in the request and the response, in microseconds since 1970. */
                     "X-Allsource-Clock"?: number;
                     [name: string]: unknown;
@@ -1708,10 +1721,16 @@ export interface operations {
             header?: {
                 /** @description Like `timeout`, which takes precedence. */
                 "X-Request-Timeout"?: string;
+                /** @description The `ETag` that the stream must have, or `*` if it must exist. */
+                "If-Match"?: string;
+                /** @description `*` if the stream must not exist. */
+                "If-None-Match"?: string;
                 /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
                 "X-Allsource-Clock"?: string;
-                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                /** @description A synonym of `Idempotency-Key`. */
                 "X-Allsource-Request-Key"?: string;
+                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                "Idempotency-Key"?: string;
             };
             path: {
                 /**
@@ -1745,6 +1764,8 @@ export interface operations {
             /** @description An earlier request with the same event ids was already committed; this is its result. */
             200: {
                 headers: {
+                    /** @description The version of the last appended event, if there is one. */
+                    ETag?: string;
                     /** @description The highest timestamp in the request and the response, in microseconds since 1970. */
                     "X-Allsource-Clock"?: number;
                     [name: string]: unknown;
@@ -1756,6 +1777,8 @@ export interface operations {
             /** @description Committed. */
             201: {
                 headers: {
+                    /** @description The version of the last appended event, if there is one. */
+                    ETag?: string;
                     /** @description The highest timestamp in the request and the response, in microseconds since 1970. */
                     "X-Allsource-Clock"?: number;
                     [name: string]: unknown;
@@ -1792,8 +1815,10 @@ export interface operations {
                 "X-Request-Timeout"?: string;
                 /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
                 "X-Allsource-Clock"?: string;
-                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                /** @description A synonym of `Idempotency-Key`. */
                 "X-Allsource-Request-Key"?: string;
+                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                "Idempotency-Key"?: string;
             };
             path?: never;
             cookie?: never;
@@ -1895,10 +1920,16 @@ export interface operations {
             header?: {
                 /** @description Like `timeout`, which takes precedence. */
                 "X-Request-Timeout"?: string;
+                /** @description The `ETag` that the stream must have, or `*` if it must exist. */
+                "If-Match"?: string;
+                /** @description `*` if the stream must not exist. */
+                "If-None-Match"?: string;
                 /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
                 "X-Allsource-Clock"?: string;
-                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                /** @description A synonym of `Idempotency-Key`. */
                 "X-Allsource-Request-Key"?: string;
+                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                "Idempotency-Key"?: string;
             };
             path: {
                 /**
@@ -1954,10 +1985,16 @@ export interface operations {
             header?: {
                 /** @description Like `timeout`, which takes precedence. */
                 "X-Request-Timeout"?: string;
+                /** @description The `ETag` that the stream must have, or `*` if it must exist. */
+                "If-Match"?: string;
+                /** @description `*` if the stream must not exist. */
+                "If-None-Match"?: string;
                 /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
                 "X-Allsource-Clock"?: string;
-                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                /** @description A synonym of `Idempotency-Key`. */
                 "X-Allsource-Request-Key"?: string;
+                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                "Idempotency-Key"?: string;
             };
             path: {
                 /**
@@ -2031,6 +2068,8 @@ export interface operations {
             /** @description The stream's metadata. */
             200: {
                 headers: {
+                    /** @description Its version. */
+                    ETag?: string;
                     [name: string]: unknown;
                 };
                 content: {
@@ -2064,10 +2103,16 @@ export interface operations {
             header?: {
                 /** @description Like `timeout`, which takes precedence. */
                 "X-Request-Timeout"?: string;
+                /** @description The `ETag` that the stream must have, or `*` if it must exist. */
+                "If-Match"?: string;
+                /** @description `*` if the stream must not exist. */
+                "If-None-Match"?: string;
                 /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
                 "X-Allsource-Clock"?: string;
-                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                /** @description A synonym of `Idempotency-Key`. */
                 "X-Allsource-Request-Key"?: string;
+                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                "Idempotency-Key"?: string;
             };
             path: {
                 /**
@@ -2114,8 +2159,10 @@ export interface operations {
                 "X-Request-Timeout"?: string;
                 /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
                 "X-Allsource-Clock"?: string;
-                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                /** @description A synonym of `Idempotency-Key`. */
                 "X-Allsource-Request-Key"?: string;
+                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                "Idempotency-Key"?: string;
             };
             path?: never;
             cookie?: never;
@@ -2231,7 +2278,7 @@ export interface operations {
                 id?: string;
                 /** @description The first number of the page. By default the page starts at the first event (the newest, if reading backward). */
                 from?: number;
-                /** @description The maximum number of events, capped at `limits.read_events_max`. */
+                /** @description The maximum number of events, capped at `limits.read_events_max`. Without it, the response has all events, or is a 400 if they exceed a page. */
                 limit?: number;
                 /** @description The order of the page. */
                 direction?: "forward" | "backward";
@@ -2376,8 +2423,10 @@ export interface operations {
                 "X-Request-Timeout"?: string;
                 /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
                 "X-Allsource-Clock"?: string;
-                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                /** @description A synonym of `Idempotency-Key`. */
                 "X-Allsource-Request-Key"?: string;
+                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                "Idempotency-Key"?: string;
             };
             path?: never;
             cookie?: never;
@@ -2594,8 +2643,10 @@ export interface operations {
             header?: {
                 /** @description Like `timeout`, which takes precedence. */
                 "X-Request-Timeout"?: string;
-                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                /** @description A synonym of `Idempotency-Key`. */
                 "X-Allsource-Request-Key"?: string;
+                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                "Idempotency-Key"?: string;
             };
             path: {
                 /**
@@ -2642,8 +2693,10 @@ export interface operations {
             header?: {
                 /** @description Like `timeout`, which takes precedence. */
                 "X-Request-Timeout"?: string;
-                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                /** @description A synonym of `Idempotency-Key`. */
                 "X-Allsource-Request-Key"?: string;
+                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                "Idempotency-Key"?: string;
             };
             path: {
                 /**
@@ -2694,8 +2747,10 @@ export interface operations {
                 "X-Request-Timeout"?: string;
                 /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
                 "X-Allsource-Clock"?: string;
-                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                /** @description A synonym of `Idempotency-Key`. */
                 "X-Allsource-Request-Key"?: string;
+                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                "Idempotency-Key"?: string;
             };
             path: {
                 /**
@@ -2737,8 +2792,10 @@ export interface operations {
             header?: {
                 /** @description Like `timeout`, which takes precedence. */
                 "X-Request-Timeout"?: string;
-                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                /** @description A synonym of `Idempotency-Key`. */
                 "X-Allsource-Request-Key"?: string;
+                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                "Idempotency-Key"?: string;
             };
             path: {
                 /**
@@ -2787,8 +2844,10 @@ export interface operations {
             header?: {
                 /** @description Like `timeout`, which takes precedence. */
                 "X-Request-Timeout"?: string;
-                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                /** @description A synonym of `Idempotency-Key`. */
                 "X-Allsource-Request-Key"?: string;
+                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                "Idempotency-Key"?: string;
             };
             path: {
                 /**
@@ -2837,8 +2896,10 @@ export interface operations {
             header?: {
                 /** @description Like `timeout`, which takes precedence. */
                 "X-Request-Timeout"?: string;
-                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                /** @description A synonym of `Idempotency-Key`. */
                 "X-Allsource-Request-Key"?: string;
+                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                "Idempotency-Key"?: string;
             };
             path: {
                 /**
@@ -2887,8 +2948,10 @@ export interface operations {
             header?: {
                 /** @description Like `timeout`, which takes precedence. */
                 "X-Request-Timeout"?: string;
-                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                /** @description A synonym of `Idempotency-Key`. */
                 "X-Allsource-Request-Key"?: string;
+                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                "Idempotency-Key"?: string;
             };
             path: {
                 /**
@@ -2937,8 +3000,10 @@ export interface operations {
             header?: {
                 /** @description Like `timeout`, which takes precedence. */
                 "X-Request-Timeout"?: string;
-                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                /** @description A synonym of `Idempotency-Key`. */
                 "X-Allsource-Request-Key"?: string;
+                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                "Idempotency-Key"?: string;
             };
             path: {
                 /**

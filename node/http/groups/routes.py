@@ -84,6 +84,8 @@ GROUPS_MAX = 100
 PARKED_MAX = 500
 """The most parked events in one page. Each takes a read."""
 WAIT = "5s"
+PAUSE_WAIT = "20s"
+"""Longer than the wait for a member that does not respond, and shorter than the usual proxy's timeout."""
 BODY_BYTES_MAX = 4 << 10
 """A partition and a position, after which a page of parked events starts."""
 
@@ -257,35 +259,43 @@ class GroupRoutes(ServiceRoutes):
             200: Returns(
                 "The group is paused.",
                 shapes.PauseConfirmed,
-                {"group": "billing", "paused": True, "confirmed": False, "unconfirmed": []},
+                {"group": "billing", "paused": True, "confirmed": True, "unconfirmed": []},
             )
         },
         errors=_CHANGE_ERRORS,
         parameters=(
             *GROUP_NAME,
             Parameter(
-                "wait", "query", "How long to wait until no member starts another event.", schemas.TIMEOUT
+                "wait",
+                "query",
+                "The longest wait for the members, after which the response is not `confirmed`.",
+                {**schemas.TIMEOUT, "pattern": f"^0$|{schemas.TIMEOUT['pattern']}"},
             ),
             *TIMEOUTS,
         ),
         note=_TO_CHANGE,
     )
     async def pause(self, request: web.Request) -> web.Response:
-        """Pause a consumer group.
+        """Pause a consumer group, and wait until no member starts another event.
 
-        Events in progress continue. The request waits for the members only with `wait`, because the caller
-        may be a worker that has yet to report on its batch.
+        Events in progress continue. A worker that has yet to report on its batch passes `wait=0`.
         """
         name, given = group_in(request), Query(request).optional("wait")
-        wait_ms = 0 if given is None else milliseconds(given)
+        wait_ms = 0 if given == "0" else milliseconds(PAUSE_WAIT if given is None else given)
         store, wait = self._store(request, wait_ms), PauseWait()
         await check_empty(request)
         async with self._changing(request, store, name) as group:
             await group._begin_pause()
         if wait_ms:
-            with suppress(TimeoutError):
+            try:
                 async with asyncio.timeout(wait_ms / 1000):
                     await wait.run(partial(persist, partial(store.beat, name)))
+            except TimeoutError:
+                if given is None:
+                    raise OutcomeUnknown(
+                        f"group {name!r} is paused, but its members have not confirmed that within"
+                        f" {PAUSE_WAIT}; repeat the request, or pass wait=0 to do without"
+                    ) from None
         result = shapes.PauseConfirmed(
             group=name, paused=True, confirmed=wait.is_confirmed, unconfirmed=list(wait.unconfirmed)
         )

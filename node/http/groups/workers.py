@@ -44,7 +44,7 @@ from allsource.node.http.groups.member import POLL_S, STOPPING_S, HostedMember
 from allsource.node.http.groups.memory import MemberFeed, MemberMemory
 from allsource.node.http.groups.routes import GROUP_NAME, check_empty
 from allsource.node.http.groups.store import MemberAdmission, MemberStore, ServiceStore
-from allsource.node.http.idempotency import KEY_HEADER, identity_of
+from allsource.node.http.idempotency import KEY_HEADER, identity_of, key_of
 from allsource.node.http.negotiation import preferred_type
 from allsource.node.http.operations import NEEDS_LEADER, WITH_BODY, Errors, Operation, Parameter, Returns
 from allsource.node.http.queries import TIMEOUTS, Query, group_in, milliseconds
@@ -79,7 +79,7 @@ REPLACED_HEADER = "X-Allsource-Replaced"
 """Marks a node's request to end a member whose worker has joined again."""
 
 _MEMBER = re.compile(schemas.MEMBER["pattern"])
-_PASSED_ON = ("Content-Type", "Accept", CLOCK_HEADER, KEY_HEADER)
+_PASSED_ON = ("Content-Type", "Accept", CLOCK_HEADER)
 _PASSED_BACK = ("Retry-After", CLOCK_HEADER)
 _PARAMETERS = (
     *GROUP_NAME,
@@ -366,6 +366,8 @@ class WorkerRoutes:
         """The request ends with the caller's connection, because a fetch keeps the member alive."""
         headers = {key: request.headers[key] for key in _PASSED_ON if key in request.headers}
         headers[FORWARDED_HEADER] = self.node
+        if key := key_of(request):
+            headers[KEY_HEADER] = key
         target = request.rel_url.raw_path_qs
         sending = asyncio.create_task(peers.send(node, request.method, target, body, headers))
         try:
@@ -444,7 +446,7 @@ async def _fetch(request: web.Request, wait_s: float, seen_us: int, member: Host
         "batch": batch.number if batch else None,
         "attempt": batch.attempt if batch else 0,
         "claims": [{"partition": number, "generation": each} for number, each in generations.items()],
-        "warnings": member.warnings.take(request.headers.get(KEY_HEADER, "")),
+        "warnings": member.warnings.take(key_of(request)),
     }
     advance_clock(request, max([seen_us, *(event.timestamp_us for event in events)]))
     member.observe(max([0, *(event.timestamp_us for event in events)]))

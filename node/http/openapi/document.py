@@ -31,7 +31,7 @@ from allsource.node.http.cloudevents.attributes import SCHEMA as CLOUD_EVENT
 from allsource.node.http.errors import status_of_kind
 from allsource.node.http.groups.shapes import Skip
 from allsource.node.http.guards import CrossSite, HostRefused, NotSigned, WrongCluster
-from allsource.node.http.idempotency import KEY_HEADER
+from allsource.node.http.idempotency import KEY_HEADER, STANDARD_KEY_HEADER
 from allsource.node.http.negotiation import NotAcceptable
 from allsource.node.http.operations import WITH_BODY, Errors, Operation, Parameter, Returns
 from allsource.node.http.schemas import COUNT, EXPECTED, OWN_NAME, Schema, does_something, either, in_base64
@@ -60,11 +60,14 @@ _CLOCK = Parameter(
     " gets a later timestamp.",
     {"type": "string", "if": {"pattern": "^[0-9]{1,18}$"}, "else": {"format": "date-time"}},
 )
-_KEY = Parameter(
-    KEY_HEADER,
-    "header",
-    "A unique value, such as a UUID. It makes a second copy of this request harmless.",
-    {"type": "string"},
+_KEYS = (
+    Parameter(KEY_HEADER, "header", f"A synonym of `{STANDARD_KEY_HEADER}`.", {"type": "string"}),
+    Parameter(
+        STANDARD_KEY_HEADER,
+        "header",
+        "A unique value, such as a UUID. It makes a second copy of this request harmless.",
+        {"type": "string", "minLength": 1},
+    ),
 )
 _CLOCK_RETURNED = {
     CLOCK_HEADER: {
@@ -265,7 +268,7 @@ def _operation(operation: Operation, schemas: _Schemas, partitions: int) -> dict
     if parameters := (
         *operation.parameters,
         *[_CLOCK] * operation.has_clock,
-        *[_KEY] * operation.takes_key,
+        *_KEYS * operation.takes_key,
     ):
         entry["parameters"] = [_parameter(declared, partitions) for declared in parameters]
     if operation.body is not None:
@@ -275,8 +278,12 @@ def _operation(operation: Operation, schemas: _Schemas, partitions: int) -> dict
         entry["requestBody"] = {"required": operation.requires_body, "content": content}
     answers = _error_responses(operation)
     answers |= {str(status): _answer(declared, schemas) for status, declared in operation.responses.items()}
-    for status in map(str, operation.responses if operation.has_clock else ()):
-        answers[status]["headers"] = answers[status].get("headers", {}) | _CLOCK_RETURNED
+    for status, declared in operation.responses.items():
+        etag = (
+            {"ETag": {"description": declared.etag, "schema": {"type": "string"}}} if declared.etag else {}
+        )
+        if headers := etag | (_CLOCK_RETURNED if operation.has_clock else {}):
+            answers[str(status)]["headers"] = answers[str(status)].get("headers", {}) | headers
     entry["responses"] = dict(sorted(answers.items()))
     return entry
 
@@ -367,7 +374,7 @@ def _error_schemas(operations: Iterable[Operation], error: Schema) -> dict[str, 
     for status, codes in _by_status(chain.from_iterable(map(_errors, operations))).items():
         code = {**error["properties"]["error"], "enum": sorted(codes)}
         name = _error_name(status)
-        properties = {**error["properties"], "error": code, **(_CONFLICT if status == 409 else {})}
+        properties = {**error["properties"], "error": code, **(_CONFLICT if status in (409, 412) else {})}
         schemas[name] = {**error, "title": name, "properties": properties, "additionalProperties": True}
     return schemas
 

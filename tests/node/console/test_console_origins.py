@@ -85,7 +85,7 @@ async def test_a_members_page_passes_the_preflight_and_appends(http, origin):
     asked = await http.options(EVENTS, headers=page_at(origin) | PREFLIGHT)
     assert (asked.status, cors_of(asked)["Allow-Origin"]) == (204, origin)
     needed = {"authorization", "content-type", "if-match", "last-event-id", "x-allsource-clock"}
-    needed |= {"x-request-timeout", "x-allsource-founding-id"}
+    needed |= {"x-request-timeout", "x-allsource-founding-id", "idempotency-key", "if-none-match"}
     assert set(cors_of(asked)["Allow-Headers"].split(", ")) == needed | {"x-allsource-request-key"}
     assert {"POST", "PUT", "DELETE"} <= set(cors_of(asked)["Allow-Methods"].split(", "))
     assert "Allow-Credentials" not in cors_of(asked)
@@ -94,7 +94,7 @@ async def test_a_members_page_passes_the_preflight_and_appends(http, origin):
     assert answer.status == 201
     assert cors_of(answer) == {
         "Allow-Origin": origin,
-        "Expose-Headers": "ETag, Retry-After, X-Allsource-Clock",
+        "Expose-Headers": "ETag, Retry-After, X-Allsource-Clock, X-Allsource-Founding-Id",
     }
     assert set(answer.headers.getall("Vary")) == {"Accept", "Origin"}
 

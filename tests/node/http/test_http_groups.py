@@ -178,7 +178,7 @@ async def test_pause_holds_events_back_until_resume(api, client):
     async with Running() as running:
         running.start(member(client, (), handled))
         await api.until("/g", status="running")
-        paused = await api.post("/g/pause", wait="60s")
+        paused = await api.post("/g/pause")
         assert paused == {"group": "g", "paused": True, "confirmed": True, "unconfirmed": []}
         await client.append("s", NewEvent.json("T", 1))
         await api.until("/g", status="paused", members=[])
@@ -192,7 +192,9 @@ async def test_a_pause_names_the_members_that_have_not_responded_within_its_wait
     monkeypatch.setattr(coordinator, "SESSION_US", 600_000_000)
     await client._beat("g", "silent")
     await create(client, "g")
-    paused = await api.post("/g/pause")
+    monkeypatch.setattr(routes, "PAUSE_WAIT", "50ms")
+    assert (await api.ask("POST", "/g/pause"))[0] == 504
+    paused = await api.post("/g/pause", wait="0")
     assert paused == {"group": "g", "paused": True, "confirmed": False, "unconfirmed": []}
     async with asyncio.timeout(60):
         while not paused["unconfirmed"]:  # on a busy machine, the wait can end before the first response

@@ -195,7 +195,7 @@ async def test_what_the_page_allows_is_allowed_and_nothing_else(http: TestClient
 
 def test_the_page_says_the_default_limit() -> None:
     defaults = {one.default for route in ROUTES for one in parameters_of(route) if one.name == "limit"}
-    assert defaults == {str(DEFAULT_LIMIT)}
+    assert defaults == {str(DEFAULT_LIMIT), "all"}
 
 
 # -- errors

@@ -64,7 +64,7 @@ class Scene:
 
     async def twice(self, method, path, body=None, headers=None):
         """Both copies succeed with one response, which this returns."""
-        headers = {"X-Allsource-Request-Key": str(uuid4()), **(headers or {})}
+        headers = {"Idempotency-Key": str(uuid4()), **(headers or {})}
         async with self.http.request(method, self.proxy.url + path, json=body, headers=headers):
             pass
         first, second = (_said(*response) for response in self.proxy.responses)
@@ -687,11 +687,20 @@ def test_a_browser_may_send_the_key():
     assert "x-allsource-request-key" in preflight_response().headers["Access-Control-Allow-Headers"]
 
 
-async def test_a_forwarded_idempotency_key_is_ignored(scene):
-    """A program may pass its own caller's header on with each of its appends."""
-    url, headers = f"{scene.node.http}{scene.stream}/events", {"Idempotency-Key": "order-17"}
-    for data in "ABA":
+async def test_the_standard_header_is_a_key_too(scene):
+    async def append(data, headers):
         body = {"events": [{"type": "T", "data": data}]}
-        async with scene.http.post(url, json=body, headers=headers) as response:
-            assert response.status == 201
-    assert await scene.data() == list("ABA")
+        async with scene.http.post(
+            f"{scene.node.http}{scene.stream}/events", json=body, headers=headers
+        ) as r:
+            return r.status
+
+    key, ours = "Idempotency-Key", "X-Allsource-Request-Key"
+    assert await append("A", {key: '"1"'}) == 201
+    for copy in ({key: '"1"'}, {key: "1"}, {ours: "1"}, {key: "1", ours: "1"}):
+        assert await append("A", copy) == 200
+    assert await append("B", {key: "1"}) == 409
+    for unclear in ({key: ""}, {key: "2", ours: "3"}, [(key, "2"), (key, "3")]):
+        assert await append("B", unclear) == 400
+    assert await append("A", {key: "2"}) == 201
+    assert await scene.data() == list("AA")
