@@ -45,8 +45,12 @@ async function write(id) {
 async function follow() {
   const subscription = subscriber.subscribe({ prefix: "order-" });
   const record = ({ stream, version, data }) => report.delivered.push([stream, version, data]);
-  for await (const event of subscription) if (record(event) === events) break;
-  const rest = subscriber.subscribe({ prefix: "order-", after: subscription.cursor, follow: false });
+  let after;
+  for await (const event of subscription) {
+    after = subscription.cursor;
+    if (record(event) === events) break;
+  }
+  const rest = subscriber.subscribe({ prefix: "order-", after, follow: false });
   for await (const event of rest) record(event);
 }
 

@@ -2,6 +2,8 @@
 
 import { EventIdConflictError, invalid } from "./errors.js";
 import type { EventType, NewEvent, RecordedEvent } from "./events.js";
+import { isPlainObject } from "./json.js";
+import { checkOptions } from "./options.js";
 import type { Transport } from "./transport.js";
 import * as writes from "./writes.js";
 
@@ -41,7 +43,10 @@ export class Effects {
     events: NoInfer<NewEvent<E> | readonly NewEvent<E>[]>,
     options: writes.AppendOptions = {},
   ): Promise<writes.AppendResult> {
-    const own = { ...options, events: Array.isArray(events) ? events : [events as NewEvent] };
+    const own = {
+      ...checkOptions("append", options),
+      events: Array.isArray(events) ? events : [events as NewEvent],
+    };
     return this.#once([own], ([part = own]) => {
       const { events, ...rest } = part;
       return writes.append(this.#transport, stream, events, rest);
@@ -106,8 +111,4 @@ function correlationOf({ id, metadata }: Cause): string {
   const own = isPlainObject(metadata) ? metadata.correlation_id : undefined;
   if (typeof own !== "string" || own === "" || NOT_IN_A_LABEL.test(own)) return id;
   return new TextEncoder().encode(CORRELATION_LABEL + own).length <= LABEL_BYTES_MAX ? own : id;
-}
-
-function isPlainObject(value: unknown): value is Record<string, unknown> {
-  return Object.prototype.toString.call(value) === "[object Object]" && !("toJSON" in Object(value));
 }

@@ -5,7 +5,7 @@ import { type EraseByLabelOptions, eraseByLabel, type LabelErasure } from "./era
 import { invalid } from "./errors.js";
 import { decodeContent, type EventType, type NewEvent, type RecordedEvent } from "./events.js";
 import { type BatchContext, type ConsumeOptions, type EventContext, Worker } from "./groups.js";
-import { warnOfUnknown } from "./options.js";
+import { checkOptions } from "./options.js";
 import * as progress from "./progress.js";
 import * as reads from "./reads.js";
 import type { Schemas } from "./routes.js";
@@ -152,7 +152,7 @@ export class Client {
 
   /** Describes a stream. It throws `NotFoundError` if there is none. */
   async streamInfo(stream: string, options: reads.ConsistencyOptions = {}): Promise<StreamInfo> {
-    warnOfUnknown("streamInfo", options, reads.CONSISTENCY);
+    checkOptions("streamInfo", options, reads.CONSISTENCY);
     const { consistency, token } = options;
     const info = await this.#transport.request(
       "GET /v1/streams/{stream}",
@@ -172,7 +172,7 @@ export class Client {
 
   /** Lists the pending timers of a stream, the earliest first. */
   async timers(stream: string, options: reads.ConsistencyOptions = {}): Promise<PendingTimer[]> {
-    warnOfUnknown("timers", options, reads.CONSISTENCY);
+    checkOptions("timers", options, reads.CONSISTENCY);
     const { consistency, token } = options;
     const { timers } = await this.#transport.request(
       "GET /v1/streams/{stream}/timers",
@@ -192,8 +192,8 @@ export class Client {
   }
 
   /** Returns a mark. If it was never moved, its position and generation are 0. */
-  mark(partition: number, name: string, options: reads.ConsistencyOptions = {}): Promise<Mark> {
-    warnOfUnknown("mark", options, reads.CONSISTENCY);
+  async mark(partition: number, name: string, options: reads.ConsistencyOptions = {}): Promise<Mark> {
+    checkOptions("mark", options, reads.CONSISTENCY);
     const { consistency, token } = options;
     return this.#transport.request(
       "GET /v1/partitions/{partition}/marks/{name}",

@@ -49,7 +49,7 @@ export function isTooFarAhead(timestamp: number, leaderTime: number): boolean {
   return timestamp > leaderTime + AHEAD_MAX;
 }
 
-function microseconds(time: string): number {
+export function microseconds(time: string): number {
   const fraction = time.slice("2026-01-31T12:00:00.".length, -1).padEnd(6, "0");
   return Date.parse(`${time.slice(0, 19)}Z`) * 1000 + Number(fraction);
 }

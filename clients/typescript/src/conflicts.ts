@@ -2,6 +2,7 @@
 
 import { ConditionFailedError, invalid, WrongExpectedTagError, WrongExpectedVersionError } from "./errors.js";
 import { rejectUnknown } from "./events.js";
+import { checkOptions } from "./options.js";
 import { backoffMs, within } from "./waiting.js";
 
 export interface ConflictOptions {
@@ -19,8 +20,9 @@ const CONFLICTS = [WrongExpectedVersionError, WrongExpectedTagError, ConditionFa
  */
 export async function retryOnConflict<T>(
   decide: (attempt: number) => T | Promise<T>,
-  { attempts = 20, signal, ...others }: ConflictOptions = {},
+  options: ConflictOptions = {},
 ): Promise<T> {
+  const { attempts = 20, signal, ...others } = checkOptions("retryOnConflict", options);
   rejectUnknown("the options of retryOnConflict", others);
   if (!Number.isInteger(attempts) || attempts < 1)
     throw invalid(`attempts must be a whole number from 1, not ${attempts}`);

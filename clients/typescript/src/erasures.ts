@@ -2,6 +2,7 @@
 
 import type { CallOptions } from "./errors.js";
 import { rejectUnknown } from "./events.js";
+import { checkOptions } from "./options.js";
 import type { Schemas } from "./routes.js";
 import type { Transport } from "./transport.js";
 
@@ -26,7 +27,12 @@ export interface LabelErasure {
 }
 
 export async function eraseByLabel(transport: Transport, labels: string[], options: EraseByLabelOptions) {
-  const { dryRun = false, signal, timeoutMs = transport.timeoutMs, ...others } = options;
+  const {
+    dryRun = false,
+    signal,
+    timeoutMs = transport.timeoutMs,
+    ...others
+  } = checkOptions("eraseByLabel", options);
   rejectUnknown("the erasure", others);
   const params = { body: { labels, dry_run: dryRun } };
   // Each attempt searches from the start, so the first one gets half of the time.

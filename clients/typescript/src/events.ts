@@ -105,7 +105,7 @@ export function decodeContent(value: unknown, encoding: string | undefined): unk
   return bytes;
 }
 
-function toBase64(bytes: Uint8Array): string {
+export function toBase64(bytes: Uint8Array): string {
   const step = 8192; // the number of a function's arguments is limited
   let binary = "";
   for (let at = 0; at < bytes.length; at += step) {

@@ -20,8 +20,10 @@ import {
   rejectUnknown,
   type Time,
 } from "./events.js";
+import { kindOf } from "./json.js";
 import { handleInLanes, type Progress } from "./lanes.js";
 import { noticeOf } from "./notices.js";
+import { checkOptions } from "./options.js";
 import { Overtakers } from "./overtakers.js";
 import type { Input, Schemas } from "./routes.js";
 import type { Transport } from "./transport.js";
@@ -95,6 +97,7 @@ const JOIN_GRACE_MS = 2000;
 const LEASE_MS = 10_000;
 const HEARTBEAT_MAX_MS = 2000;
 const ERROR_LENGTH_MAX = 1000;
+const GENERATOR = "the handler is or returns a generator, whose body would never run; pass an async function";
 
 export class Worker<E extends EventType> {
   readonly #transport: Transport;
@@ -102,6 +105,8 @@ export class Worker<E extends EventType> {
   readonly #handler: Handler<E>;
   readonly #options: ConsumeOptions;
   #lastFailure: unknown;
+  /** Set once the handler has returned a generator. No further attempt or `poison` applies to that. */
+  #misuse: Error | undefined;
   #stopsAt: number | undefined;
   readonly #overtakers = new Overtakers();
 
@@ -113,8 +118,10 @@ export class Worker<E extends EventType> {
   }
 
   async run(): Promise<void> {
-    if (typeof Object.values(this.#handler)[0] !== "function")
-      throw invalid("the handler must be a function");
+    const [handler] = Object.values(this.#handler);
+    if (typeof handler !== "function") throw invalid("the handler must be a function");
+    if (kindOf(handler).endsWith("GeneratorFunction")) throw invalid(GENERATOR);
+    checkOptions("a worker", this.#options);
     checkConcurrency(this.#options, "perBatch" in this.#handler);
     const { signal, timeoutMs } = this.#options;
     let member: Member | undefined;
@@ -219,6 +226,10 @@ export class Worker<E extends EventType> {
     const { batch, events } = fetched;
     const progress = await this.#handle(lease, fetched);
     const { count, failure } = progress;
+    if (this.#misuse) {
+      if (count > 0) await this.#acknowledgePart(member, batch, count);
+      throw this.#misuse;
+    }
     // The stop may have caused the failure, so it uses up no attempt.
     const isExcused = this.#options.signal?.aborted && failure && !(failure.error instanceof Park);
     if (isExcused) this.#warn(failure.error);
@@ -280,7 +291,7 @@ export class Worker<E extends EventType> {
     let progress: Progress = { count: events.length };
     if ("perBatch" in handler) {
       try {
-        await handler.perBatch(events, { signal, attempt, claims });
+        this.#checkRan(await handler.perBatch(events, { signal, attempt, claims }));
       } catch (error) {
         progress = { count: 0, failure: { error } };
       }
@@ -293,12 +304,18 @@ export class Worker<E extends EventType> {
         if (this.#overtakers.pass(event)) return;
         await lease.renewIfOverdue();
         signal.throwIfAborted();
-        await handler.perEvent(event, { signal, attempt, generation });
+        this.#checkRan(await handler.perEvent(event, { signal, attempt, generation }));
         this.#overtakers.add(event, generation);
       });
     }
     if (progress.failure) signal.throwIfAborted();
     return progress;
+  }
+
+  #checkRan(result: unknown): void {
+    if (!kindOf(result).endsWith("Generator")) return;
+    this.#misuse ??= invalid(GENERATOR);
+    throw this.#misuse;
   }
 
   /** Repeats a request for as long as the cluster is unavailable, and the worker is not stopped. */

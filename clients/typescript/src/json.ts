@@ -15,6 +15,10 @@ const TOKEN = /\\.|"|-?\d[\d.eE+-]*/g;
 const LONG_INTEGER = /^-?\d{16,}$/;
 /** From here on, JavaScript writes a number with an exponent, so that no reader takes it for exact. */
 const EXPONENT_FROM = 1e21;
+/** The use of a private field, but not the call of a private method. */
+const PRIVATE_FIELD = /\bthis\.#[\p{ID_Continue}$]+(?![\p{ID_Continue}$(])/u;
+
+const usesPrivateFields = new WeakMap<object, boolean>();
 
 /** Like `JSON.parse`, but an integer outside the safe range becomes a `bigint`. */
 export function parseJson(text: string): unknown {
@@ -68,10 +72,42 @@ function problemOf(value: unknown, isInArray: boolean): string | undefined {
       return `a ${typeof value}, which JSON cannot represent`;
     case "object": {
       if (value === null || Array.isArray(value)) return undefined;
-      const kind = Object.prototype.toString.call(value).slice("[object ".length, -1);
-      return kind === "Object" ? undefined : `of type ${kind}, which JSON cannot represent; convert it first`;
+      const kind = kindOf(value);
+      if (kind !== "Object") return `of type ${kind}, which JSON cannot represent; convert it first`;
+      return hidesState(value)
+        ? "an instance with private fields, which JSON omits; give its class a toJSON"
+        : undefined;
     }
     default:
       return undefined;
   }
+}
+
+/** The built-in type of a value, such as `Map` or `Number`. The instance of an ordinary class is an `Object`. */
+export function kindOf(value: unknown): string {
+  return Object.prototype.toString.call(value).slice("[object ".length, -1);
+}
+
+/** Whether a value's JSON is that of its own keys, so that a copy of them loses nothing. */
+export function isPlainObject(value: unknown): value is Record<string, unknown> {
+  return kindOf(value) === "Object" && !("toJSON" in Object(value)) && !hidesState(Object(value));
+}
+
+/**
+ * Only a class's source shows its private fields. A compiler can replace them with a `WeakMap`, which leaves an
+ * instance with getters or methods, but no keys.
+ */
+function hidesState(value: object): boolean {
+  // The last prototype is `Object.prototype`, perhaps that of another realm.
+  for (
+    let at = Object.getPrototypeOf(value);
+    at && Object.getPrototypeOf(at);
+    at = Object.getPrototypeOf(at)
+  ) {
+    if (!usesPrivateFields.has(at)) usesPrivateFields.set(at, PRIVATE_FIELD.test(String(at.constructor)));
+    if (usesPrivateFields.get(at)) return true;
+    if (Object.keys(value).length === 0 && Reflect.ownKeys(at).some((key) => key !== "constructor"))
+      return true;
+  }
+  return false;
 }

@@ -2,6 +2,7 @@
 
 import { type CallOptions, invalid } from "./errors.js";
 import { rejectUnknown } from "./events.js";
+import { checkOptions } from "./options.js";
 import type { ConsistencyOptions } from "./reads.js";
 import type { Schemas } from "./routes.js";
 import { positive, type Transport } from "./transport.js";
@@ -28,14 +29,14 @@ export interface WaitOptions extends CallOptions {
 export type Appended = Pick<AppendResult, "partition" | "firstPosition" | "lastPosition" | "token">;
 
 export async function groupState(transport: Transport, name: string, options: GroupStateOptions) {
-  const { consistency, signal, timeoutMs, ...others } = options;
+  const { consistency, signal, timeoutMs, ...others } = checkOptions("groupState", options);
   rejectUnknown("the options of groupState", others);
   const params = { path: { name }, query: { consistency } };
   return camel(await transport.request("GET /v1/groups/{name}", params, { signal, timeoutMs })) as GroupState;
 }
 
 export async function waitFor(transport: Transport, name: string, appended: Appended, options: WaitOptions) {
-  const { waitMs = 5000, signal, timeoutMs, ...others } = options;
+  const { waitMs = 5000, signal, timeoutMs, ...others } = checkOptions("waitFor", options);
   rejectUnknown("the options of waitFor", others);
   if (typeof appended?.lastPosition !== "number") throw invalid("waitFor takes the result of an append");
   const { partition, firstPosition, lastPosition, token } = appended;

@@ -1,5 +1,6 @@
 /** Reads as async iterators, which fetch one page at a time. */
 
+import { findCursorAfter, leftAt, logCursorBefore } from "./cursors.js";
 import { type CallOptions, EventsDeletedError, invalid, NotFoundError } from "./errors.js";
 import {
   decodeEvent,
@@ -13,7 +14,7 @@ import {
   type TypeFilter,
 } from "./events.js";
 import { stringifyJson } from "./json.js";
-import { CALL, checkSelection, type Keys } from "./options.js";
+import { CALL, checkOptions, type Keys } from "./options.js";
 import type { QueryOf, Schemas } from "./routes.js";
 import { positive, type Transport } from "./transport.js";
 
@@ -72,9 +73,12 @@ const READ_TAG: Keys<ReadTagOptions> = { query: true, ...PAGE, ...CONSISTENCY };
 const READ_ALL: Keys<ReadAllOptions> = { prefix: true, since: true, until: true, ...PAGE };
 const FIND: Keys<FindOptions> = { tag: true, since: true, until: true, consistency: true, ...PAGE };
 
+type Stored = Schemas["StoredEvent"];
+
 interface Page<Cursor> {
-  events: Schemas["StoredEvent"][];
+  events: Stored[];
   next_from: Cursor | null;
+  beginning?: Cursor;
   is_last?: boolean;
   deleted?: number;
   restricted?: boolean;
@@ -82,13 +86,11 @@ interface Page<Cursor> {
 
 type FetchPage<Cursor> = (from: Cursor | undefined, limit: number) => Promise<Page<Cursor>>;
 
-/** The events of a read. It sends no request until it is iterated. A second loop continues the first. */
+/** The cursor after the first `count` events of a page, at least one. */
+type CursorIn<Cursor> = (page: Page<Cursor>, count: number) => Cursor;
+
+/** The events of a read. It sends no request until it is iterated. */
 export class Reader<E extends EventType, Cursor> implements AsyncIterable<RecordedEvent<E>> {
-  /**
-   * The `from` that continues after the events so far. In `readAll` and `find` it moves at the end of each
-   * page and at `limit`, so a read that resumes in between repeats a part of one page.
-   */
-  cursor: Cursor | undefined;
   /** Whether the read has reached the end. */
   done = false;
   /** How many deleted events the read has passed over. */
@@ -96,54 +98,85 @@ export class Reader<E extends EventType, Cursor> implements AsyncIterable<Record
   /** Whether `find` left out streams that the user may not read. */
   restricted = false;
   readonly #fetchPage: FetchPage<Cursor>;
-  readonly #cursorAfter: ((event: Schemas["StoredEvent"]) => Cursor) | undefined;
+  readonly #cursorIn: CursorIn<Cursor>;
   readonly #signal: AbortSignal | undefined;
   readonly #pageSize: number;
-  #remaining: number;
-  #page: Page<Cursor> = { events: [], next_from: null };
-  #index = 0;
+  /** The page that was read `from` a cursor, how many of its events are delivered, and what `limit` leaves. */
+  #at: { from: Cursor | undefined; page: Page<Cursor>; count: number; remaining: number };
+  /** Makes the error for a loop that was left from its body. */
+  #left: (() => Error) | undefined;
 
   constructor(
     { from, limit = Infinity, pageSize = 1000, signal }: PageOptions<Cursor>,
     fetchPage: FetchPage<Cursor>,
-    cursorAfter?: (event: Schemas["StoredEvent"]) => Cursor,
+    cursorIn: CursorIn<Cursor>,
   ) {
-    this.cursor = from;
     this.#fetchPage = fetchPage;
-    this.#cursorAfter = cursorAfter;
+    this.#cursorIn = cursorIn;
     this.#signal = signal;
     this.#pageSize = positive("pageSize", pageSize);
-    this.#remaining = limit === 0 ? 0 : positive("limit", limit);
+    const remaining = limit === 0 ? 0 : positive("limit", limit);
+    this.#at = { from, page: { events: [], next_from: null }, count: 0, remaining };
+  }
+
+  /**
+   * The `from` that continues after the events so far. It throws once a loop was left from its body, by `break`,
+   * `return` or an exception, and so does a second loop.
+   */
+  get cursor(): Cursor | undefined {
+    if (this.#left) throw this.#left();
+    return this.#cursorAfter(this.#at.count);
+  }
+
+  #cursorAfter(count: number): Cursor | undefined {
+    const { from, page } = this.#at;
+    if (count === page.events.length && page.next_from !== null) return page.next_from;
+    return count === 0 ? from : this.#cursorIn(page, count);
   }
 
   async *[Symbol.asyncIterator](): AsyncGenerator<RecordedEvent<E>, void, undefined> {
-    while (!this.done && this.#remaining > 0) {
-      this.#signal?.throwIfAborted();
-      if (this.#index === this.#page.events.length) {
-        this.#page = await this.#fetchPage(this.cursor, Math.min(this.#pageSize, this.#remaining));
-        this.#index = 0;
-        this.deleted += this.#page.deleted ?? 0;
-        this.restricted ||= this.#page.restricted ?? false;
+    if (this.#left) throw this.#left();
+    let inBody: Stored | undefined;
+    try {
+      while (!this.done && this.#at.remaining > 0) {
+        this.#signal?.throwIfAborted();
+        if (this.#at.count === this.#at.page.events.length) await this.#nextPage();
+        const at = this.#at;
+        const { events, next_from, is_last } = at.page;
+        const event = events[at.count];
+        if (event) {
+          at.count++;
+          at.remaining--;
+        }
+        if (at.count === events.length) this.done = is_last ?? next_from === null;
+        inBody = event;
+        if (event) yield decodeEvent<E>(event);
+        inBody = undefined;
       }
-      const { events, next_from, is_last } = this.#page;
-      const event = events[this.#index];
-      if (event) {
-        this.#index++;
-        this.#remaining--;
-        this.cursor = this.#cursorAfter?.(event) ?? this.cursor;
-      }
-      if (this.#index === events.length) {
-        this.cursor = next_from ?? this.cursor;
-        this.done = is_last ?? next_from === null;
-      }
-      if (event) yield decodeEvent<E>(event);
+    } finally {
+      const [event, { count }] = [inBody, this.#at];
+      if (event) this.#left = () => leftAt(event, this.#cursorAfter(count - 1), this.#cursorAfter(count));
     }
   }
 
-  /** Collects the remaining events. */
+  async #nextPage(): Promise<void> {
+    const [from, { remaining }] = [this.cursor, this.#at];
+    const page = await this.#fetchPage(from, Math.min(this.#pageSize, remaining));
+    this.#at = { from, page, count: 0, remaining };
+    this.deleted += page.deleted ?? 0;
+    this.restricted ||= page.restricted ?? false;
+  }
+
+  /** Collects the remaining events. If that fails, the cursor stays where it was. */
   async toArray(): Promise<RecordedEvent<E>[]> {
+    const [at, deleted] = [{ ...this.#at }, this.deleted];
     const events = [];
-    for await (const event of this) events.push(event);
+    try {
+      for await (const event of this) events.push(event);
+    } catch (error) {
+      [this.#at, this.deleted] = [at, deleted];
+      throw error;
+    }
     return events;
   }
 }
@@ -161,9 +194,9 @@ export function readStream<E extends EventType>(
   stream: string,
   options: ReadStreamOptions,
 ) {
-  checkSelection("readStream", options, READ_STREAM);
+  checkOptions("readStream", options, READ_STREAM);
   const { consistency, token, asOf } = options;
-  const step = options.direction === "backward" ? -1 : 1;
+  const step = stepOf(options);
   const overtaken = () => {
     const message = `events of stream ${JSON.stringify(stream)} were deleted during the read; read it again`;
     return new EventsDeletedError("events_deleted", message, { stream });
@@ -183,18 +216,22 @@ export function readStream<E extends EventType>(
       .catch((error: unknown) => {
         throw error instanceof NotFoundError && firstVersion !== undefined ? overtaken() : error;
       });
-    const lowestWanted = step > 0 ? from : firstVersion;
+    const lowestWanted = step > 0 ? (from ?? firstVersion) : firstVersion;
     if (firstVersion !== undefined && page.first_version > (lowestWanted ?? 0)) throw overtaken();
     firstVersion ??= page.first_version;
     return page;
   };
-  return new Reader<E, number>(options, fetchPage, (event) => event.version + step);
+  return new Reader<E, number>(
+    options,
+    fetchPage,
+    afterEvent((event) => event.version + step),
+  );
 }
 
 export function readTag<E extends EventType>(transport: Transport, tag: string, options: ReadTagOptions) {
-  checkSelection("readTag", options, READ_TAG);
+  checkOptions("readTag", options, READ_TAG);
   const { consistency, token } = options;
-  const step = options.direction === "backward" ? -1 : 1;
+  const step = stepOf(options);
   const query = options.query && stringifyJson(options.query);
   let covered = 0;
   let history: number | undefined;
@@ -208,7 +245,11 @@ export function readTag<E extends EventType>(transport: Transport, tag: string, 
     history ??= page.history;
     return page;
   };
-  const reader = new Reader<E, number>(options, fetchPage, (event) => (event.tag_number ?? 0) + step);
+  const reader = new Reader<E, number>(
+    options,
+    fetchPage,
+    afterEvent((event) => (event.tag_number ?? 0) + step),
+  );
   const lastNumber = () => {
     if (!reader.done || step < 0) throw invalid("lastNumber() needs a forward read that has reached the end");
     return covered;
@@ -217,28 +258,45 @@ export function readTag<E extends EventType>(transport: Transport, tag: string, 
 }
 
 export function readAll<E extends EventType>(transport: Transport, options: ReadAllOptions) {
-  checkSelection("readAll", options, READ_ALL);
+  checkOptions("readAll", options, READ_ALL);
   const [prefix, since, until] = [prefixes(options), encodeTime(options.since), encodeTime(options.until)];
-  return new Reader<E, string>(options, (from, limit) =>
-    transport.request(
-      "GET /v1/log",
-      { query: { ...selection(options), from, limit, prefix, since, until } },
-      options,
-    ),
+  return new Reader<E, string>(
+    options,
+    (from, limit) =>
+      transport.request(
+        "GET /v1/log",
+        { query: { ...selection(options), from, limit, prefix, since, until } },
+        options,
+      ),
+    (page, count) =>
+      logCursorBefore(page.next_from ?? page.beginning, page.events.slice(count), stepOf(options)),
   );
 }
 
 export function find<E extends EventType>(transport: Transport, label: string[], options: FindOptions) {
-  checkSelection("find", options, FIND);
+  checkOptions("find", options, FIND);
   const { tag, consistency } = options;
   const [since, until] = [encodeTime(options.since), encodeTime(options.until)];
-  return new Reader<E, string>(options, (from, limit) =>
-    transport.request(
-      "GET /v1/events",
-      { query: { ...selection(options), from, limit, label, tag, consistency, since, until } },
-      options,
+  return new Reader<E, string>(
+    options,
+    (from, limit) =>
+      transport.request(
+        "GET /v1/events",
+        { query: { ...selection(options), from, limit, label, tag, consistency, since, until } },
+        options,
+      ),
+    afterEvent((event) =>
+      findCursorAfter(event, tag === undefined ? event.position : (event.tag_number ?? 0), stepOf(options)),
     ),
   );
+}
+
+function afterEvent<Cursor>(cursorAfter: (event: Stored) => Cursor): CursorIn<Cursor> {
+  return ({ events }, count) => cursorAfter(events[count - 1] as Stored);
+}
+
+function stepOf({ direction }: PageOptions<unknown>): 1 | -1 {
+  return direction === "backward" ? -1 : 1;
 }
 
 function selection({ direction, types, notTypes }: PageOptions<unknown> & TypeFilter) {

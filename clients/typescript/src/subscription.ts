@@ -1,5 +1,6 @@
 /** A subscription, which follows the store and resumes from its cursor at any node. */
 
+import { leftAt } from "./cursors.js";
 import { type CallOptions, EventsDeletedError, errorFromBody, invalid, UnavailableError } from "./errors.js";
 import {
   decodeEvent,
@@ -12,7 +13,7 @@ import {
 } from "./events.js";
 import { failureOfNetwork } from "./failures.js";
 import { parseJson } from "./json.js";
-import { CALL, checkSelection, type Keys } from "./options.js";
+import { CALL, checkOptions, type Keys } from "./options.js";
 import type { Schemas } from "./routes.js";
 import { EventStreamParser, type Message } from "./sse.js";
 import { positive, type Transport } from "./transport.js";
@@ -65,23 +66,32 @@ const KEYS: Keys<SubscribeOptions> = {
   ...CALL,
 };
 
-/** The events of a subscription. It connects when it is iterated. A second loop continues the first. */
+/** The events of a subscription. It connects when it is iterated. */
 export class Subscription<E extends EventType = EventType> implements AsyncIterable<SubscribedEvent<E>> {
-  /** Resumes after the events so far. It also moves past events that the filter omits. */
-  cursor: string | undefined;
   /** The partitions that hold up an `ordered` subscription. */
   waitingFor: readonly number[] = [];
   readonly #transport: Transport;
   readonly #options: SubscribeOptions;
   readonly #idleTimeoutMs: number;
   #isIterating = false;
+  #cursor: string | undefined;
+  #left: Error | undefined;
 
   constructor(transport: Transport, options: SubscribeOptions) {
-    checkSelection("subscribe", options, KEYS);
-    this.cursor = options.after;
+    checkOptions("subscribe", options, KEYS);
+    this.#cursor = options.after;
     this.#transport = transport;
     this.#options = options;
     this.#idleTimeoutMs = positive("idleTimeoutMs", options.idleTimeoutMs ?? IDLE_TIMEOUT_MS);
+  }
+
+  /**
+   * Resumes after the events so far. It also moves past events that the filter omits. It throws once a loop was
+   * left from its body, by `break`, `return` or an exception, and so does a second loop.
+   */
+  get cursor(): string | undefined {
+    if (this.#left) throw this.#left;
+    return this.#cursor;
   }
 
   /** A generator queues `return` and `throw` behind a waiting `next`, so here they first end that wait. */
@@ -102,9 +112,11 @@ export class Subscription<E extends EventType = EventType> implements AsyncItera
 
   async *#iterate(ended: AbortController): AsyncGenerator<SubscribedEvent<E>, void, undefined> {
     if (this.#isIterating) throw invalid("another loop is iterating over this subscription");
+    if (this.#left) throw this.#left;
     this.#isIterating = true;
     const { signal: callers, follow = true, onCaughtUp } = this.#options;
     const { signal } = ended;
+    let inBody: Parameters<typeof leftAt> | undefined;
     const forget = onAbort(callers, () => ended.abort(callers?.reason));
     try {
       for await (const messages of this.#receive(signal)) {
@@ -113,11 +125,14 @@ export class Subscription<E extends EventType = EventType> implements AsyncItera
           const body = kind && parseJson(data);
           if (kind === "deleted")
             await this.#passDeleted(body as { count: number; partition: number }, cursor);
-          this.cursor = cursor;
+          const before = this.#cursor;
+          this.#cursor = cursor;
           if (kind === "event") {
             const event = decodeEvent<E>(body as Schemas["StoredEvent"]);
             this.#transport.clock.observe(event.timestamp);
+            inBody = [body as Schemas["StoredEvent"], before, cursor];
             yield Object.assign(event, { cursor });
+            inBody = undefined;
           } else if (kind === "waiting") {
             this.waitingFor = (body as { partitions: number[] }).partitions;
           } else if (kind === "caught-up") {
@@ -129,6 +144,7 @@ export class Subscription<E extends EventType = EventType> implements AsyncItera
     } catch (error) {
       if (error !== LEFT) throw error;
     } finally {
+      if (inBody) this.#left = leftAt(...inBody);
       forget();
       this.#isIterating = false;
     }

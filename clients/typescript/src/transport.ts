@@ -16,7 +16,7 @@ import {
 } from "./failures.js";
 import { newEventId } from "./ids.js";
 import { stringifyJson } from "./json.js";
-import { CALL, warnOfUnknown } from "./options.js";
+import { CALL, checkOptions } from "./options.js";
 import { type AnyParams, type Params, type QueryOf, type Result, type Route, targetOf } from "./routes.js";
 import { IS_WORKERD, RESENDS_DELETE } from "./runtime.js";
 import { backoffMs, Semaphore, within } from "./waiting.js";
@@ -45,7 +45,7 @@ export interface ClientOptions {
   urls: string | readonly string[];
   /** A user's access token, or a function that returns the current one for each attempt. */
   token?: string | (() => string | Promise<string>) | undefined;
-  /** Use only nodes of the cluster with this founding id. */
+  /** Use only nodes of the cluster with this founding id. By default, the first one that a node reports. */
   foundingId?: string | undefined;
   /** The time for a request with all its retries. The default is 15000. */
   timeoutMs?: number | undefined;
@@ -95,6 +95,7 @@ interface Success<T> {
 }
 
 const CLOCK_HEADER = "x-allsource-clock";
+const FOUNDING_HEADER = "x-allsource-founding-id";
 /** After these requests a node stores a group's position, which must be dated after the output. */
 const SETTLES_BATCH = /\/members\/[^/]+\/(ack|retry|park)\?/;
 /** Nodes and proxies reject a request line of 8 KiB, so a longer query goes into the body. */
@@ -121,6 +122,8 @@ export class Transport {
   #url: string;
   /** Whether a node has responded, which shows that `urls` lead to nodes. */
   #hasReachedNode = false;
+  /** The given founding id, or else the first one seen. The nodes of any other store reject a request with it. */
+  #foundingId: string | undefined;
 
   constructor(options: ClientOptions) {
     const {
@@ -134,12 +137,13 @@ export class Transport {
       fetch,
       onRetry,
       ...others
-    } = options;
+    } = checkOptions("Client", options);
     rejectUnknown("the client's options", others);
     this.#urls = [...new Set([urls ?? []].flat().map(baseUrl))];
     if (!this.#urls[0]) throw invalid("urls must have the address of at least one node");
     this.#url = this.#urls[0];
     this.#options = { urls, token, foundingId, fetch, onRetry };
+    this.#foundingId = typeof foundingId === "string" ? foundingId.trim() : undefined;
     this.#timeoutMs = positive("timeoutMs", timeoutMs ?? 15_000);
     this.#attemptTimeoutMs = positive("attemptTimeoutMs", attemptTimeoutMs ?? 3000);
     this.#permits = new Semaphore(positive("maxConcurrency", maxConcurrency ?? (IS_WORKERD ? Infinity : 64)));
@@ -189,10 +193,7 @@ export class Transport {
           : error;
       }
     };
-    const retry = (options: CallOptions) => {
-      warnOfUnknown("retry", options, CALL);
-      return send(options);
-    };
+    const retry = async (options: CallOptions) => send(checkOptions("retry", options, CALL));
     return send(options);
   }
 
@@ -357,16 +358,23 @@ export class Transport {
     const timeout = Math.ceil(Math.min(Math.max(limitMs * NODE_SHARE, 1), NODE_TIMEOUT_MAX_MS));
     const full = target.startsWith("/v1/") ? `${target}timeout=${timeout}` : target.slice(0, -1);
     const response = await (this.#options.fetch ?? fetch)(url + full, init);
+    const theirs = response.headers.get(FOUNDING_HEADER) || undefined;
+    this.#foundingId ??= theirs;
+    if (theirs !== undefined && theirs !== this.#foundingId) {
+      // The request was sent before the id was known.
+      throw new Error(
+        `it belongs to the store with founding id ${theirs}, not ${this.#foundingId}; correct urls`,
+      );
+    }
     if (isSuccess(response)) this.clock.advance(Number(response.headers.get(CLOCK_HEADER)));
     return response;
   }
 
   #headers(body: string | null, authorization: string | undefined, after: number) {
-    const { foundingId } = this.#options;
     const headers: Record<string, string> = {};
     if (body !== null) headers["content-type"] = "application/json";
     if (after) headers[CLOCK_HEADER] = String(after);
-    if (foundingId !== undefined) headers["x-allsource-founding-id"] = foundingId.trim();
+    if (this.#foundingId !== undefined) headers[FOUNDING_HEADER] = this.#foundingId;
     if (authorization !== undefined) headers.authorization = authorization;
     return headers;
   }

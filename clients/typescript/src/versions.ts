@@ -1,6 +1,7 @@
 /** The schema version of an event. As in `allsource.typed`, it is a key of the metadata. */
 
 import { invalid } from "./errors.js";
+import { isPlainObject } from "./json.js";
 
 const KEY = "schema_version";
 
@@ -13,7 +14,7 @@ export function withSchemaVersion(metadata: unknown, version: number | undefined
   if (noted !== undefined)
     throw invalid(`the metadata has another ${KEY} than schemaVersion; remove that key`);
   const fields = metadata ?? {};
-  if (Object.prototype.toString.call(fields) !== "[object Object]" || "toJSON" in Object(fields)) {
+  if (!isPlainObject(fields)) {
     throw invalid("an event with a schemaVersion needs a plain object as its metadata, or none");
   }
   return Object.assign({ [KEY]: version }, fields, { [KEY]: version }); // the first key, as in Python

@@ -2,6 +2,7 @@
 
 import { type CallOptions, invalid } from "./errors.js";
 import { encodeEvent, encodeTime, type NewEvent, type Query, rejectUnknown, type Time } from "./events.js";
+import { checkOptions } from "./options.js";
 import type { Input, Schemas } from "./routes.js";
 import type { Transport, Write } from "./transport.js";
 
@@ -23,7 +24,7 @@ export interface Condition {
 
 interface StreamOptions {
   /** The version that the stream must have. The default is `"any"`. */
-  expectedVersion?: ExpectedVersion | undefined;
+  expectedVersion?: ExpectedVersion;
   /** The labels that all the events get. */
   labels?: readonly string[] | undefined;
   timers?: readonly Timer[] | undefined;
@@ -49,7 +50,7 @@ export interface StreamAppend extends StreamOptions {
 export interface AppendManyOptions extends RetryOptions, CallOptions {
   failIf?: Condition | undefined;
   /** The number that the newest event under the streams' tag must have, or 0 for none. */
-  expectedTag?: number | undefined;
+  expectedTag?: number;
   /** Marks of the partition to move. */
   marks?: readonly { name: string; position: number; generation?: number | undefined }[] | undefined;
   /** The partition of the marks. It is required if there are no streams. */
@@ -80,7 +81,7 @@ export interface AppendManyResult extends Committed {
 }
 
 export interface RemoveOptions extends CallOptions {
-  expectedVersion?: ExpectedVersion | undefined;
+  expectedVersion?: ExpectedVersion;
 }
 
 export interface DeleteOptions extends RemoveOptions {
@@ -94,9 +95,10 @@ export async function append(
   transport: Transport,
   stream: string,
   events: readonly NewEvent[],
-  { failIf, compare, signal, timeoutMs, ...options }: AppendOptions,
+  options: AppendOptions,
 ): Promise<AppendResult> {
-  const part = encodePart(events, options);
+  const { failIf, compare, signal, timeoutMs, ...ofStream } = checkOptions("append", options);
+  const part = encodePart(events, ofStream);
   return transport.write(
     "POST /v1/streams/{stream}/events",
     { path: { stream }, query: { compare }, body: { ...part, fail_if: failIf } },
@@ -110,9 +112,14 @@ export async function append(
 export async function appendMany(
   transport: Transport,
   appends: readonly StreamAppend[],
-  { failIf, compare, expectedTag, marks, partition, signal, timeoutMs, ...others }: AppendManyOptions,
+  options: AppendManyOptions,
 ): Promise<AppendManyResult> {
+  const { failIf, compare, expectedTag, marks, partition, signal, timeoutMs, ...others } = checkOptions(
+    "appendMany",
+    options,
+  );
   rejectUnknown("the append", others);
+  checkStated(options, "expectedTag", "omit the key");
   const streams = appends.map(({ stream, events = [], ...rest }) => ({
     stream,
     ...encodePart(events, rest),
@@ -130,7 +137,10 @@ export async function appendMany(
 }
 
 export async function truncate(transport: Transport, stream: string, before: number, options: RemoveOptions) {
-  const body: Input<Schemas["Truncate"]> = { before, expected_version: expectedIn(options) };
+  const body: Input<Schemas["Truncate"]> = {
+    before,
+    expected_version: expectedIn(checkOptions("truncate", options)),
+  };
   return transport.write(
     "POST /v1/streams/{stream}/truncate",
     { path: { stream }, body },
@@ -149,7 +159,7 @@ export async function erase(
   if (versions !== "all" && !Array.isArray(versions)) throw invalid('versions must be an array, or "all"');
   const body: Input<Schemas["Erase"]> = {
     versions: versions === "all" ? undefined : versions,
-    expected_version: expectedIn(options),
+    expected_version: expectedIn(checkOptions("erase", options)),
   };
   return transport.write(
     "POST /v1/streams/{stream}/erase",
@@ -160,11 +170,8 @@ export async function erase(
   );
 }
 
-export async function deleteStream(
-  transport: Transport,
-  stream: string,
-  { forever, ...options }: DeleteOptions,
-) {
+export async function deleteStream(transport: Transport, stream: string, given: DeleteOptions) {
+  const { forever, ...options } = checkOptions("delete", given);
   return transport.write(
     "DELETE /v1/streams/{stream}",
     { path: { stream }, query: { forever, expected_version: expectedIn(options) } },
@@ -177,6 +184,7 @@ export async function deleteStream(
 function encodePart(events: readonly NewEvent[], options: StreamOptions) {
   const { expectedVersion, labels, timers = [], cancelTimers, ...others } = options;
   rejectUnknown("the append", others);
+  checkStated(options, "expectedVersion", ANY_VERSION);
   return {
     events: orNone(events.map(encodeEvent)),
     expected_version: expectedVersion,
@@ -209,9 +217,20 @@ function writeOf(parts: readonly ReturnType<typeof encodePart>[]): Write {
 /** A node recognizes a repeated removal by its request key. */
 const REMOVAL: Write = { eventIds: [], hasEvents: false };
 
-function expectedIn({ expectedVersion, signal, timeoutMs, ...others }: RemoveOptions) {
+const ANY_VERSION = 'pass "any"';
+
+function expectedIn(options: RemoveOptions) {
+  const { expectedVersion, signal, timeoutMs, ...others } = options;
   rejectUnknown("the removal", others);
+  checkStated(options, "expectedVersion", ANY_VERSION);
   return expectedVersion;
+}
+
+/** A missing value, such as that of a misspelled property, must not turn a check off. */
+function checkStated<T extends object>(options: T, key: keyof T & string, remedy: string): void {
+  if (key in options && (options[key] ?? undefined) === undefined) {
+    throw invalid(`${key} is ${options[key]}; to write without that check, ${remedy}`);
+  }
 }
 
 function appendedStream(part: Schemas["AppendedPart"]): AppendedStream {

@@ -4,6 +4,7 @@ import { spawn } from "node:child_process";
 import { createInterface } from "node:readline";
 import { invalid } from "../errors.js";
 import { rejectUnknown } from "../events.js";
+import { checkOptions } from "../options.js";
 import { within } from "../waiting.js";
 
 export interface TestNodeOptions {
@@ -24,7 +25,11 @@ export interface TestNode {
 
 /** Starts an empty node on a free loopback port. It ends at `stop`, or with this process. */
 export async function startTestNode(options: TestNodeOptions = {}): Promise<TestNode> {
-  const { python = process.env.ALLSOURCE_PYTHON || "python3", timeoutMs = 60_000, ...others } = options;
+  const {
+    python = process.env.ALLSOURCE_PYTHON || "python3",
+    timeoutMs = 60_000,
+    ...others
+  } = checkOptions("startTestNode", options);
   rejectUnknown("the test node's options", others);
   const child = spawn(python, ["-m", "allsource.testing.serve"]);
   let errors = "";

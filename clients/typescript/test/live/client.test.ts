@@ -134,11 +134,62 @@ test("reads page in both directions, and continue from their cursor", async () =
       const head = read({ direction, pageSize: 2, limit: 3 });
       const first = await head.toArray();
       const tail = read({ direction, pageSize: 3, from: head.cursor as never });
-      assert.deepEqual(dataOf([...first, ...(await collect(tail, 1)), ...(await tail.toArray())]), expected);
+      assert.deepEqual(dataOf([...first, ...(await tail.toArray())]), expected);
       assert.deepEqual([head.done, tail.done], [false, true]);
     }
   }
   assert.deepEqual(await client.readStream(stream, { notTypes: ["T"], pageSize: 2 }).toArray(), []);
+});
+
+test("the cursor of a read is exact after each event", async () => {
+  const tag = newEventId();
+  for (let number = 0; number < 6; number++) {
+    const stream = number % 2 ? `${tag}{${tag}}` : `${tag}-${number % 4}`;
+    await client.append(stream, { type: "T", data: number }, { labels: [tag] });
+  }
+  type Options = { direction: "forward" | "backward"; pageSize?: number; from?: never };
+  const reads = [
+    (options: Options) => client.readTag(tag, options),
+    (options: Options) => client.readAll({ prefix: tag, ...options }),
+    (options: Options) => client.find(tag, options),
+    (options: Options) => client.find(tag, { tag, ...options }),
+  ];
+  for (const read of reads) {
+    for (const direction of ["forward", "backward"] as const) {
+      const rest = dataOf(await read({ direction }).toArray());
+      const reader = read({ direction, pageSize: direction === "forward" ? 4 : 100 });
+      for await (const { data } of reader) {
+        assert.equal(data, rest.shift());
+        const from = reader.cursor as never;
+        if (from !== 0) assert.deepEqual(dataOf(await read({ direction, from }).toArray()), rest);
+      }
+      assert.deepEqual(rest, []);
+    }
+  }
+  const left = client.readAll({ prefix: tag });
+  await collect(left, 2);
+  const { before, after } = (await failure(left.toArray(), InvalidRequestError)).details;
+  assert.throws(() => left.cursor, InvalidRequestError);
+  assert.deepEqual(
+    dataOf(await client.readAll({ prefix: tag, from: `${before}` }).toArray()),
+    [1, 2, 3, 4, 5],
+  );
+  const subscription = client.subscribe({ prefix: tag, after: `${after}`, ordered: true, follow: false });
+  assert.deepEqual(dataOf(await collect(subscription)), [2, 3, 4, 5]);
+});
+
+test("a client learns the founding id from a node", async () => {
+  const ids: unknown[] = [];
+  const own = new Client({
+    urls,
+    fetch: (url, init) => {
+      ids.push(init.headers["x-allsource-founding-id"]);
+      return fetch(url, init);
+    },
+  });
+  await failure(own.streamInfo(newEventId()), NotFoundError);
+  await own.append(newEventId(), EVENT);
+  assert.deepEqual([ids[0], typeof ids.at(-1)], [undefined, "string"]);
 });
 
 test("a subscription continues a read of the whole store", async () => {
@@ -242,7 +293,7 @@ test("a read that a deletion overtakes leaves no hole", async () => {
       const stream = newEventId();
       await client.append(stream, numbered(6));
       const read = client.readStream(stream, { direction, pageSize: 2 });
-      await collect(read, 1);
+      await read[Symbol.asyncIterator]().next();
       await remove(stream);
       await failure(read.toArray(), EventsDeletedError);
     }

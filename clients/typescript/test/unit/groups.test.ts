@@ -323,3 +323,26 @@ test("an acknowledgement carries the client's clock", async () => {
   await client.consume("g", () => client.observe(5e15), options);
   assert.equal(clock, String(5e15));
 });
+
+test("a handler that is or returns a generator ends the worker, and its event is not settled", async () => {
+  for (const generator of [function* () {}, async function* () {}]) {
+    const { client, log, options } = cluster({ fetch: [batch(1, 1, 2, 3), batch(2, 2, 3)] });
+    await failure(client.consume("g", generator, options), InvalidRequestError);
+    assert.deepEqual(log, []);
+    const wrapped = async ({ version }: { version: number }) => (version === 2 ? generator() : [version]);
+    await failure(client.consume("g", wrapped, { ...options, poison: "park" }), InvalidRequestError);
+    await failure(
+      client.consumeBatches("g", () => generator(), options),
+      InvalidRequestError,
+    );
+    assert.deepEqual(log, [
+      "join park",
+      "fetch m1",
+      "ack m1 1 1",
+      "leave m1",
+      "join",
+      "fetch m1",
+      "leave m1",
+    ]);
+  }
+});

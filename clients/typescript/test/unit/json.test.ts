@@ -1,7 +1,9 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { runInNewContext } from "node:vm";
 import { InvalidRequestError, newEventId } from "../../src/index.js";
 import { parseJson, stringifyJson } from "../../src/json.js";
+import { appended, EVENT, failure, scripted, stored } from "../fake.js";
 
 test("an integer outside the safe range is a bigint, wherever it stands", () => {
   for (const value of [2n ** 53n, 2n ** 53n + 1n, -(2n ** 53n), 10n ** 400n]) {
@@ -48,6 +50,57 @@ test("what JSON would change or drop is rejected", () => {
   for (const value of [...numbers, ...objects, [undefined], new Array(1), () => 1, Symbol(), cycle]) {
     assert.throws(() => stringifyJson({ value }), InvalidRequestError);
   }
+});
+
+test("an instance is rejected if JSON would omit its private fields", async () => {
+  const compiled = new WeakMap<object, number>();
+  class Compiled {
+    get cents() {
+      return compiled.get(this);
+    }
+  }
+  const { client, sent } = scripted([appended]);
+  class Total {
+    currency = "EUR";
+    #cents = 1;
+    get cents() {
+      return this.#cents;
+    }
+  }
+  for (const value of [new Total(), new (class extends Total {})(), new Compiled()]) {
+    for (const event of [{ data: [value] }, { metadata: value }, { metadata: value, schemaVersion: 2 }]) {
+      for (const writer of [client, client.causedBy(stored(1))]) {
+        await failure(writer.append("s", { ...EVENT, ...event }), InvalidRequestError);
+      }
+    }
+  }
+  assert.equal(sent.length, 0);
+});
+
+test("an instance with public fields, with toJSON or with no state is accepted", () => {
+  class Public {
+    cents = 1;
+    #twice() {
+      return 2 * this.cents;
+    }
+    get double() {
+      return this.#twice();
+    }
+  }
+  class Converted {
+    #cents = 2;
+    toJSON() {
+      return { cents: this.#cents };
+    }
+  }
+  const values = [
+    new Public(),
+    new Converted(),
+    new (class {})(),
+    Object.create(null),
+    runInNewContext("({})"),
+  ];
+  assert.equal(stringifyJson(values), '[{"cents":1},{"cents":2},{},{},{}]');
 });
 
 test("what JSON can carry is accepted", () => {

@@ -1,60 +1,76 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { InvalidRequestError, OutcomeUnknownError } from "../../src/index.js";
-import { appended, EVENT, failure, ok, refusal, scripted } from "../fake.js";
+import { Client, InvalidRequestError, OutcomeUnknownError, retryOnConflict } from "../../src/index.js";
+import { APPENDED, appended, EVENT, failure, refusal, scripted, stored } from "../fake.js";
 
-test("a wrong name for an option that selects events is an error", () => {
-  const { client } = scripted([]);
-  const calls = [
-    () => client.subscribe({ prefixes: ["a"] } as never),
-    () => client.subscribe({ cursor: "c" } as never),
-    () => client.readStream("s", { as_of: "2026" } as never),
-    () => client.readTag("t", { not_types: ["T"] } as never),
-    () => client.readAll({ cursor: "c" } as never),
-    () => client.find("l", { max_count: 1 } as never),
+const { client, sent } = scripted([appended]);
+const effects = client.causedBy(stored(1));
+const RESULT = { ...APPENDED, firstPosition: 1, lastPosition: 1 };
+const CALLS: Record<string, (options: never) => unknown> = {
+  append: (options) => client.append("s", EVENT, options),
+  appendMany: (options) => client.appendMany([{ stream: "s", events: [EVENT] }], options),
+  causedBy: (options) => effects.append("s", EVENT, options),
+  readStream: (options) => client.readStream("s", options),
+  readTag: (options) => client.readTag("t", options),
+  readAll: (options) => client.readAll(options),
+  find: (options) => client.find("l", options),
+  subscribe: (options) => client.subscribe(options),
+  consume: (options) => client.consume("g", () => {}, options),
+  consumeBatches: (options) => client.consumeBatches("g", () => {}, options),
+  groupState: (options) => client.groupState("g", options),
+  waitFor: (options) => client.waitFor("g", RESULT, options),
+  streamInfo: (options) => client.streamInfo("s", options),
+  timers: (options) => client.timers("s", options),
+  mark: (options) => client.mark(0, "m", options),
+  truncate: (options) => client.truncate("s", 1, options),
+  erase: (options) => client.erase("s", "all", options),
+  eraseByLabel: (options) => client.eraseByLabel("l", options),
+  delete: (options) => client.delete("s", options),
+};
+
+test("every method rejects other values in place of its options, and unknown keys", async () => {
+  const withoutOptions = ["constructor", "url", "clock", "observe"];
+  const methods = Object.getOwnPropertyNames(Client.prototype);
+  assert.deepEqual([...withoutOptions, ...Object.keys(CALLS)].sort(), methods.sort());
+  const lost = scripted([refusal(504, "outcome_unknown"), refusal(403, "access_denied")]).client;
+  const unknown = await failure(lost.append("s", EVENT), OutcomeUnknownError);
+  const others = [
+    (options: never) => unknown.retry(options),
+    (options: never) => retryOnConflict(() => {}, options),
   ];
-  for (const call of calls) assert.throws(call, InvalidRequestError);
-});
-
-test("any other unknown key gives one warning, and the call works", async (t) => {
-  const warn = t.mock.method(console, "warn", () => {});
-  const { client } = scripted([
-    ok({
-      events: [],
-      next_from: null,
-      timers: [],
-      updated_at: "",
-      current_version: 1,
-      position: 0,
-      generation: 0,
-    }),
-  ]);
-  const shared = { timeoutMs: 60_000, requestId: 7, cursor: undefined };
-  for (let round = 0; round < 2; round++) {
-    await client.readStream("s", shared).toArray();
-    await client.readTag("t", shared).toArray();
-    await client.readAll(shared).toArray();
-    await client.find("l", shared).toArray();
-    client.subscribe(shared);
-    await Promise.all([
-      client.streamInfo("s", shared),
-      client.timers("s", shared),
-      client.mark(0, "m", shared),
-    ]);
+  const values = [0, 1, 1n, "", "any", true, null, [], new Date(), new AbortController().signal];
+  for (const call of [...Object.values(CALLS), ...others]) {
+    for (const value of [...values, { requestId: 7 }, { cursor: undefined }]) {
+      await assert.rejects(async () => call(value as never), InvalidRequestError, `${call} with ${value}`);
+    }
   }
-  assert.equal(warn.mock.callCount(), 8);
-  await client.readStream("s", { stream: "s" } as never).toArray();
-  const lost = scripted([refusal(504, "outcome_unknown"), refusal(403, "access_denied"), appended]).client;
-  await (await failure(lost.append("s", EVENT), OutcomeUnknownError)).retry(shared);
-  assert.equal(warn.mock.callCount(), 10);
+  assert.equal(sent.length, 0);
 });
 
-test("options that a program shares between calls are not an error", (t) => {
-  const warn = t.mock.method(console, "warn", () => {});
-  const { client } = scripted([]);
-  client.readAll({ prefix: "a", notices: true, follow: true, after: "c" } as never);
-  client.subscribe({ limit: 5, since: "2026", asOf: "2026" } as never);
-  client.subscribe({ after: "c", cursor: "c", prefixes: [] } as never);
-  client.readStream("s", { fromVersion: 1 } as never);
-  assert.equal(warn.mock.callCount(), 9);
+test("an expected version or tag number without a value is rejected", async () => {
+  for (const missing of [undefined, null] as never[]) {
+    const part = { stream: "s", events: [EVENT] };
+    await failure(client.appendMany([{ ...part, expectedVersion: missing }]), InvalidRequestError);
+    await failure(client.appendMany([part], { expectedTag: missing }), InvalidRequestError);
+    for (const name of ["append", "causedBy", "truncate", "erase", "delete"]) {
+      await assert.rejects(
+        async () => CALLS[name]?.({ expectedVersion: missing } as never),
+        InvalidRequestError,
+      );
+    }
+  }
+});
+
+test("options may be absent, undefined, or the instance of a class", async () => {
+  const { client, sent } = scripted([appended]);
+  class Options {
+    expectedVersion = 0;
+    signal = undefined;
+  }
+  await client.append("s", EVENT, undefined);
+  await client.append("s", EVENT, new Options());
+  assert.deepEqual(
+    sent.map(({ json }) => json.expected_version),
+    [undefined, 0],
+  );
 });

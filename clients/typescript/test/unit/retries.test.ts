@@ -26,6 +26,7 @@ import {
   removed,
   reset,
   scripted,
+  stored,
 } from "../fake.js";
 
 const proxy = (status: number) => () => new Response("<html>", { status });
@@ -358,3 +359,31 @@ for (const [status, code] of OF_A_DATABASE) {
     assert.equal(nodes(), "aaaa");
   });
 }
+
+test("the client keeps to the store that responded first", async () => {
+  const FOUNDING = "x-allsource-founding-id";
+  const [first, second] = [ok(APPENDED, 201, { [FOUNDING]: "1" }), ok(APPENDED, 201, { [FOUNDING]: "2" })];
+  const other: Reply = (request) =>
+    (request.headers[FOUNDING] ? refusal(412, "wrong_cluster") : second)(request);
+  const { client, sent, nodes } = scripted([first, ok("bad gateway", 502), other, first]);
+  await client.append("s", EVENT);
+  await client.append("s", EVENT);
+  assert.deepEqual(
+    [nodes(), sent.map(({ headers }) => headers[FOUNDING])],
+    ["aabc", [undefined, "1", "1", "1"]],
+  );
+
+  const racing = scripted([first, second, first], { batchAppends: false });
+  await Promise.all([racing.client.append("s", EVENT), racing.client.append("s", EVENT)]);
+  assert.equal(racing.sent.at(-1)?.headers[FOUNDING], "1");
+});
+
+test("a failed toArray leaves the cursor, so that a second one returns every event", async () => {
+  const page = (version: number, next_from: number | null) =>
+    ok({ events: [stored(version)], first_version: 1, next_from });
+  const { client } = scripted([page(1, 2), refusal(403, "access_denied"), page(1, 2), page(2, null)]);
+  const reader = client.readStream("s");
+  await assert.rejects(reader.toArray());
+  assert.equal(reader.cursor, undefined);
+  assert.equal((await reader.toArray()).length, 2);
+});

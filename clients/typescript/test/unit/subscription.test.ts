@@ -103,11 +103,11 @@ test("deleted events are an error or a callback, and the cursor waits for the ca
 });
 
 test("the cursor is never ahead of the events that the loop has received", async () => {
-  const { client, sent } = scripted([stream([event(1) + event(2) + event(3)]), stream([event(2)])]);
-  const subscription = client.subscribe();
-  await collect(subscription, 1);
-  await collect(subscription, 1);
-  assert.equal(sent[1]?.query.get("after"), "c1");
+  const subscription = scripted([stream([event(1) + event(2) + event(3)])]).client.subscribe();
+  for await (const { version } of subscription) {
+    assert.equal(subscription.cursor, `c${version}`);
+    if (version === 2) break;
+  }
 });
 
 test("an abort ends a waiting subscription, closes its connection, and blames no node", async () => {
@@ -170,4 +170,28 @@ test("a proxy's own response is an outage once a node has responded, unless it i
   ]);
   assert.equal((await collect(client.subscribe(), 2)).length, 2);
   await assert.rejects(client.streamInfo("s"), { name: "RejectedError" });
+});
+
+test("the cursor never passes an event whose loop body threw", async () => {
+  const subscription = scripted([stream([event(1) + event(2) + event(3)])]).client.subscribe();
+  let kept: string | undefined;
+  await assert.rejects(async () => {
+    for await (const { version } of subscription) {
+      if (version === 2) throw new RangeError();
+      kept = subscription.cursor;
+    }
+  }, RangeError);
+  assert.equal(kept, "c1");
+  const error = { details: { stream: "s", version: 2, before: "c1", after: "c2" } };
+  assert.throws(() => subscription.cursor, error);
+  await assert.rejects(collect(subscription), error);
+});
+
+test("after its signal, the cursor is past the last event that the body finished", async () => {
+  const stop = new AbortController();
+  const subscription = scripted([stream([event(1) + event(2)])]).client.subscribe({ signal: stop.signal });
+  await assert.rejects(async () => {
+    for await (const _ of subscription) stop.abort();
+  });
+  assert.equal(subscription.cursor, "c1");
 });
