@@ -91,6 +91,9 @@ class HostedMember:
         access = Access(store, store.feed, store.beat, store.count_lag, Isolation())
         self._consumer = Consumer(access, options, self.batches.handle)
         self._consumer.member = name
+        self._delivered = 0
+        """The number of the batch that the last fetch returned."""
+        self._consumer._has_batch_out = self._worker_has_batch
         store.feed.handled = partial(handled_position, self._consumer)
         store.feed.is_delayed = partial(is_delayed, self._consumer)
         self._now = asyncio.get_running_loop().time
@@ -103,6 +106,10 @@ class HostedMember:
     def is_ending(self) -> bool:
         """Whether it takes no more requests."""
         return self._ending.is_set()
+
+    def _worker_has_batch(self) -> bool:
+        batch = self.batches.current_batch()
+        return batch is not None and batch.number == self._delivered
 
     def renew(self) -> None:
         """Start the lease again."""
@@ -149,6 +156,7 @@ class HostedMember:
                 self.batches.take_back()
                 continue
             if batch is not None or self.warnings.count or self._now() >= end:
+                self._delivered = batch.number if batch else 0
                 return batch
             await pause(min(POLL_S, end - self._now()), self._changed)
         return None

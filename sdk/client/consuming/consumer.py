@@ -299,6 +299,8 @@ class Consumer(Generic[_H]):
         self._has_start = self._has_group = self._is_superseded = False
         self._probed: ProbedConnections | None = None
         """Has `probe_database` for the handler's database, if the consumer has no table."""
+        self._has_batch_out: Callable[[], bool] = bool
+        """Whether an HTTP worker has events, which it starts without asking this member."""
         self._positions_of = positions_of
         self._shared = self._new_state()
         self._partition_count = 0
@@ -496,7 +498,7 @@ class Consumer(Generic[_H]):
         self.stop()
 
     def _owes_confirmation(self, share: MemberShare) -> bool:
-        return share.paused and bool(self._worker_tasks)
+        return share.paused and bool(self._worker_tasks) and not self._has_batch_out()
 
     async def _store_start(self) -> None:
         """Store the end of every partition in which the group is new. The first assignment can take

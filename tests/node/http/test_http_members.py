@@ -637,13 +637,14 @@ async def test_a_pause_withdraws_the_events_that_were_not_fetched(client, http):
     assert await member.take(1) == [1]
 
 
-async def test_after_a_pause_a_worker_gets_only_the_batch_that_it_already_has(client, http):
+async def test_a_pause_is_confirmed_only_when_the_worker_has_settled_its_batch(client, http):
     member = await join(http, batch=1)
     await fill(client, "s-1", 1, 2)
     fetched = await member.next()
-    assert (await call(http, "POST", "/v1/groups/g/pause", wait="60s"))["confirmed"]
+    assert not (await call(http, "POST", "/v1/groups/g/pause", wait="2s"))["confirmed"]
     assert (await member.fetch("1ms"))["batch"] == fetched["batch"]
     await member.send("ack", fetched)
+    assert (await call(http, "POST", "/v1/groups/g/pause"))["confirmed"]
     assert (await member.fetch("100ms"))["events"] == []
     await client.group("g").resume()
     assert await member.take(1) == [2]
