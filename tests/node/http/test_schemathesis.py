@@ -53,6 +53,7 @@ UNTOLD = re.compile(
     "|member_gone|stream_deleted|when a request with this key first arrived"
     "|which ends at version|is a system stream, whose events"
     "|one commit index for each of the"
+    "|precondition_failed|cannot be combined with If-Match|contradicts the header|a request has one key"
     "|If-Match is not the current ETag|two policies have the prefix|'local' needs dry_run=true"
     r"|policies\[\d+\]: (the policy for|prefix|max_(age|bytes) must be a positive number with a unit)"
     r"|got `float` - at `\$\.(batch|count|index|attempts|backoff|lease)"
