@@ -41,6 +41,7 @@ from allsource.storage.groups.group_records import apply_link, parked_event
 from allsource.storage.interface import Storage
 from allsource.storage.model.appends.append import deletion_request
 from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.storage.model.cleanup.followers import Follower, followers_in
 from allsource.storage.model.cleanup.pace import Pace
 from allsource.storage.model.cleanup.retention_plan import Effect as Effect
 from allsource.storage.model.cleanup.retention_plan import (
@@ -60,7 +61,7 @@ from allsource.storage.model.entry import Entry, LocatedPart
 from allsource.storage.model.errors import AllsourceError, Unavailable
 from allsource.storage.model.events import new_event_id
 from allsource.storage.model.history import unstamped
-from allsource.storage.model.partition import GROUPS, POLICY_STREAM, partition_of
+from allsource.storage.model.partition import GROUPS, POLICY_STREAM, partition_of, partition_of_tag
 from allsource.storage.model.recovery.forced import RESTORED
 from allsource.storage.model.stream_names.groups import (
     DELETED,
@@ -88,6 +89,7 @@ CATCH_UP_US = 2_000_000
 
 _STEP = 1024
 """How many parked events are indexed in one step."""
+_REPLICA_DROPPED = "this node gave up a replica while it applied retention; try again"
 
 
 async def existing_groups(submit: SubmitSystem, partitions: int) -> list[str]:
@@ -421,9 +423,9 @@ class Retention:
             self._needs_exact = {policy.prefix for policy in policies}
             self.holds = [hold for hold in self.holds if hold.prefix in self._needs_exact]
         run = _PlannerRun(planner, self._positions, hosted, names, {})
-        # Followers plan too if a group can hold events back, so that every node's status names the group.
-        partitions = [p for p in hosted if names or self._replica.is_leader(p)]
         bounds = await self._read_groups(run)
+        # Followers plan too if a group can hold events back, so that every node's status names the group.
+        partitions = [p for p in hosted if run.groups[p] or self._replica.is_leader(p)]
         running, now = {each.policy.prefix for each in self._passes}, self._steady_us()
         for policy in planner.policies:
             if policy.prefix not in running and now >= self._pass_at.get(policy.prefix, now):
@@ -515,16 +517,27 @@ class Retention:
     async def _read_groups(self, run: _PlannerRun) -> dict[int, int]:
         """Fill in `run.groups`, and return the commit indexes at which they were read."""
         bounds: dict[int, int] = {}
+        followers: dict[Follower, int] = {}
 
         def every_step() -> Iterator[None]:
             bounds.update({partition: self._replica.commit_index(partition) for partition in run.hosted})
             for partition, bound in bounds.items():
                 run.groups[partition] = yield from run.progress.read(partition, bound, run.names)
                 yield None
+            if any(policy.wait_for_groups for policy in run.planner.policies):
+                followers.update((yield from followers_in(self._storage, bounds, self._background)))
 
         steps, is_done = every_step(), False
         while not is_done:
             _, is_done = await self._slice(run, steps)
+        for follower, home in followers.items():
+            own = partition_of_tag(follower.tag, self._storage.partition_count)
+            mark = await call(self._submit, ReadMark(own, follower.mark), MarkState)
+            if not self._still_hosts(run.hosted):
+                raise Unavailable(_REPLICA_DROPPED)
+            run.groups[home].append(
+                await self._background.run(follower.in_log, self._storage, mark.position)
+            )
         return bounds
 
     async def _slice(
@@ -537,7 +550,7 @@ class Retention:
             self._unrested_us = 0
         await self._background.turn()
         if not self._still_hosts(run.hosted):
-            raise Unavailable("this node gave up a replica while it applied retention; try again")
+            raise Unavailable(_REPLICA_DROPPED)
         found: list[Expired] = []
         began_us, is_done = self._steady_us(), False
         for expired in steps:

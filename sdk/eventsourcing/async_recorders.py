@@ -30,7 +30,7 @@ class AsyncAllsourceRecorder:
     def __init__(self, repository: Lease, context: str, purpose: str = EVENTS) -> None:
         """`purpose`: see `BoundedContext`."""
         self.repository = repository
-        self.context = BoundedContext(context, purpose)
+        self.context = BoundedContext(context, purpose, repository.on_deleted)
 
 
 class AsyncAllsourceAggregateRecorder(AsyncAllsourceRecorder):

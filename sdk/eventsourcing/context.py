@@ -14,14 +14,16 @@ from eventsourcing.persistence import Notification, StoredEvent, Tracking
 
 from allsource.eventsourcing.library import tracked
 from allsource.eventsourcing.mapping import notification, stored_event
-from allsource.eventsourcing.sequences import Range, Sequences, append_idempotently, deliverable
+from allsource.eventsourcing.sequences import Range, Sequences, append_idempotently
 from allsource.storage.embedded.stream_repository import feed_of
 from allsource.storage.model.answers import Removals
 from allsource.storage.model.entry import Mark
-from allsource.storage.model.errors import AccessDenied, NotFound, StreamDeleted
+from allsource.storage.model.errors import AccessDenied, MarkRefused, NotFound, StreamDeleted
 from allsource.storage.model.events import Event
-from allsource.storage.model.partition import deletions_stream
+from allsource.storage.model.partition import deletions_stream, partition_of_tag
 from allsource.storage.repository import EventStreamRepository
+from allsource.storage.subscriptions.repository_feed import RepositoryFeed
+from allsource.storage.subscriptions.subscription import OnDeleted
 
 EVENTS = "events"
 """The purpose of the recorder of an application's events."""
@@ -33,13 +35,15 @@ _PAGE = 1000
 class BoundedContext:
     """An application's events of one purpose, and its positions in other applications' sequences."""
 
-    def __init__(self, name: str, purpose: str = EVENTS) -> None:
+    def __init__(self, name: str, purpose: str = EVENTS, on_deleted: OnDeleted = "raise") -> None:
         """Events of a `purpose` other than "events", such as snapshots, have their own tag, so they leave
         no gaps in the application's sequence."""
         tag = name if purpose == EVENTS else f"{name}/{purpose}"
-        self.sequences = Sequences(tag, may_come_late=purpose != EVENTS)
+        self.sequences = Sequences(tag, may_come_late=purpose != EVENTS, on_deleted=on_deleted)
         self._originals = Sequences(name, may_come_late=False) if purpose == SNAPSHOTS else None
         """For snapshots: the events that they were taken of."""
+        self._announced: set[str] = set()
+        """The sources whose partitions are known to have this follower's mark."""
 
     async def insert_events(
         self,
@@ -51,7 +55,7 @@ class BoundedContext:
         if self._originals is not None:
             return await self._insert_snapshots(events, self._originals, stored_events)
         if stored_events:
-            marks = () if tracking is None else (self._mark(tracking),)
+            marks = () if tracking is None else (await self._mark(events, tracking),)
             return await self.sequences.insert(events, stored_events, marks)
         if tracking is not None:
             await self.insert_tracking(events, tracking)
@@ -140,8 +144,8 @@ class BoundedContext:
             if page:
                 last = page[-1].tag_number
                 deleted = 0 if types else last + 1 - first - len(page)
-                selected += deliverable(
-                    tag, first, last, [event for event in matching if event.tag_number <= last], deleted
+                selected += await self.sequences.deliverable(
+                    events, first, last, [event for event in matching if event.tag_number <= last], deleted
                 )
                 first = last + 1
             if is_last:
@@ -176,15 +180,24 @@ class BoundedContext:
         """Move the mark for a source. Raises `IntegrityError` unless the position is past the stored
         one."""
         partition = self.sequences.partition(events)
-        await append_idempotently(partial(events.move_marks, partition, [self._mark(tracking)]))
+        marks = [await self._mark(events, tracking)]
+        await append_idempotently(partial(events.move_marks, partition, marks))
 
     async def max_tracking_id(self, events: EventStreamRepository, source: str) -> int | None:
         """The position in this source's sequence; None if there is none."""
         mark = await events.get_mark(self.sequences.partition(events), self._name(source))
         return None if mark is None else mark.position
 
-    def _mark(self, tracking: Tracking) -> Mark:
+    async def _mark(self, events: EventStreamRepository, tracking: Tracking) -> Mark:
+        """In a cluster, the first call for a source shows this follower to retention (`followers`)."""
         source, position = tracked(tracking)
+        if source not in self._announced:
+            home, name = partition_of_tag(source, events.partition_count), self._name(source)
+            is_cluster = not isinstance(feed_of(events), RepositoryFeed)
+            if is_cluster and home != self.sequences.partition(events):
+                with suppress(MarkRefused):  # it is there already
+                    await events.move_marks(home, [Mark(name, 1, 0)])
+            self._announced.add(source)
         return Mark(self._name(source), position, 0)
 
     def _name(self, source: str) -> str:

@@ -54,7 +54,7 @@ class AllsourceDCBRecorder(DCBRecorder):
 
     def __init__(self, repository: Lease, context: str) -> None:
         self.repository = repository
-        self.sequences = Sequences(context, may_come_late=False)
+        self.sequences = Sequences(context, may_come_late=False, on_deleted=repository.on_deleted)
 
     def head(self) -> int | None:
         """The position of the newest event; None if there is none."""

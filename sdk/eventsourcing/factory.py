@@ -36,6 +36,7 @@ from allsource.storage.model.answers import Removals
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.partition import check_tag
 from allsource.storage.repository import open_repository
+from allsource.storage.subscriptions.subscription import check_on_deleted
 
 UNNAMED = "eventsourcing"
 """The context of a factory whose environment has no name."""
@@ -101,25 +102,29 @@ class AllsourceFactory(
     (``BANKACCOUNTS_ALLSOURCE_URL``):
 
     - ``ALLSOURCE_URL``: an address for `open_repository`;
-    - ``ALLSOURCE_SECRET``: a cluster's client secret, if the address has none.
+    - ``ALLSOURCE_SECRET``: a cluster's client secret, if the address has none;
+    - ``ALLSOURCE_ON_DELETED``: ``skip`` lets the application's followers pass over truncated events.
 
     Nothing is opened until a recorder is used.
     """
 
     ALLSOURCE_URL = "ALLSOURCE_URL"
     ALLSOURCE_SECRET = "ALLSOURCE_SECRET"
+    ALLSOURCE_ON_DELETED = "ALLSOURCE_ON_DELETED"
 
     def __init__(self, env: Environment | Any) -> None:
         """Raises `InfrastructureFactoryError` for invalid settings."""
         super().__init__(env)
         self.context = self.env.name or UNNAMED
         address = self._address()
+        on_deleted: Any = self.env.get(self.ALLSOURCE_ON_DELETED) or "raise"
         try:
+            check_on_deleted(on_deleted)
             check_tag(self.context)
             open_repository(address)
         except InvalidRequest as error:
             raise InfrastructureFactoryError(error.message) from error
-        self.repository = Lease(address)
+        self.repository = Lease(address, on_deleted)
 
     def _address(self) -> str:
         address = self.env.get(self.ALLSOURCE_URL)

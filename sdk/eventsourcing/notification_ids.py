@@ -15,10 +15,10 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.storage.model.cleanup.followers import TAG_NUMBERS
 from allsource.storage.model.errors import HistoryChanged
 from allsource.storage.model.history import CONTINUED, Lineage
 
-_NUMBERS = 10**11
 _HISTORIES = 10**5
 
 
@@ -40,7 +40,7 @@ class NotificationIds:
         self._ranges = [_Range(0, 0, NUMBER_MAX)]
         for fork in lineage:
             if fork.cause == CONTINUED:
-                base = (len(self._ranges) * _HISTORIES + fork.history % _HISTORIES) * _NUMBERS
+                base = (len(self._ranges) * _HISTORIES + fork.history % _HISTORIES) * TAG_NUMBERS
                 self._ranges = [span._replace(last=min(span.last, fork.after)) for span in self._ranges]
                 self._ranges.append(_Range(base, fork.after, NUMBER_MAX))
 
@@ -56,7 +56,7 @@ class NotificationIds:
     def tracked_number(self, tracking_id: int) -> int:
         """The tag number after which a follower with this id continues. Raises `HistoryChanged` if the
         follower has processed an event that this store does not have."""
-        number = tracking_id % _NUMBERS
+        number = tracking_id % TAG_NUMBERS
         issuing = next((span for span in self._ranges if span.base == tracking_id - number), None)
         if issuing is None:
             raise self.rejection(tracking_id, "belongs to another store, or to another restore of this one")

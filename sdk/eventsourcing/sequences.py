@@ -33,6 +33,7 @@ from allsource.eventsourcing.mapping import behind, new_event, versions_of
 from allsource.eventsourcing.notification_ids import NotificationIds
 from allsource.storage.embedded.stream_repository import feed_of, history_after
 from allsource.storage.model.answers import AppendResult, Removals, StreamAppend, removals_of
+from allsource.storage.model.deletion.deletions import record_of
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
     AllsourceError,
@@ -45,10 +46,14 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.events import Event, NewEvent
 from allsource.storage.model.expected import Expectation
+from allsource.storage.model.history import current_history
 from allsource.storage.model.partition import partition_of_tag
 from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.model.recent import Recent
+from allsource.storage.model.stream_names.prefixes import Prefix
 from allsource.storage.repository import EventStreamRepository
+from allsource.storage.subscriptions.losses import Losses
+from allsource.storage.subscriptions.subscription import OnDeleted
 
 HEADS_MAX = 4096
 """The number of cached stream heads, in each of two generations."""
@@ -94,8 +99,8 @@ class Range(NamedTuple):
 class Sequences:
     """The events of one context. Each call runs in the event loop of the repository that it receives."""
 
-    def __init__(self, tag: str, *, may_come_late: bool) -> None:
-        """`tag`: without its braces."""
+    def __init__(self, tag: str, *, may_come_late: bool, on_deleted: OnDeleted = "raise") -> None:
+        """`tag`: without its braces. `on_deleted`: what a reader of the sequence does at a truncation."""
         self.tag = tag
         self.prefix = f"{{{tag}}}/"
         self._may_come_late = may_come_late
@@ -103,6 +108,8 @@ class Sequences:
         self._ids = NotificationIds(tag)
         self._appended_in: int | None = None
         """The history of the last append for which `_ids` was read."""
+        self._on_deleted = on_deleted
+        self._truncations: Losses | None = None
 
     def partition(self, events: EventStreamRepository) -> int:
         """The partition of the context's tag."""
@@ -122,6 +129,43 @@ class Sequences:
     async def removals(self, events: EventStreamRepository, originator_id: object) -> Removals | None:
         """What was removed from an originator's events; None if its stream is deleted."""
         return await _removals(events, f"{self.prefix}{originator_id}")
+
+    async def deliverable(
+        self, events: EventStreamRepository, first: int, last: int, found: Sequence[Event], deleted: int
+    ) -> list[Event]:
+        """Those of the events `found` from the number `first` to `last` that are not erased.
+
+        A deleted aggregate and an erased event are meant to be missed, and are only logged. The rest of a
+        truncated aggregate would make a view wrong, so that raises `EventsDeleted`.
+        """
+        if deleted and self._on_deleted == "raise" and await self._is_truncated_from(events, first):
+            raise EventsDeleted(
+                f"{self.tag} has lost {deleted} of the notifications {first} to {last}, and retention or a"
+                " truncation may have deleted them before this reader got there. To pass over them, set"
+                f" {self.tag.upper()}_ALLSOURCE_ON_DELETED=skip",
+                count=deleted,
+            )
+        kept = [event for event in found if not event.erased]
+        if deleted or len(kept) < len(found):
+            _log.warning(
+                "a reader of %s skips %d deleted and %d erased events among the notifications %d to %d",
+                *(self.tag, deleted, len(found) - len(kept), first, last),
+            )
+        return kept
+
+    async def _is_truncated_from(self, events: EventStreamRepository, first: int) -> bool:
+        """Whether an aggregate was truncated after the event before this number was recorded. A deleted
+        event has no stream any more, so the order of the deletion records is all that can be known."""
+        if self._truncations is None:
+            read = partial(feed_of(events).deletion_records, self.partition(events))
+            self._truncations = Losses(read, self.prefix, _is_truncation)
+        before = (
+            await events.read_tag(self.tag, from_number=first - 1, limit=1, backward=True)
+            if first > 1
+            else []
+        )
+        history = current_history((await self.notification_ids(events)).lineage)
+        return await self._truncations.are_recorded(before[0].position + 1 if before else 1, history)
 
     # -- recording
 
@@ -351,22 +395,9 @@ async def _read(
         return None
 
 
-def deliverable(tag: str, first: int, last: int, events: Sequence[Event], deleted: int) -> list[Event]:
-    """The events of the numbers `first` to `last` that are not erased. Logs what the reader misses.
-
-    The library has no notification for a removed event, and an error would stop a follower for good.
-    """
-    kept = [event for event in events if not event.erased]
-    if deleted or len(kept) < len(events):
-        _log.warning(
-            "a reader of %s skips %d deleted and %d erased events among the notifications %d to %d",
-            tag,
-            deleted,
-            len(events) - len(kept),
-            first,
-            last,
-        )
-    return kept
+def _is_truncation(record: Event, prefix: Prefix) -> bool:
+    command, state = record_of(record.data, record.metadata)
+    return command.stream.startswith(prefix) and state.removals.is_truncated
 
 
 async def append_idempotently(append: Callable[[], Awaitable[AppendResult]]) -> AppendResult:

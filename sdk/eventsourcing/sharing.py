@@ -31,6 +31,7 @@ from allsource.storage.concurrency.loop_thread import LoopThread
 from allsource.storage.concurrency.threads import current_owner, in_thread, start_thread
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.repository import EventStreamRepository, open_repository
+from allsource.storage.subscriptions.subscription import OnDeleted
 
 _T = TypeVar("_T")
 _P = ParamSpec("_P")
@@ -123,8 +124,9 @@ async def _leave(repository: EventStreamRepository) -> None:
 class Lease:
     """The right to use the repository at an address, until `close`."""
 
-    def __init__(self, address: str) -> None:
-        """Opens nothing yet."""
+    def __init__(self, address: str, on_deleted: OnDeleted = "raise") -> None:
+        """Opens nothing yet. `on_deleted` is the setting of the recorders that use it."""
+        self.on_deleted = on_deleted
         self._shared: _Shared | None = None
         shared = _by_address.setdefault(address, _Shared(address))  # atomically
         shared.take(id(self))

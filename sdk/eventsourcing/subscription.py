@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from types import TracebackType
 from typing import Generic, Self, TypeVar
@@ -13,7 +13,7 @@ from eventsourcing.persistence import ApplicationRecorder, Notification, Subscri
 
 from allsource.eventsourcing.mapping import notification
 from allsource.eventsourcing.notification_ids import NotificationIds
-from allsource.eventsourcing.sequences import Sequences, deliverable
+from allsource.eventsourcing.sequences import Sequences
 from allsource.eventsourcing.sharing import Lease
 from allsource.storage.embedded.stream_repository import feed_of
 from allsource.storage.model.errors import Unavailable
@@ -24,9 +24,23 @@ from allsource.storage.repository import EventStreamRepository
 from allsource.storage.subscriptions.subscription import Subscription as Following
 
 RETRY_S = 0.2
-"""The delay before the lineage of an unavailable store is requested again."""
+"""The delay before a request to an unavailable store is repeated."""
 
 _Item = TypeVar("_Item")
+_T = TypeVar("_T")
+
+
+async def _when_available(
+    events: EventStreamRepository, call: Callable[..., Awaitable[_T]], *arguments: object
+) -> _T:
+    """Like the subscription itself, this waits for an unavailable store."""
+    while True:
+        try:
+            return await call(events, *arguments)
+        except Unavailable:
+            if feed_of(events).is_closed:
+                raise
+        await asyncio.sleep(RETRY_S)
 
 
 class SequenceFetcher(ABC, Generic[_Item]):
@@ -76,31 +90,23 @@ class SequenceFetcher(ABC, Generic[_Item]):
         sequences = self._sequences
         if self._following is None:
             source = sequences.source(events)
-            self._ids = await self._current_ids(events)
+            self._ids = await _when_available(events, sequences.notification_ids)
             first = self._ids.tracked_number(self._after) + 1
             after = write_cursor({source: first}, {source: self._ids.lineage})
             following = events.subscribe(tag=sequences.tag, types=self._topics, after=after)
             self._following = await following.__aenter__()
-        source, span = await self._following.next_span()
-        self._following.passed(source, span.next)
+        source, span = await self._following.next_unpassed()  # after an error, the same one again
         if self._following.history_of(source) != current_history(self._ids.lineage):
-            self._ids = await self._current_ids(events)
-        delivered = deliverable(sequences.tag, span.first, span.next - 1, span.events, span.deleted)
+            self._ids = await _when_available(events, sequences.notification_ids)
+        delivered = await _when_available(
+            events, sequences.deliverable, span.first, span.next - 1, span.events, span.deleted
+        )
+        self._following.passed(source, span.next)
         return self._converted(delivered)[::-1]
 
     @abstractmethod
     def _converted(self, events: Sequence[Event]) -> list[_Item]:
         """What the subscriber receives for these events."""
-
-    async def _current_ids(self, events: EventStreamRepository) -> NotificationIds:
-        """Like the subscription itself, this waits for an unavailable store."""
-        while True:
-            try:
-                return await self._sequences.notification_ids(events)
-            except Unavailable:
-                if feed_of(events).is_closed:
-                    raise
-            await asyncio.sleep(RETRY_S)
 
     def _end(self) -> None:
         if self._ending is None:

@@ -26,11 +26,19 @@ from allsource.storage.concurrency.threads import in_thread
 from allsource.storage.interface import Storage
 from allsource.storage.model.answers import ScavengeResult as ScavengeResult
 from allsource.storage.model.arguments import describe_value
-from allsource.storage.model.cleanup.retention_plan import Progress, RetentionPlanner, policies_at
+from allsource.storage.model.cleanup.followers import followers_in
+from allsource.storage.model.cleanup.retention_plan import (
+    Expired,
+    GroupPosition,
+    Progress,
+    RetentionPlanner,
+    policies_at,
+)
 from allsource.storage.model.cleanup.scavenge import Scavenge, cleared_of
 from allsource.storage.model.deletion.deletions import Deletion
 from allsource.storage.model.deletion.retention import Policies
 from allsource.storage.model.errors import AllsourceError, InvalidRequest
+from allsource.storage.model.partition import partition_of_tag
 
 DEDUPLICATION_WINDOW_S = 86_400.0
 """For how long after a deletion a retried append of the deleted events is recognized, by default."""
@@ -235,7 +243,17 @@ class LogScavenging:
     async def _round(self, planner: RetentionPlanner, run: Run, start: Progress | None) -> int:
         storage = self._host.storage()
         bounds = {each: await self._host.durable_end(each) for each in range(storage.partition_count)}
-        steps = planner.round(run.now_us, bounds, exact=run.is_thorough, start=start)
+
+        def every_step() -> Iterator[Expired | None]:
+            groups: dict[int, list[GroupPosition]] = {}
+            waits = any(policy.wait_for_groups for policy in run.policies)
+            for follower, home in (yield from followers_in(storage, bounds if waits else ())).items():
+                own = partition_of_tag(follower.tag, storage.partition_count)
+                if mark := storage.mark(own, follower.mark, index_max=bounds[own]):
+                    groups.setdefault(home, []).append(follower.in_log(storage, mark.position))
+            yield from planner.round(run.now_us, bounds, groups=groups, exact=run.is_thorough, start=start)
+
+        steps = every_step()
         due: list[tuple[Deletion, int]] = []
         count, saved_s = 0, monotonic()
         while True:

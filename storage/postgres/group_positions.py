@@ -6,9 +6,10 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 
 from allsource.storage.groups.group_records import apply_link, parked_event
+from allsource.storage.model.cleanup.followers import MARKS, TAG_NUMBERS, Follower
 from allsource.storage.model.cleanup.retention_plan import GroupPosition, position_in
 from allsource.storage.model.entry import Mark
-from allsource.storage.model.partition import GROUPS, PARTITION_COUNT
+from allsource.storage.model.partition import GROUPS, PARTITION_COUNT, partition_of_tag
 from allsource.storage.model.stream_names.groups import (
     group_exists,
     group_of_stream,
@@ -33,6 +34,9 @@ _MARKS = """
         SELECT partition_id, name, position, generation FROM marks
         WHERE partition_id = wanted AND name BETWEEN $2 AND $3 ORDER BY name) AS found
 """
+_LAST_HANDLED = (
+    "SELECT position FROM events WHERE tag = $1 AND tag_number <= $2 ORDER BY tag_number DESC LIMIT 1"
+)
 _LINKS = f"""
     SELECT {EVENT_COLUMNS} FROM events WHERE (stream_id, version) > ($1, $2) AND stream_id <= $3
     ORDER BY stream_id, version LIMIT $4
@@ -52,14 +56,20 @@ async def positions(fetch: Fetch, partitions: Sequence[int]) -> dict[int, list[G
 
 
 async def progress(fetch: Fetch, pause: Callable[[], Awaitable[None]]) -> dict[int, list[GroupPosition]]:
-    """The groups in each partition, with their parked events. One append parks an event and moves the
-    position past it, so the positions are read first."""
+    """The followers and the groups in each partition, with their parked events. One append parks an event
+    and moves the position past it, so the positions are read first."""
     found = await positions(fetch, range(PARTITION_COUNT))
     parked = {each.group: await _parked(fetch, each.group, pause) for each in found[0]}
-    return {
+    found = {
         partition: [each._replace(parked=parked[each.group]) for each in groups]
         for partition, groups in found.items()
     }
+    for partition, name, tracking_id, _ in await fetch(_MARKS, list(found), MARKS, prefix_end(MARKS)):
+        if (follower := Follower.of(name)) and partition == partition_of_tag(follower.tag, PARTITION_COUNT):
+            rows = await fetch(_LAST_HANDLED, follower.source, tracking_id % TAG_NUMBERS)
+            home = partition_of_tag(follower.source, PARTITION_COUNT)
+            found[home].append(follower.at(rows[0][0] if rows else 0))
+    return found
 
 
 async def _parked(fetch: Fetch, group: str, pause: Callable[[], Awaitable[None]]) -> dict[str, list[int]]:

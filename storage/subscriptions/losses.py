@@ -37,8 +37,11 @@ class _Known(NamedTuple):
 class Losses:
     """The losses of the streams with a prefix in one partition. It remembers how far it has read."""
 
-    def __init__(self, read: ReadRecords, prefix: Prefix) -> None:
-        self._read = read
+    def __init__(
+        self, read: ReadRecords, prefix: Prefix, is_loss: Callable[[Event, Prefix], object] = loss_in
+    ) -> None:
+        """`is_loss` says whether a record reports one."""
+        self._read, self._is_loss = read, is_loss
         self._prefix = prefix
         self._known: _Known | None = None
 
@@ -47,7 +50,11 @@ class Losses:
         Raises `Unavailable` and `Corrupt`."""
         if any(fork.after >= first and not fork.is_intact for fork in lineage):
             return True  # the replica that was restored or recovered may have had a gap, but not its record
-        known, history = self._known, current_history(lineage)
+        return await self.are_recorded(first, current_history(lineage))
+
+    async def are_recorded(self, first: int, history: int) -> bool:
+        """Whether a record from the position `first` on reports a loss, or cannot be read."""
+        known = self._known
         if known is None or known.history != history or known.lost_at < first < known.clean_from:
             known = _Known(history, first)
         if known.lost_at < first:
@@ -65,7 +72,7 @@ class Losses:
             if not start:  # the page may omit the newest records, if the user may not read them
                 newest = max(newest, following, *[record.version for record in records])
             for record in records:
-                if record.position >= first and loss_in(record, self._prefix):
+                if record.position >= first and self._is_loss(record, self._prefix):
                     return _Known(known.history, record.position + 1, newest, record.position)
             if following <= known.version or (records and records[-1].position < first):
                 known = _Known(known.history, first, newest)

@@ -48,7 +48,8 @@ async def versions(context, events, **wanted):
 @pytest.mark.parametrize(
     ("topics", "expected"), [((), [6, 7, 8]), (("Tested",), [6, 7]), (("Other",), [8])]
 )
-async def test_a_follower_passes_removed_events_and_logs_them(events, bank, caplog, topics, expected):
+async def test_a_follower_that_skips_removed_events_logs_them(events, bank, caplog, topics, expected):
+    bank = BoundedContext("Bank", on_deleted="skip")
     await events.truncate(A, 3)
     await events.erase(A, [3, 4, 5])
     found = [0]

@@ -2,6 +2,7 @@
 
 Modules
     retention_plan   turns the policies into truncations
+    followers        the followers of `eventsourcing` applications, which retention waits for
     retention_sizes  measures the streams under a prefix, for `max_bytes`
     retention_cursor which streams a round must examine
     retention_cache  stores the cursors and sizes

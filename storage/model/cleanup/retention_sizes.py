@@ -26,7 +26,7 @@ from allsource.storage.model.deletion.deletions import record_in
 from allsource.storage.model.deletion.retention import Policies, RetentionPolicy, policy_for
 from allsource.storage.model.deletion.views import DeletionLookup, DeletionView
 from allsource.storage.model.entry import Entry, LocatedPart
-from allsource.storage.model.log import StreamHead, StreamSlice
+from allsource.storage.model.log import StreamHead, StreamSlice, TagHead, TagSlice
 from allsource.storage.model.packing import pack
 from allsource.storage.model.partition import DELETIONS
 
@@ -53,6 +53,12 @@ class RetentionLog(DeletionLookup, Protocol):
     def slices(
         self, partition: int, stream: str, from_version: int, *, forward: bool, slices_max: int
     ) -> list[StreamSlice]: ...
+
+    def tag_head(self, partition: int, tag: str) -> TagHead | None: ...
+
+    def tag_slices(
+        self, partition: int, tag: str, from_number: int, *, forward: bool, slices_max: int
+    ) -> list[TagSlice]: ...
 
     def streams(
         self, partition: int, *, prefix: str = "", after: str = "", limit: int = 1000
