@@ -6,8 +6,8 @@ requests. So a thread closes its connections after a failure, which replaces a s
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager, nullcontext
 from contextvars import copy_context
 from functools import partial
 from typing import Any
@@ -20,6 +20,7 @@ from allsource.client.read_models.driver import Outcome, Statement
 from allsource.client.read_models.hooks import run_hook
 from allsource.client.read_models.open_transaction import Handler, OpenTransaction
 from allsource.client.read_models.search_path import is_present
+from allsource.client.read_models.settings_watch import note
 from allsource.client.read_models.tables import _CREATE, TABLE, SqlTable
 from allsource.client.read_models.threads import Threads
 from allsource.django.connections import replace_pooled, return_pooled
@@ -70,15 +71,23 @@ class _DjangoDriver(BlockingDriver):
     async def open(self) -> AsyncIterator[OpenTransaction]:
         async with super().open() as opened:
             connection, depth = opened.connection, len(opened.connection.atomic_blocks)
-            yield opened._replace(
-                driver=connection.connection,
-                is_usable=lambda: not connection.needs_rollback and len(connection.atomic_blocks) == depth,
-                invoke=_call,
-            )
+            with nullcontext() if self.is_sqlite else connection.execute_wrapper(_execute):
+                yield opened._replace(
+                    driver=connection.connection,
+                    is_usable=lambda: (
+                        not connection.needs_rollback and len(connection.atomic_blocks) == depth
+                    ),
+                    invoke=_call,
+                )
 
     def send(self, connection: Any, statement: Statement) -> Outcome:
         with connection.cursor() as cursor:
             return send_to_cursor(cursor, statement)
+
+
+def _execute(execute: Callable[..., Any], sql: Any, parameters: Any, many: bool, context: Any) -> Any:
+    note(sql, context["cursor"].cursor)
+    return execute(sql, parameters, many, context)
 
 
 async def _call(handler: Handler, event: Event, connection: Any) -> None:

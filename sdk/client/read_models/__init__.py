@@ -2,8 +2,8 @@
 
 The layer of SQLAlchemy's sessions is frozen: it gets no support for further habits. Change it only where it
 loses or misplaces a row, or differs from a release. First add that habit to the random programs of
-`test_read_model_sessions.py`. Any other difference from `with sessions.begin()` is a limit, and belongs in
-the list in docs/reference/read-models.md.
+`test_read_model_sessions.py`. Refuse any other habit that would write other rows than in
+`with sessions.begin()`.
 
 table_positions   implements `consuming.positions`, through which a member uses this package
 shared_transactions
@@ -17,8 +17,7 @@ tables            store the group's position in the user's database; table_parki
 driver            the interface to a table's library, as in sqlite_driver and asyncpg_driver
 blocking_tables   tables for libraries without `await`; threads runs them and blocking handlers
 sqlalchemy_table  the table for SQLAlchemy, with or without `await`; sqlalchemy_sessions has its sessions
-sqlalchemy_aliases
-                  lets a `clear` use many schemas in one transaction
+settings_watch    ends a transaction after an event whose handler changes a setting
 hooks             runs what the application has left for the end of a transaction
 row_locks         ends the transaction of a frozen member; held_positions notices a restore of the table
 search_path       decides whether a connection to PostgreSQL already has a table

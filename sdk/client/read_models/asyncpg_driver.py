@@ -11,6 +11,7 @@ from typing import Any
 from allsource.client.consuming.outages import take_replacement
 from allsource.client.read_models.driver import STATEMENT_TIMEOUT_S, Driver, Outcome, Statement
 from allsource.client.read_models.open_transaction import OpenTransaction
+from allsource.client.read_models.settings_watch import noting_asyncpg
 
 
 class AsyncpgDriver(Driver):
@@ -40,7 +41,8 @@ class AsyncpgDriver(Driver):
     @asynccontextmanager
     async def open(self) -> AsyncIterator[OpenTransaction]:
         async with self._connect() as connection, connection.transaction():
-            yield OpenTransaction(connection, connection, partial(self.send, connection))
+            with noting_asyncpg(connection):
+                yield OpenTransaction(connection, connection, partial(self.send, connection))
 
     async def execute(self, *statement: Any) -> Outcome:
         """Raises `TimeoutError` if the server is silent."""

@@ -19,6 +19,7 @@ from allsource.client.consuming.outages import take_replacement
 from allsource.client.consuming.results import check_has_run
 from allsource.client.read_models.driver import Driver, Outcome, Statement, commits_each, with_placeholders
 from allsource.client.read_models.open_transaction import OpenTransaction
+from allsource.client.read_models.settings_watch import noting_psycopg
 from allsource.client.read_models.tables import SqlTable, rows_of
 from allsource.client.read_models.threads import Threads
 from allsource.storage.model.arguments import describe_value, is_async
@@ -131,6 +132,12 @@ class _PsycopgDriver(BlockingDriver):
         connect: Any = self._connect
         with connect() as connection, connection.transaction():
             yield connection
+
+    @asynccontextmanager
+    async def open(self) -> AsyncIterator[OpenTransaction]:
+        async with super().open() as opened:
+            with noting_psycopg(opened.connection):
+                yield opened
 
     def send(self, connection: Any, statement: Statement) -> Outcome:
         with connection.cursor(row_factory=lambda _: tuple) as cursor:

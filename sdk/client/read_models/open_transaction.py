@@ -46,7 +46,7 @@ def ended_by_handler() -> InvalidRequest:
 
 
 class CannotShare(Exception):
-    """A call needs a transaction without earlier events. It does not count as an attempt."""
+    """The events of a transaction need one each. It does not count as an attempt."""
 
 
 async def _call_directly(handler: Handler, event: Event, connection: Any) -> None:
@@ -64,8 +64,6 @@ class OpenTransaction(NamedTuple):
     is_usable: Callable[[], bool] = lambda: True
     """Whether a library above the driver would still commit."""
     invoke: Callable[[Handler, Event, Any], Awaitable[None]] = _call_directly
-    can_share: Callable[[], bool] = lambda: True
-    """Whether the call of another event may follow."""
 
     def guarded(self, *, is_sqlite: bool) -> AbstractAsyncContextManager[None]:
         """Surrounds the calls of the handler. Raises `ended_by_handler`."""

@@ -9,13 +9,8 @@ the sessions of later events may use them. The application's hooks do not see th
 Our listeners are on each session, however the application has built it. `event.listen` would put them after
 those of its class, and would cost a tenth of a short call, so `_Preceded` wraps the collection instead.
 
-A session can also choose another engine, such as a replica. That connection would miss the uncommitted rows
-of earlier events, so such an event gets its own transaction. The other connection commits first: a crash
-can repeat its writes, and never loses them.
-
-A *variant* of the table's engine differs only in its `schema_translate_map`, so it uses the transaction's
-connection. That gets the map once in a call, so a map that the application sets on it stays. Once a handler
-has needed two maps, variants count as other engines for handlers. A `clear` gets `sqlalchemy_aliases`.
+A session may use only the table's engine. Another connection would miss the uncommitted rows of earlier
+events, and would commit apart from the positions.
 """
 
 from __future__ import annotations
@@ -25,13 +20,11 @@ import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context, copy_context
-from copy import copy
-from functools import cached_property, partial
+from functools import partial
 from typing import Any
 
-from allsource.client.consuming.log import LOG
 from allsource.client.read_models.hooks import run_hook, without_hooks
-from allsource.client.read_models.open_transaction import CannotShare, Handler, ended_by_handler, is_refusal
+from allsource.client.read_models.open_transaction import Handler, ended_by_handler, is_refusal
 from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event
@@ -82,45 +75,20 @@ class SessionFactory:
             )
         self._maker, self._engine = maker() if given is True else given, engine
         self.is_awaited = is_awaited
-        self._has_warned = self.separates_variants = False
+        self._check_binds()
 
     def session_on(self, connection: Any) -> Any:
         """A session whose objects stay readable after its end."""
+        self._check_binds()  # `configure` can change them
         return self._maker(
-            bind=connection,
-            binds=self._other_binds(),
-            join_transaction_mode="rollback_only",
-            expire_on_commit=False,
+            bind=connection, binds={}, join_transaction_mode="rollback_only", expire_on_commit=False
         )
 
-    def _other_binds(self) -> dict[Any, Any]:
-        """If the `sessionmaker` does not know the table's database, as in a test, that replaces all."""
-        binds, url = self._maker.kw.get("binds") or {}, self._engine.url
-        named = [self._maker.kw.get("bind"), *binds.values()]
-        if not binds or all(each is None or each.engine.url != url for each in named):
-            return {}
-        usual = self.schemas, self.schemas or _schemas_of(self._engine)
-        return {
-            key: each
-            for key, each in binds.items()
-            if each.engine.url != url or _schemas_of(each.engine) not in usual
-        }
-
-    @property
-    def schemas(self) -> Any:
-        """The `schema_translate_map` of the engine that the table's connection replaces."""
-        bind = self._maker.kw.get("bind")
-        return bind and _schemas_of(bind.engine)
-
-    def warn_of(self, other: Any) -> None:
-        """Report once that a session has used another engine."""
-        if not self._has_warned:
-            self._has_warned = True
-            LOG.get().warning(
-                "the session of a read model uses %r, which is not its table's engine. Such calls get a"
-                " transaction each, and a failure can repeat their writes to that engine",
-                other.engine,
-            )
+    def _check_binds(self) -> None:
+        options = self._maker.kw
+        for bind in (options.get("bind"), *(options.get("binds") or {}).values()):
+            if bind is not None and _blocking(bind) is not _blocking(self._engine):
+                raise _other_engine(bind)
 
 
 class Sessions:
@@ -131,25 +99,11 @@ class Sessions:
         self._factory, self._connection = factory, connection
         self._failed: list[tuple[Context, _JoinedSession]] = []
         self._suspended: list[tuple[Context, _JoinedSession]] = []
-        self._calls, self._must_repeat = 0, False
-        self._aliases: Any = ()
-        """Only a `clear` has them."""
-        self._schemas: list[Any] = []
-        """The schemas of the first bind that the current call has chosen, if any."""
-        self.can_share = True
-        """Whether the sessions have used only the transaction's connection."""
-        if schemas := factory.schemas:
-            connection.execution_options(schema_translate_map=schemas)
-        self._usual_schemas, self._template = _schemas_of(connection), copy(connection)
+        self._refusal: InvalidRequest | None = None
+        """It fails the call even if the handler has caught it."""
 
     async def call(self, handler: Handler, event: Event, connection: Any) -> None:
         """The session's commit belongs to the call, so that its error counts against this event."""
-        self._calls += 1
-        if event is None:
-            from allsource.client.read_models.sqlalchemy_aliases import Aliases
-
-            self._aliases = Aliases(self._connection, self._template)
-        self._schemas.clear()
         session, is_awaited = self._factory.session_on(connection), self._factory.is_awaited
         joined = _JoinedSession(session.sync_session if is_awaited else session, self)
         try:
@@ -158,17 +112,16 @@ class Sessions:
             else:
                 joined.begin()
             await handler(event, session)
-            self._check_sharing()
+            if self._refusal:
+                raise self._refusal
             if is_awaited:
                 await session.run_sync(lambda _: joined.commit())
             else:
                 joined.commit()
         except BaseException as error:
             self._failed.append((copy_context(), joined))
-            if isinstance(error, Exception):
-                self._check_sharing()  # the handler may have wrapped that error
-                if hidden := joined.hidden_flush_error(error):
-                    raise hidden from hidden.__cause__
+            if isinstance(error, Exception) and (hidden := joined.hidden_flush_error(error)):
+                raise hidden from hidden.__cause__
             raise
         if joined.is_suspended:
             self._suspended.append((copy_context(), joined))
@@ -189,46 +142,15 @@ class Sessions:
 
     def route(self, bind: Any) -> Any:
         """What a session uses in place of the bind that it has chosen."""
-        connection = self._connection
-        if bind in self._aliases:
-            return bind
-        if bind is connection:
-            return self._connection_with(self._usual_schemas)
-        schemas = _schemas_of(bind)
-        if _is_variant(bind, connection.engine) and (
-            self._aliases or not self._factory.separates_variants or schemas == self._usual_schemas
-        ):
-            return self._connection_with(schemas)
-        self.note_use(bind)
-        return self._engine_copy if bind is connection.engine else bind
-
-    @cached_property
-    def _engine_copy(self) -> Any:
-        """A session has one connection for each engine."""
-        return self._connection.engine.execution_options()
-
-    def _connection_with(self, schemas: Any) -> Any:
-        if self._aliases:
-            return self._aliases.with_schemas(schemas)
-        if not self._schemas:
-            self._schemas.append(schemas)
-            if schemas != self._usual_schemas:
-                self._connection.execution_options(schema_translate_map=schemas)
-        elif schemas not in self._schemas:
-            self._factory.separates_variants = self._must_repeat = True
-            raise CannotShare
+        if bind is not self._connection.engine:
+            self.check_own(bind)
         return self._connection
 
-    def note_use(self, bind: Any) -> None:
-        """Raises `CannotShare` for another bind than the transaction's, after an earlier call."""
-        if bind is not self._connection and bind not in self._aliases:
-            self.can_share = False
-            self._factory.warn_of(bind)
-            self._check_sharing()
-
-    def _check_sharing(self) -> None:
-        if self._must_repeat or (self._calls > 1 and not self.can_share):
-            raise CannotShare
+    def check_own(self, bind: Any) -> None:
+        """Raises `InvalidRequest` for another bind than the transaction's connection."""
+        if bind is not self._connection:
+            self._refusal = _other_engine(bind)
+            raise self._refusal
 
 
 class _JoinedSession:
@@ -293,7 +215,7 @@ class _JoinedSession:
     def after_begin(self, _session: object, _transaction: object, connection: Any) -> None:
         """A statement can name its bind, without `get_bind`."""
         self._has_connected = True
-        self._sessions.note_use(connection)
+        self._sessions.check_own(connection)
 
     def after_transaction_end(self, _: object, transaction: Any) -> None:
         """A flush has a transaction of its own, which ends while its error is being handled."""
@@ -441,15 +363,14 @@ def _alive(references: list[weakref.ref[Any]]) -> list[Any]:
     return [each for reference in references if (each := reference()) is not None]
 
 
-def _schemas_of(bind: Any) -> Any:
-    return bind.get_execution_options().get("schema_translate_map")
+def _blocking(bind: Any) -> Any:
+    return getattr(bind, "sync_engine", bind)
 
 
-def _is_variant(bind: Any, engine: Any) -> bool:
-    """Another pool can have another role or search path. On a SQLite file, it could never write."""
-    if bind is engine or (engine.dialect.name == "sqlite" and bind.engine.url == engine.url):
-        return True
-    ours, theirs = (
-        {**each.get_execution_options(), "schema_translate_map": None} for each in (engine, bind)
+def _other_engine(bind: Any) -> InvalidRequest:
+    return InvalidRequest(
+        "a read model's session must use only its table's transaction, and would have a separate connection"
+        f" to {bind.engine.url!r}. Pass the session's engine to SqlAlchemyTable, or a `session` without"
+        " other engines. For a tenant, use session.connection(execution_options=...)",
+        reason="other_engine",
     )
-    return bind.engine.pool is engine.pool and ours == theirs

@@ -16,6 +16,7 @@ from allsource.client.consuming.outages import take_replacement
 from allsource.client.read_models.blocking_tables import BlockingDriver
 from allsource.client.read_models.driver import STATEMENT_TIMEOUT_S, Outcome, Statement, commits_each
 from allsource.client.read_models.open_transaction import Handler, OpenTransaction
+from allsource.client.read_models.settings_watch import note
 from allsource.client.read_models.sqlalchemy_sessions import SessionFactory, Sessions
 from allsource.client.read_models.tables import SqlTable
 from allsource.storage.model.arguments import describe_value
@@ -28,7 +29,7 @@ class SqlAlchemyTable(SqlTable):
     `Client`. The table is created at its first use.
 
     The handler of a read model gets a `Connection` or an `AsyncConnection`. With `session`, it gets a new
-    session in that transaction for each event: pass `True`, or your `sessionmaker`.
+    session in that transaction for each event: pass `True`, or your `sessionmaker` of this engine.
     """
 
     _sql_driver: BlockingDriver
@@ -79,7 +80,7 @@ class _SqlAlchemyDriver(BlockingDriver):
                 "the handlers of a consumer need connections of their own to one database: use a SQLite"
                 " file instead of a database in memory, and the default pool"
             )
-        self._engine, self._text = engine, sqlalchemy.text
+        self._engine, self._text, self._listen = engine, sqlalchemy.text, sqlalchemy.event.listen
         self._session = None if session is False else SessionFactory(session, engine, is_awaited=is_awaited)
 
     async def transact(
@@ -104,6 +105,8 @@ class _SqlAlchemyDriver(BlockingDriver):
             else:
                 connection = blocking = stack.enter_context(self._engine.connect())
                 run = partial(_run_directly, connection)
+            if not self.is_sqlite:
+                self._listen(blocking, "before_cursor_execute", _note)
             sessions = Sessions(self._session, blocking) if self._session else None
             is_committed = False
             if sessions:
@@ -118,7 +121,6 @@ class _SqlAlchemyDriver(BlockingDriver):
                         partial(run, self.send),
                         is_usable=lambda: transaction.is_active,
                         invoke=partial(_call, blocking, sessions),
-                        can_share=lambda: sessions is None or sessions.can_share,
                     )
                 except BaseException:
                     if sessions:  # SQLAlchemy warns if a session rolls back after its connection
@@ -142,6 +144,10 @@ class _SqlAlchemyDriver(BlockingDriver):
         named = {f"p{number}": value for number, value in enumerate(arguments, 1)}
         result = connection.execute(self._text(sql.replace("$", ":p")), named)
         return Outcome(result.rowcount, result.all() if result.returns_rows else [])
+
+
+def _note(_connection: object, _cursor: object, sql: str, *_: object) -> None:
+    note(sql)
 
 
 async def _run_directly(connection: Any, function: Callable[..., Any], *arguments: Any) -> Any:

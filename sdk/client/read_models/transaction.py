@@ -21,7 +21,7 @@ from typing import NamedTuple
 from allsource.client.consuming.database_errors import LOCK_NOT_AVAILABLE, sqlstate_of
 from allsource.client.consuming.options import BatchContext, Context, parts_of
 from allsource.client.errors import PartitionLost
-from allsource.client.read_models.open_transaction import OpenTransaction, ended_by_handler
+from allsource.client.read_models.open_transaction import CannotShare, OpenTransaction, ended_by_handler
 from allsource.client.read_models.row_locks import (
     BOUNDS_WAITS,
     BRIEF_WAITS,
@@ -29,6 +29,7 @@ from allsource.client.read_models.row_locks import (
     OF_PARTITION,
     YIELDS_TO_CLAIMS,
 )
+from allsource.client.read_models.settings_watch import Watch, watching
 from allsource.client.read_models.tables import TABLE, TableRows
 from allsource.storage.model.events import Event
 
@@ -62,7 +63,9 @@ AND (
 """Whether a transaction that holds rows has been idle, or in one statement, for half of the wait before
 giving way. The other side of a deadlock has just continued instead. Other roles' sessions may be hidden.
 If the argument names a table, only the writers of that table count."""
-_RESET = "SELECT pg_catalog.set_config('role', $1, true), pg_catalog.set_config('search_path', $2, true)"
+_RESET = """
+SELECT pg_catalog.current_setting('role'), pg_catalog.current_setting('search_path'),
+pg_catalog.set_config('role', $1, true), pg_catalog.set_config('search_path', $2, true)"""
 """A handler may change both for its tenant. `_MOVE` would then fail, or find another table."""
 _MOVE = f"""
 INSERT INTO {TABLE} (name, partition, position, generation)
@@ -146,8 +149,9 @@ class Transaction:
         async with self._table.driver.open() as opened:
             await self._lock(opened)
             async with opened.guarded(is_sqlite=self._table.driver.is_sqlite):
-                await self._call_handler(opened)
-            await self._move(opened)
+                with watching() as watch:
+                    await self._call_handler(opened, watch)
+            await self._move(opened, watch)
             has_moved = True
         if not has_moved:  # the library has swallowed the exception, as psycopg does with its `Rollback`
             raise ended_by_handler()
@@ -180,14 +184,15 @@ class Transaction:
         if self.refused:
             raise PartitionLost("the table has another position or generation than this member expects")
 
-    async def _call_handler(self, opened: OpenTransaction) -> None:
+    async def _call_handler(self, opened: OpenTransaction, watch: Watch) -> None:
         self.has_begun, began, calls_s = True, time.monotonic(), CALLS_S
         calls = ((at, event) for at, share in enumerate(self._shares) for event in share.events)
         for number, (at, event) in enumerate(calls):
             if number == 1 and not self._table.driver.is_sqlite:
                 deadlock_ms = (await opened.send((_GIVE_WAY,))).rows[0][0]
                 self.gives_way, calls_s = True, CALLS_S * min(1, deadlock_ms / 1000)
-            if number and (time.monotonic() >= began + calls_s or not opened.can_share()):
+                watch.has_change = False  # that statement was ours
+            if number and time.monotonic() >= began + calls_s:
                 return
             if self._is_releasing(event.partition):
                 return
@@ -197,15 +202,19 @@ class Transaction:
             self.counts[at] += 1
             if self.is_abandoned:
                 raise asyncio.CancelledError
+            if watch.has_change:
+                return
 
-    async def _move(self, opened: OpenTransaction) -> None:
+    async def _move(self, opened: OpenTransaction, watch: Watch) -> None:
         ends = {
             event.partition: event.position
             for share, count in zip(self._shares, self.counts, strict=True)
             for event in share.events[:count]
         }
         if not self._table.driver.is_sqlite:
-            await opened.send((_RESET, *self._settings))
+            found = (await opened.send((_RESET, *self._settings))).rows[0][:2]
+            if tuple(found) != tuple(self._settings) and not watch.has_change and sum(self.counts) > 1:
+                raise CannotShare  # a function of the database has changed them, for an unknown event
             await opened.send((_MOVE, self._row, json.dumps(ends)))
             return
         for partition, position in ends.items():

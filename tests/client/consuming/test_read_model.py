@@ -171,6 +171,46 @@ async def test_a_handlers_role_and_search_path_do_not_apply_to_the_positions(vie
     assert view.query("SELECT * FROM tenant.allsource_marks") == []
 
 
+@pytest.mark.postgres
+@pytest.mark.parametrize(
+    ("view", "statement"),
+    [
+        *((kind, "SET LOCAL app.tenant = 7") for kind in ON_POSTGRES),
+        ("asyncpg", "SELECT set_config('app.tenant', '7', true)"),
+        (
+            "psycopg",
+            psycopg.sql.SQL("/* a tenant */ SET {} = 7").format(psycopg.sql.Identifier("app.tenant")),
+        ),
+    ],
+    indirect=["view"],
+)
+async def test_a_setting_applies_to_no_other_event(view, clients, statement, monkeypatch):
+    monkeypatch.setattr(transaction, "CALLS_S", DEADLINE_S)
+    await clients[0].append("s", [NewEvent.json("T", number) for number in range(6)])
+    update = "UPDATE applied SET number = number WHERE false"
+    member = view.read_model(*clients, lambda n, it: view.run(it, statement if n == 2 else update))
+    async with running(member):
+        await caught_up(clients)
+    rows = "SELECT array_agg(number ORDER BY number) FROM applied GROUP BY xmin::text ORDER BY 1"
+    assert view.query(rows) == [([0, 1, 2],), ([3, 4, 5],)]
+
+
+@on_asyncpg
+async def test_a_search_path_that_a_function_sets_applies_to_no_other_event(view, clients):
+    view.query("DROP SCHEMA IF EXISTS tenant CASCADE; CREATE SCHEMA tenant")
+    view.query("CREATE TABLE tenant.applied (number int)")
+    view.query(
+        "CREATE FUNCTION tenant.enter() RETURNS text RETURN set_config('search_path', 'tenant', true)"
+    )
+    await clients[0].append("s", [NewEvent.json("T", number) for number in range(4)])
+    member = view.read_model(
+        *clients, lambda n, it: it.execute("SELECT tenant.enter()") if n == 1 else None
+    )
+    async with running(member):
+        await caught_up(clients)
+    assert view.applied == [0, 1, 2, 3]
+
+
 @pytest.mark.parametrize("view", ["django-sqlite"], indirect=True)
 async def test_a_failing_on_commit_callback_drops_no_other(view, clients, caplog):
     def defer(number, connection):

@@ -17,7 +17,7 @@ from sqlalchemy import orm
 from sqlalchemy.event import listen
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 
-from allsource.client import Backoff, EventNotHandled, NewEvent, SqlAlchemyTable
+from allsource.client import Backoff, EventNotHandled, InvalidRequest, NewEvent, SqlAlchemyTable
 from allsource.client.consuming import consumer
 from allsource.client.read_models import transaction
 from allsource.cluster.consumer_groups import coordinator
@@ -262,7 +262,7 @@ def no_autobegin(app):
 
 def replica(app):
     def handler(session, number):
-        earlier = session.scalar(sqlalchemy.select(sqlalchemy.func.count(Row.number))) if number % 2 else 0
+        earlier = session.scalar(sqlalchemy.select(sqlalchemy.func.count(Row.number)))
         add(session, 10 * earlier + number)
 
     def choose(session, mapper=None, *, clause=None, **_):
@@ -273,9 +273,12 @@ def replica(app):
 
 
 def second_database(app):
-    other = app.other_engine(application_name="second")
-    listen(other, "commit", lambda _: app.notes.append("committed"))
-    app.session_options["binds"] = {Row: other}
+    app.session_options["binds"] = {Row: app.other_engine(application_name="second")}
+    return add
+
+
+def another_database(app):
+    app.session_options["bind"] = app.other_engine(dbname="template1")
     return add
 
 
@@ -296,70 +299,38 @@ def tenant_of_event(app):
 
 
 def tenant_of_engine(app):
-    def handler(session, number):
-        add(session, number)
-        session.execute(sqlalchemy.text(INSERT(10 + number)))
-
     app.session_options["bind"] = app.engine.execution_options(**create_tenant(app))
-    return handler
+    return add
 
 
-def tenant_of_binds(app):
-    def handler(session, number):
-        if number % 2:
-            add(session, number)
-        else:
-            session.execute(sqlalchemy.insert(same_name).values(number=number))
+def own_engine_in_binds(app):
+    app.session_options["binds"] = {Row: app.view.table._engine}
+    return add
 
-    same_name = Row.__table__.to_metadata(sqlalchemy.MetaData())
-    app.session_options["binds"] = {Row: app.view.table._engine.execution_options(**create_tenant(app))}
-    return handler
+
+def tenant_of_a_setting(app):
+    def enter(session, _, connection):
+        if session.info["number"] % 2:
+            connection.exec_driver_sql("SET LOCAL search_path = tenant, public")
+
+    create_tenant(app)
+    listen(app.session_class, "after_begin", enter)
+    return add
 
 
 def tenant_of_get_bind(app):
-    engines = app.engine, app.engine.execution_options(**create_tenant(app))
-    app.session_class.get_bind = lambda session, *_, **__: engines[session.info["number"] % 2]
-    return add
-
-
-def tenant_and_shared_rows(app):
-    def handler(session, number):
-        session.execute(sqlalchemy.insert(same_name).values(number=10 + number))
-        add(session, number)
-
-    same_name = Row.__table__.to_metadata(sqlalchemy.MetaData())
-    app.session_options["bind"] = app.engine.execution_options(**create_tenant(app))
-    app.session_options["binds"] = {Row: app.engine}
-    return handler
-
-
-def named_engine_with_a_listener(app):
-    def handler(session, number):
-        if number % 2:
-            session.connection({"bind": tenant}).exec_driver_sql(f"INSERT INTO applied VALUES ({number})")
-        else:
-            add(session, number)
-
     tenant = app.engine.execution_options(**create_tenant(app))
-    listen(tenant, "begin", lambda connection: connection.exec_driver_sql("SET LOCAL search_path = tenant"))
-    return handler
-
-
-def named_connections(app):
-    def handler(session, number):
-        session.connection({"bind": app.engine.execution_options()}, options)
-        add(session, number)
-        tenant = app.engine.execution_options(**options)
-        session.connection({"bind": tenant}, {"isolation_level": "SERIALIZABLE"})
-
-    options = create_tenant(app)
-    return handler
-
-
-def second_engine_on_the_file(app):
-    other = app.other_engine()
-    app.session_class.get_bind = lambda *_, **__: getattr(other, "sync_engine", other)
+    app.session_class.get_bind = lambda *_, **__: tenant
     return add
+
+
+def named_engine(app):
+    def handler(session, number):
+        with suppress(InvalidRequest):
+            session.connection({"bind": app.engine.execution_options()})
+        add(session, number)
+
+    return handler
 
 
 ENGINES = "sqlalchemy-postgres", "async-asyncpg", "sqlalchemy-sqlite", "async-aiosqlite"
@@ -372,20 +343,42 @@ ENGINES = "sqlalchemy-postgres", "async-asyncpg", "sqlalchemy-sqlite", "async-ai
         *product(ENGINES[2:], [hook_of_a_flush, late_first_hook, remembered_object, no_autobegin]),
         *product(ENGINES[2:], [hook_of_a_new_transaction]),
         *product(ENGINES[3:], [class_from_a_function, class_from_the_async_class]),
-        *product(ENGINES[:2], [replica, tenant_of_binds, tenant_of_get_bind]),
-        *product(ENGINES[2:], [second_engine_on_the_file]),
-        *product(ENGINES[:1], [named_connections, named_engine_with_a_listener]),
-        *product(ENGINES[:1], [second_database, tenant_of_event, tenant_of_engine, tenant_and_shared_rows]),
+        *product(ENGINES[:2], [own_engine_in_binds, tenant_of_event, tenant_of_a_setting]),
     ],
 )
 async def test_a_session_writes_the_same_rows(app, habit, caplog):
     await app.compare(*app.with_sessions(habit))
-    with_notes = hooks, late_first_hook, class_from_a_function, class_from_the_async_class, second_database
+    with_notes = hooks, late_first_hook, class_from_a_function, class_from_the_async_class
     assert len(app.notes) == (EVENTS if habit in with_notes else habit is hook_of_a_flush)
-    named = named_connections, named_engine_with_a_listener
-    uses_two_connections = habit in (replica, second_database, tenant_and_shared_rows, *named)
-    assert caplog.text.count("not its table's engine") == uses_two_connections
     assert "hook has failed" not in caplog.text
+
+
+@pytest.mark.parametrize("kind", ENGINES[:2])
+@pytest.mark.parametrize("habit", [another_database, second_database, tenant_of_engine])
+async def test_a_sessionmaker_with_another_engine_is_refused(app, habit):
+    with pytest.raises(InvalidRequest) as raised:
+        app.with_sessions(habit)
+    assert raised.value.details["reason"] == "other_engine"
+
+
+@pytest.mark.parametrize("kind", ENGINES[:2])
+@pytest.mark.parametrize("habit", [replica, tenant_of_get_bind, named_engine])
+async def test_a_session_that_chooses_another_engine_writes_nothing(app, habit):
+    table, handler, _ = app.with_sessions(habit)
+    rows, _, (error, *_) = await app.outcome("read_model", table, app.handlers(handler, None, None)[1])
+    assert (rows, "separate connection" in error) == ([], True)
+
+
+@pytest.mark.parametrize("kind", ENGINES[:1])
+async def test_a_clear_can_use_several_schemas(app):
+    def clear(session):
+        for each in ({}, options):
+            session.execute(sqlalchemy.delete(Row), execution_options=each)
+
+    table, options = app.with_sessions(lambda _: add)[0], create_tenant(app)
+    app.view.query("INSERT INTO applied VALUES (7); INSERT INTO tenant.applied VALUES (7)")
+    await InThread(app.blocking.read_model("g", table=table, clear=clear)(lambda *_: None)).rebuild()
+    assert app.view.query("TABLE applied UNION TABLE tenant.applied") == []
 
 
 @pytest.mark.parametrize("kind", ENGINES[:2])
@@ -450,71 +443,6 @@ async def test_a_handler_may_begin_or_roll_back_an_unused_session(app, method):
 
     outcome = await app.outcome("read_model", app.with_sessions(no_autobegin)[0], handler)
     assert outcome == (list(range(EVENTS)), [], [])
-
-
-@pytest.mark.parametrize("kind", ENGINES[:2])
-async def test_a_clear_can_use_several_schemas_and_the_handler_keeps_its_transaction(app):
-    def clear(session):
-        for session.info["number"] in range(2):
-            session.execute(sqlalchemy.text("LOCK public.applied NOWAIT"))  # fails on a second connection
-            session.execute(sqlalchemy.delete(Row))
-
-    async def clear_async(session):
-        await session.run_sync(clear)
-
-    table, habit, _ = app.with_sessions(tenant_of_get_bind)
-    app.view.query("INSERT INTO applied VALUES (7); INSERT INTO tenant.applied VALUES (7)")
-    handler, app.fail_once = app.handlers(habit, None, None)[1], lambda _: None
-    if app.is_async:
-        await app.client.read_model("g", table=table, clear=clear_async)(handler).rebuild()
-    else:
-        await InThread(app.blocking.read_model("g", table=table, clear=clear)(handler)).rebuild()
-    transactions = "SELECT xmin::text FROM applied UNION SELECT xmin::text FROM tenant.applied"
-    assert app.view.query(transactions) == []
-    await app.outcome("read_model", table, handler)
-    assert len(app.view.query(transactions)) == 1
-
-
-@pytest.mark.parametrize("kind", ENGINES[2:3])
-async def test_a_clear_on_sqlite_with_more_schemas_than_connections_is_one_transaction(app, caplog):
-    def clear(session):
-        with session.begin_nested():
-            for session.info["bind"] in variants:
-                session.execute(sqlalchemy.delete(Row))
-        if not app.has_failed:
-            app.has_failed = True
-            session.add(Row(number=1))
-
-    table = app.with_sessions(lambda _: add)[0]
-    variants = [
-        app.engine.execution_options(schema_translate_map={None: "main", "own": str(n)}) for n in range(20)
-    ]
-    app.session_class.get_bind = lambda session, *_, **__: session.info["bind"]
-    listen(app.engine, "begin", lambda connection: connection.exec_driver_sql("BEGIN"))
-    app.view.query("INSERT INTO applied VALUES (7)")
-    app.view.query(
-        "CREATE TRIGGER refuse BEFORE INSERT ON applied BEGIN SELECT RAISE(ABORT, 'refused'); END"
-    )
-    member = InThread(app.blocking.read_model("g", table=table, clear=clear)(lambda *_: None))
-    with pytest.raises(sqlalchemy.exc.IntegrityError):
-        await member.rebuild()
-    assert app.view.applied == [7]
-    await member.rebuild()
-    assert (app.view.applied, "hook has failed" in caplog.text) == ([], False)
-
-
-@pytest.mark.parametrize("kind", ENGINES[:1])
-async def test_a_clear_that_names_an_engine_gets_a_connection_with_its_own_settings(app):
-    def clear(session):
-        tenant = session.connection({"bind": app.engine.execution_options(**options)})
-        tenant.exec_driver_sql("SET LOCAL search_path = tenant")
-        for each in (tenant, session):
-            each.execute(sqlalchemy.text("DELETE FROM applied"))
-
-    table, options = app.with_sessions(lambda _: add)[0], create_tenant(app)
-    app.view.query("INSERT INTO applied VALUES (7); INSERT INTO tenant.applied VALUES (7)")
-    await InThread(app.blocking.read_model("g", table=table, clear=clear)(lambda *_: None)).rebuild()
-    assert app.view.query("TABLE applied UNION TABLE tenant.applied") == []
 
 
 @pytest.mark.parametrize(

@@ -1,9 +1,7 @@
 """Random programs leave the same rows in a read model's sessions as in `with sessions.begin()`.
 
-A program configures its sessions, and has a list of steps for each event and for `clear`. It stays within
-the limits in docs/reference/read-models.md: its engines have different maps, it asks for no
-connection of the table's pool by name, and it does not write through a connection that it has
-kept while a savepoint of the session is about to roll back.
+A program configures its sessions, and has a list of steps for each event and for `clear`. It does not write
+through a connection that it has kept while a savepoint of the session is about to roll back.
 """
 
 import asyncio
@@ -40,7 +38,8 @@ PROGRAMS, EVENTS = 12, 4
 CLEAR = EVENTS
 """The calls have the numbers of their events, and `clear` has the next."""
 SCHEMAS = "public", "acme", "bolt", "core"
-BINDS = "engine", "acme", "bolt", "other_pool"
+BINDS = "engine", "acme"
+"""A program's table and sessions have one of these engines."""
 HOOKS = (
     *("after_begin", "after_flush", "before_commit", "before_insert", "do_orm_execute"),
     *("after_commit", "after_rollback"),
@@ -71,7 +70,7 @@ class Step(NamedTuple):
     model: type
     tag: int
     bind: str | None
-    """The bind that the step names, if any."""
+    """The program's bind, if the step names it."""
     schema: str
     inner: list
 
@@ -81,7 +80,6 @@ class Step(NamedTuple):
 
 class Program(NamedTuple):
     bind: str
-    table_bind: str
     bind_of_notes: str | None
     has_get_bind: bool
     autoflush: bool
@@ -92,7 +90,7 @@ class Program(NamedTuple):
 
 
 WRITES = "add", "add", "insert", "increment", "copy_sum", "delete", "flush", "insert_with_map"
-CHOICES = "set_map", "connect_with_map", "set_option", "switch_bind", "keep_connection"
+CHOICES = "set_map", "connect_with_map", "set_option", "set_search_path", "switch_bind", "keep_connection"
 SAVEPOINTS = "commit_savepoint", "roll_back_savepoint", "fail_in_savepoint"
 
 
@@ -113,18 +111,16 @@ def draw_steps(random, binds, count, depth=0, *, is_undone=False):
 
 
 def draw_program(random):
-    """A call that names many binds gets a transaction of its own, so most handlers name few."""
-    bind = random.choice(BINDS[:2])
-    named = [None] * 4 + random.sample(BINDS, random.choice([0, 0, 1, 2, 4]))
+    bind = random.choice(BINDS)
+    named = [None, None, bind]
     calls = [draw_steps(random, named, random.randint(1, 7)) for _ in range(EVENTS)]
     return Program(
         bind=bind,
-        table_bind=random.choice(["engine", bind]),
         bind_of_notes=random.choice(named),
         has_get_bind=random.random() < 0.5,
         autoflush=random.random() < 0.8,
         hooks=[hook for hook in HOOKS if random.random() < 0.3],
-        calls=[*calls, draw_steps(random, [None, None, *BINDS], random.randint(6, 16))],
+        calls=[*calls, draw_steps(random, named, random.randint(6, 16))],
         failing=[call for call in range(CLEAR + 1) if random.random() < 0.2],
     )
 
@@ -154,15 +150,10 @@ class Call:
         return self.session.execute(statement, bind_arguments=self.arguments(step), **options)
 
     def connection(self, step, **options):
-        if step.bind != "other_pool":
-            step = step._replace(bind=None)
-        return self.session.connection(self.arguments(step), **options)
+        return self.session.connection({"mapper": step.model}, **options)
 
     def earlier_rows(self, step):
-        """Each bind has its share of them, or the connections of a plain session would block each other."""
-        of_model = self.program.bind_of_notes if step.model is Note else None
-        bind, columns = step.bind or self.chosen or of_model or self.program.bind, step.model.__table__.c
-        return (columns.call < self.number) & (columns.tag % len(BINDS) == BINDS.index(bind))
+        return step.model.__table__.c.call < self.number
 
     def add(self, step):
         self.session.add(step.model(**self.row(step.tag)))
@@ -197,6 +188,9 @@ class Call:
         connection = self.connection(step)
         self.insert(step, connection.get_execution_options().get("tag", 0))
         connection.execution_options(tag=step.tag)
+
+    def set_search_path(self, step):
+        self.connection(step).exec_driver_sql(f"SET LOCAL search_path = {step.schema}")
 
     def switch_bind(self, step):
         self.chosen = step.bind if self.program.has_get_bind else None
@@ -311,11 +305,9 @@ async def bench(request, server, monkeypatch):
     is_async = request.param == "asyncpg"
     url = server.dsn.replace("postgresql:", f"postgresql+{request.param}:")
     async with AsyncExitStack() as stack:
-        engine, other = [(create_async_engine if is_async else sqlalchemy.create_engine)(url) for _ in "ab"]
-        for each in (engine, other):
-            (stack.push_async_callback if is_async else stack.callback)(each.dispose)
-        engines = {name: engine.execution_options(**map_to(name)) for name in ("acme", "bolt")}
-        engines |= {"engine": engine, "other_pool": other.execution_options(**map_to("core"))}
+        engine = (create_async_engine if is_async else sqlalchemy.create_engine)(url)
+        (stack.push_async_callback if is_async else stack.callback)(engine.dispose)
+        engines = {"engine": engine, "acme": engine.execution_options(**map_to("acme"))}
         node = stack.enter_context(MemoryNode(partitions=1))
         client = await stack.enter_async_context(node.client(timeout_s=60))
         await client.append("s", [NewEvent.json("T", number) for number in range(EVENTS)])
@@ -366,7 +358,7 @@ class Bench:
             await session.run_sync(run.call, CLEAR)
 
         run = self.start(program)
-        table = SqlAlchemyTable(self.engines[program.table_bind], session=run.sessions)
+        table = SqlAlchemyTable(self.engines[program.bind], session=run.sessions)
         options = {"table": table, "poison": "park", "retry": Backoff(2, 0.001)}
         if run.is_async:
             member = self.client.read_model(name, clear=clear, **options)(handle)

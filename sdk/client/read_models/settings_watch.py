@@ -1,0 +1,107 @@
+"""Notices that a handler changes a setting of PostgreSQL, such as the search path of a tenant.
+
+A setting lasts until the transaction ends, so no other event may follow there. The server lists neither
+custom settings nor changes, and asking it would cost each event a round trip. So each library shows the
+handler's statements to `note`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from functools import cache
+from typing import Any
+
+_SET = re.compile(r"(?:\s|--.*\n|/\*(?s:.*?)\*/)*+(?:re)?set\s")
+_METHODS = "execute", "executemany", "fetch", "fetchmany", "fetchrow", "fetchval", "prepare", "cursor"
+"""Those of asyncpg's connection that take a statement. psycopg's cursor has the first two."""
+
+
+@dataclass(slots=True)
+class Watch:
+    """Whether a statement may have changed a setting."""
+
+    has_change: bool = False
+
+
+_CURRENT: ContextVar[Watch | None] = ContextVar("allsource_settings_watch", default=None)
+
+
+@contextmanager
+def watching() -> Iterator[Watch]:
+    """Collect what `note` finds in this context."""
+    token = _CURRENT.set(watch := Watch())
+    try:
+        yield watch
+    finally:
+        _CURRENT.reset(token)
+
+
+def changes_settings(sql: str) -> bool:
+    """Whether the text has `SET`, `RESET` or `set_config`. A false alarm only ends a transaction early."""
+    sql = sql.lower()
+    return "set" in sql and (
+        "set_config" in sql or "set local " in sql or any(map(_SET.match, sql.split(";")))
+    )
+
+
+def note(statement: Any, connection: Any = None) -> None:
+    """Look at a statement. One that psycopg composes needs its connection or cursor."""
+    if (watch := _CURRENT.get()) is not None and changes_settings(_text_of(statement, connection)):
+        watch.has_change = True
+
+
+def _text_of(statement: Any, connection: Any) -> str:
+    if isinstance(statement, str):
+        return statement
+    if isinstance(statement, bytes):
+        return statement.decode("latin-1")
+    if hasattr(statement, "as_string"):
+        return str(statement.as_string(connection))
+    return " ".join(getattr(statement, "strings", ()))  # a template string
+
+
+@contextmanager
+def noting_asyncpg(connection: Any) -> Iterator[None]:
+    """Show the connection's statements to `note`. asyncpg's query loggers are called too late for that."""
+    own = getattr(connection, "_con", connection)  # behind the pool's proxy
+    base = own.__class__
+    own.__class__ = _noting(base, _METHODS)
+    try:
+        yield
+    finally:
+        own.__class__ = base
+
+
+@contextmanager
+def noting_psycopg(connection: Any) -> Iterator[None]:
+    """Show the statements of the connection's cursors to `note`."""
+
+    def cursor(*arguments: Any, **options: Any) -> Any:
+        made = factory(*arguments, **options)
+        made.__class__ = _noting(made.__class__, _METHODS[:2])
+        return made
+
+    factory, connection.cursor_factory = connection.cursor_factory, cursor
+    try:
+        yield
+    finally:
+        connection.cursor_factory = factory
+
+
+@cache
+def _noting(base: type, methods: tuple[str, ...]) -> type:
+    """A subclass whose methods first pass their statement to `note`."""
+
+    def noting(name: str) -> Callable[..., Any]:
+        def call(self: Any, query: Any, *arguments: Any, **options: Any) -> Any:
+            note(query, self)
+            return getattr(base, name)(self, query, *arguments, **options)
+
+        return call
+
+    members = {name: noting(name) for name in methods if hasattr(base, name)}
+    return type(base.__name__, (base,), {"__slots__": (), **members})
