@@ -19,7 +19,7 @@ SEED = 20261123
 
 
 async def events_in(copy: Path) -> list[list[bytes]]:
-    """The ids of all events in a checkpoint, by partition and position. Converts it to a repository."""
+    """The ids of all events in a checkpoint, by partition and position."""
     async with open_repository(f"rocksdb://{copy}") as events:
         found = []
         for partition in range(events.partition_count):

@@ -29,7 +29,7 @@ from allsource.storage.embedded.stream_repository import EventStreamRepository
 from allsource.storage.files.format import STANDALONE
 from allsource.storage.interface import Storage
 from allsource.storage.migration.undated import repair_undated
-from allsource.storage.model.arguments import text
+from allsource.storage.model.arguments import flag, text
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.open import check_rocksdb_can_run, open_storage
 from allsource.storage.postgres.repository import PostgresEventStreamRepository
@@ -64,8 +64,8 @@ class InMemoryEventStreamRepository(LogRepository):
 class RocksDBEventStreamRepository(LogRepository):
     """A repository in a local directory. Only one process at a time can open it.
 
-    The directory can be a checkpoint of a repository or a node. Opening a checkpoint turns it into an
-    independent store (`rocksdb.adoption`). Use this to restore a repository, or to read a node's backup.
+    The directory can be a checkpoint of a repository or a node. It stays unchanged, and writes raise
+    `StorageFault`, unless you pass `restore`.
     """
 
     def __init__(
@@ -73,12 +73,17 @@ class RocksDBEventStreamRepository(LogRepository):
         path: Path | str,
         *,
         durability: str = "fsync",
+        restore: bool = False,
         limits: Limits | None = None,
         deduplication_window_s: float = DEDUPLICATION_WINDOW_S,
     ) -> None:
         """With `durability="os"`, an append returns before the fsync. Its events survive a crash of this
         process, but not a power loss. A retried append is recognized for at least `deduplication_window_s`
-        after its events were deleted."""
+        after its events were deleted.
+
+        `restore` turns a checkpoint into an independent store, in place. Its retention policies and timers
+        are suspended until `resume_retention`. Any other directory opens as usual."""
+        self._restores = flag("restore", restore)
         wanted = limits or Limits()
         self._path = Path(path)
         self._durability = durability
@@ -90,17 +95,27 @@ class RocksDBEventStreamRepository(LogRepository):
 
     def _open(self, disk_free_bytes_min: int) -> Storage:
         check_rocksdb_can_run()
-        from allsource.storage.rocksdb.adoption import prepare_repository
+        from allsource.storage.rocksdb.adoption import CheckpointCopy, is_checkpoint, prepare_repository
 
-        storage = open_storage(
-            backend="rocksdb",
-            data_dir=self._path,
-            cluster_id=_CLUSTER,
-            node_id=_NODE,
-            partitions=prepare_repository(self._path, cluster_id=_CLUSTER, node_id=_NODE),
-            durability=self._durability,
-            disk_free_bytes_min=disk_free_bytes_min,
-        )
+        storage: Storage
+        if is_checkpoint(self._path) and not self._restores:
+            self._why_read_only = (
+                f"{self._path} is a checkpoint, so it is open only for reading; nothing was written. To"
+                " make a store of it, copy it and open the copy with restore=True, or with ?restore=true"
+                " in the address"
+            )
+            storage = CheckpointCopy(self._path, cluster_id=_CLUSTER, node_id=_NODE)
+        else:
+            self._why_read_only = ""
+            storage = open_storage(
+                backend="rocksdb",
+                data_dir=self._path,
+                cluster_id=_CLUSTER,
+                node_id=_NODE,
+                partitions=prepare_repository(self._path, cluster_id=_CLUSTER, node_id=_NODE),
+                durability=self._durability,
+                disk_free_bytes_min=disk_free_bytes_min,
+            )
         try:
             repair_undated(storage, self._clock_us())
         except BaseException:
@@ -113,8 +128,8 @@ def open_repository(address: str) -> EventStreamRepository:
     """Return the repository at a URL. It opens when its `async with` begins.
 
     * ``memory://``
-    * ``rocksdb:///absolute/path``; add ``?durability=os`` to skip the fsync, or
-      ``?deduplication_window_s=SECONDS``
+    * ``rocksdb:///absolute/path``; add ``?durability=os`` to skip the fsync,
+      ``?deduplication_window_s=SECONDS``, or ``?restore=true`` to make a store of a checkpoint
     * ``postgresql://user:password@host/database``; add ``?schema=NAME`` for another schema. libpq's
       ``host=HOST dbname=DATABASE`` and SQLAlchemy's ``postgresql+DRIVER://`` work too
     * ``allsource://host:port,host:port?secret=...`` for a cluster; ``ALLSOURCE_SECRET`` can hold the secret
@@ -153,17 +168,19 @@ def _rocksdb(address: str) -> EventStreamRepository:
     parts = urlsplit(address)
     options = dict(parse_qsl(parts.query, keep_blank_values=True))
     durability = options.pop("durability", "fsync")
+    restore = options.pop("restore", "false")
     window = options.pop("deduplication_window_s", str(int(DEDUPLICATION_WINDOW_S)))
     is_path = parts.path and not parts.netloc and not parts.fragment
     if (
         not is_path
         or options
         or durability not in ("fsync", "os")
+        or restore not in ("true", "false")
         or not re.fullmatch("[0-9]{1,18}", window)
     ):
         raise InvalidRequest(
             "invalid address: use rocksdb:///absolute/path (three slashes), optionally with"
-            " ?durability=fsync or os, and deduplication_window_s=SECONDS; in the path,"
+            " ?durability=fsync or os, restore=true, and deduplication_window_s=SECONDS; in the path,"
             " write #, ? and % as %23, %3F and %25"
         )
     path = unquote(parts.path)
@@ -173,7 +190,9 @@ def _rocksdb(address: str) -> EventStreamRepository:
             f"the path {path!r} has an unexpanded variable, or white space at its end; correct it, or keep"
             " it by writing $ as %24 and a space as %20"
         )
-    return RocksDBEventStreamRepository(path, durability=durability, deduplication_window_s=int(window))
+    return RocksDBEventStreamRepository(
+        path, durability=durability, restore=restore == "true", deduplication_window_s=int(window)
+    )
 
 
 def _postgres(address: str) -> EventStreamRepository:

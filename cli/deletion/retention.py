@@ -29,6 +29,7 @@ from allsource.cluster.membership.liveness import UP
 from allsource.cluster.sockets.long_requests import CHECK_EVERY_S, while_alive
 from allsource.storage.model.cleanup.retention_plan import Effect
 from allsource.storage.model.deletion.retention import (
+    SUSPENSION,
     Policies,
     RetentionPolicy,
     StoredPolicies,
@@ -40,9 +41,6 @@ from allsource.storage.model.deletion.retention import (
 from allsource.storage.model.errors import AccessDenied, InvalidRequest, NotFound
 from allsource.storage.model.printable import pluralize
 
-SUSPENSION = (
-    "a restore has suspended retention: no policy deletes events until `allsource retention resume`"
-)
 _ON_A_DATABASE = "it applies while an application has a client open, and at `allsource scavenge`"
 
 
@@ -185,10 +183,10 @@ def remove(target: Target, prefix: str | None, named: str | None, yes: bool, dry
 @yes_option
 @_DRY_RUN
 def resume(target: Target, yes: bool, dry_run: bool) -> int:
-    """Resume the policies that a restore has suspended.
+    """Resume the policies and the timers that a restore has suspended.
 
-    Shows what they will delete, and asks. Until then, `set` and `remove` change the policies without
-    applying any.
+    Shows what the policies will delete, and asks. Overdue timers then fire at once, so review them first
+    with `allsource timers`. Until then, `set` and `remove` change the policies without applying any.
     """
     stored = run_loop(_read(target))
     if not stored.suspended:
@@ -198,7 +196,7 @@ def resume(target: Target, yes: bool, dry_run: bool) -> int:
     prefixes = [policy.prefix for policy in stored.policies]
     if _change(target, stored, None, prefixes, asks=bool(prefixes) and not yes, dry_run=dry_run):
         who = "the application's clients apply" if target.database else "the cluster applies"
-        say(f"retention is resumed; {who} the policies in the background")
+        say(f"timers and retention are resumed; {who} the policies in the background")
     return 0
 
 

@@ -123,7 +123,7 @@ def _work_json(view: dict[str, Any], groups: list[GroupState] | None, late_ms: i
     if late_ms // 1000 >= OVERDUE_S:
         stuck.append(StuckWork("timers", f"timers are overdue by {late_ms // 1000:,} s"))
     if view.get("suspended_policies") is not None:
-        stuck.append(StuckWork("retention", "retention is suspended since a restore"))
+        stuck.append(StuckWork("retention", "retention and timers are suspended since a restore"))
     lags = None if groups is None else {group.name: group.lag for group in groups}
     return {"groups_behind": lags, "stuck_work": [each._asdict() for each in stuck]}
 
@@ -210,8 +210,8 @@ def _retention_notes(view: dict[str, Any]) -> Iterator[str]:
     if (suspended := view.get("suspended_policies")) is not None:
         prefixes = ", ".join(repr(policy["prefix"]) for policy in suspended)
         yield (
-            f"suspended since a restore{f', with policies for {prefixes}' if prefixes else ''};"
-            f" `{to_type('retention', 'resume')}` shows what it would delete, and asks"
+            f"suspended since a restore{f', with policies for {prefixes}' if prefixes else ''}."
+            f" No event expires and no timer fires until `{to_type('retention', 'resume')}`"
         )
     for hold in view.get("retention_holds") or ():
         group, cause = hold["group"], ""

@@ -108,8 +108,8 @@ def _run(request: _Request, *, target: Target, wanted: tuple[str, ...], as_json:
                 note(f"{response.node}: {response.body['message']} [{response.body['error']}]")
     if search is not None and search.indexes is None and any(response.ok for response in responses):
         note(
-            f"warning: these checkpoints have no consistent cut: {search.failure}. They can be restored,"
-            " but their partitions end at different times"
+            f"warning: these checkpoints have no consistent cut: {search.failure}. Their partitions end at"
+            " different times, so `restore` may need --all-events"
         )
     return int(not all(response.ok for response in responses))
 

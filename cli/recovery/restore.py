@@ -104,8 +104,8 @@ class _Source(click.Path):
 @click.option(
     "--all-events",
     is_flag=True,
-    help="Also restore the checkpoints' events after the consistent cut. The partitions then end at"
-    " different times.",
+    help="Restore all of the checkpoints' events, past their consistent cut or without one. The partitions"
+    " then end at different times.",
 )
 @json_option()
 def restore(
@@ -123,11 +123,12 @@ def restore(
 
     Or pass one checkpoint per node of the old cluster. The result is the old cluster at one instant, with
     everything that was acknowledged before `allsource checkpoint` began, at the same versions and
-    positions. If the checkpoints have no such consistent cut, each partition gets its longest log, and
-    consumer groups are rewound to before the oldest checkpoint. The command reports which case applies.
+    positions. Checkpoints without such a consistent cut need --all-events: each partition then gets its
+    longest log, and consumer groups are rewound to before the oldest checkpoint.
 
-    Retention policies are suspended until `allsource retention resume`. Events that retention deleted after
-    the restored point stay deleted unless you pass --undelete. The command lists the missing versions.
+    Retention and timers are suspended until `allsource retention resume`. Events that retention deleted
+    after the restored point stay deleted unless you pass --undelete. The command lists the missing
+    versions.
 
     The new data directories must be empty or missing. The new cluster has its own id and the nodes of its
     config file. The number of nodes can change; the number of partitions cannot. To keep using
@@ -210,6 +211,11 @@ def _open_checkpoints(paths: Sequence[Path | str], options: _PointOptions, undo:
     from allsource.storage.rocksdb.restoring import Restoring
 
     restoring = undo.enter_context(Restoring(list(map(Path, paths)), all_events=options.all_events))
+    if restoring.point.horizon_us is not None and len(paths) > 1 and not options.all_events:
+        raise click.UsageError(
+            f"there is no consistent cut: {restoring.point.no_cut}. An event could be restored without the"
+            " event that caused it, so nothing was written. Pass --all-events to accept that"
+        )
     return OpenSource(restoring, highest_generation(restoring.logs()), restoring.ignored)
 
 

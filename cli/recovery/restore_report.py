@@ -60,6 +60,7 @@ class RestoreReport:
             "resumed_events": self._resumed,
             "rewound_groups": self._rewound,
             "suspended_policies": [policy.as_json() for policy in source.restoring.retention.policies],
+            "suspended": source.restoring.retention.suspended,
             "pending_timers": self._timers,
             "missing": [gap._asdict() for gap in source.missing],
             "ignored_replicas": {str(path): numbers for path, numbers in source.ignored.items()},
@@ -126,13 +127,11 @@ class RestoreReport:
         if suspended := self._source.restoring.retention.policies:
             yield "these retention policies are suspended, and delete nothing:"
             yield from (f"  {policy.describe()}" for policy in suspended)
-            resume = to_type("retention", "resume", "--config", file)
-            yield f"after the start, review them and run `{resume}`"
         if self._timers:
-            yield (
-                f"{pluralize(self._timers, 'timer is', 'timers are')} pending; the overdue ones fire as"
-                " soon as the new cluster starts"
-            )
+            yield f"{pluralize(self._timers, 'timer is', 'timers are')} pending, also if cancelled since"
+        if self._timers or self._source.restoring.retention.suspended:
+            resume = to_type("retention", "resume", "--config", file)
+            yield f"no timer fires and no event expires until you run `{resume}`"
 
 
 def _deletion_json(found: FoundDeletion) -> dict[str, str]:

@@ -472,6 +472,29 @@ tests:
         exp_samples:
           - {labels: '{alertname="AllsourceNoWorkerReports"}', value: 1}
 
+  - name: a restored cluster and a restored database alert once each, until they are resumed
+    interval: 1m
+    input_series:
+      - series: 'allsource_node_info{job="allsource", instance="n1", cluster="shop"}'
+        values: 1+0x9
+      - series: 'allsource_node_info{job="allsource", instance="n2", cluster="shop"}'
+        values: 1+0x9
+      - series: 'allsource_retention_suspended{job="allsource", instance="n1"}'
+        values: 1+0x4 0+0x4
+      - series: 'allsource_retention_suspended{job="allsource", instance="n2"}'
+        values: 1+0x4 0+0x4
+      - series: 'allsource_retention_suspended{job="shop", instance="w1", cluster="db", store="database"}'
+        values: 1+0x4 0+0x4
+    promql_expr_test:
+      - expr: count by (cluster) (ALERTS{alertname="AllsourceSuspendedAfterRestore", alertstate="firing"})
+        eval_time: 3m
+        exp_samples:
+          - {labels: '{cluster="shop"}', value: 1}
+          - {labels: '{cluster="db"}', value: 1}
+      - expr: ALERTS{alertname="AllsourceSuspendedAfterRestore"}
+        eval_time: 7m
+        exp_samples: []
+
   - name: a worker does not repeat the alert of its cluster
     interval: 1m
     input_series:

@@ -182,7 +182,7 @@ class RetentionRoutes(ServiceRoutes):
         parameters=_CHANGE_PARAMETERS,
     )
     async def resume(self, request: web.Request) -> web.Response:
-        """Resume the retention policies that a restore has suspended.
+        """Resume the retention policies and the timers that a restore has suspended.
 
         It needs the role `delete` under the prefix of every policy.
         """

@@ -215,7 +215,7 @@ METRICS: Table = {
     "retention_deleted_events": Counter(
         "Events that this node, as a leader, deleted under a retention policy."
     ),
-    "retention_suspended": Gauge("1 while the retention policies are suspended after a restore."),
+    "retention_suspended": Gauge("1 while a restore has suspended retention and timers."),
     "retention_held_events": Gauge(
         "Expired events in this node's replicas that wait for the consumer group.", _GROUP
     ),

@@ -4,6 +4,8 @@ A round reads the streams that are due from the committed log (`storage.reading.
 firings as a client would. A firing is decided like any append, so it stays correct if the leader changes
 meanwhile, and needs no lease. Each partition has its own round, so one without a quorum delays no other.
 
+After a restore, none fires until a user resumes them (rule 132).
+
 Every replica also counts its pending and overdue timers, so that any node can report them. Nothing runs in
 a store that never had a timer.
 """
@@ -24,7 +26,9 @@ from allsource.config.schema import Limits
 from allsource.node.observe.log_backoff import LogBackoff
 from allsource.node.requests.background import Background
 from allsource.node.requests.internal import SubmitSystem, call, gather_all
+from allsource.node.retention.policies import read_policies
 from allsource.storage.interface import Storage
+from allsource.storage.model.deletion.retention import SUSPENSION
 from allsource.storage.model.errors import (
     AllsourceError,
     Corrupt,
@@ -32,6 +36,7 @@ from allsource.storage.model.errors import (
     InvalidRequest,
     NotFound,
 )
+from allsource.storage.model.history import continuations_of
 from allsource.storage.model.timers import Firing
 from allsource.storage.reading.timers import NEVER, QueuePage, TimerQueue, due_count, pending_count
 
@@ -102,6 +107,8 @@ class Timers:
         self._partitions: dict[int, _Partition] = {}
         self._turn = asyncio.Lock()
         """Only one page of all partitions is read in a loop iteration."""
+        self._is_suspended: bool | None = None
+        """None until a round has asked. False is final, because only a restore suspends timers."""
         self.fired = 0
         """How many timers this node has fired."""
 
@@ -126,6 +133,8 @@ class Timers:
             return ""
         if not self._earliest_us():
             return _NO_CLOCK
+        if self._is_suspended:
+            return SUSPENSION
         if state.failure:
             return f"partition {partition} rejects their events with `{state.failure}`; see this node's log"
         return ""
@@ -219,6 +228,10 @@ class Timers:
         state.seen_commit, state.next_us = self._replica.commit_index(partition), 0
         next_us = 0
         async for page in self._pages(partition, state, now_us):
+            if page.due and await self._must_wait(partition):
+                if self._failures.holds():
+                    self._log.warning("timers are postponed", partition=partition, reason=SUSPENSION)
+                return PAUSE_US
             requests = [stream.firing(now_us, self._limits) for stream in page.due]
             if start_us := state.queue.start_to_store():
                 requests.append(AppendRequest((), partition=partition, firing=Firing(start_us)))
@@ -231,6 +244,13 @@ class Timers:
             raise failure
         state.next_us, state.failure = next_us, ""
         return 0
+
+    async def _must_wait(self, partition: int) -> bool:
+        """Whether timers are suspended. Only a log that was restored depends on the policies' partition."""
+        if self._is_suspended is False or not continuations_of(self._replica.core.lineage(partition)):
+            return False
+        self._is_suspended = (await read_policies(self._submit)).suspended
+        return self._is_suspended
 
     async def _append(self, request: AppendRequest) -> None:
         with suppress(NotFound, EventIdConflict):  # the timers have changed, so another round follows

@@ -20,7 +20,7 @@ from allsource.database.store import Store
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.chunks import PLAIN, Chunk
 from allsource.storage.model.deletion.deletions import INTACT
-from allsource.storage.model.deletion.retention import SUSPENDED
+from allsource.storage.model.deletion.retention import SUSPENDED, StoredPolicies
 from allsource.storage.model.errors import NotFound
 from allsource.storage.model.events import Event
 from allsource.storage.model.packing import pack
@@ -199,7 +199,9 @@ async def page_of(store: Store, read: PageRead, *, is_restricted: bool = False) 
     if isinstance(read, ReadStream):
         if read.stream == POLICY_STREAM:  # a client that cannot store a suspension still reports it
             for at, event in enumerate(scan.events):
-                if event.version == scan.newest and store.lacks_suspension(event):
+                if event.version == scan.newest and store.lacks_suspension(
+                    StoredPolicies.of(event), event.position
+                ):
                     scan.events[at] = event._replace(metadata=SUSPENDED)
         return _stream_page(read, partition, scan), scan.partition_end
     (slices, labels), forward = packed(scan.events), read.forward

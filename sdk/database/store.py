@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager, nullcontext, suppress
+from contextlib import asynccontextmanager, nullcontext
 from typing import Any, Self, TypeVar
 
 from allsource.cluster.protocol.requests import (
@@ -31,26 +30,20 @@ from allsource.storage.model.appends.append import (
     AppendLimits,
     check_append,
     may_change_timers,
-    policy_request,
     without_creating_reserved,
 )
 from allsource.storage.model.chunks import CheckedEvents
-from allsource.storage.model.deletion.retention import SUSPENDED, StoredPolicies
+from allsource.storage.model.deletion.retention import StoredPolicies
 from allsource.storage.model.errors import (
-    AllsourceError,
-    Rejected,
     StorageFault,
-    Unavailable,
-    WrongExpectedVersion,
 )
-from allsource.storage.model.events import Event, new_event_id
-from allsource.storage.model.partition import DELETIONS, POLICY_STREAM, reserved_refused
+from allsource.storage.model.partition import DELETIONS, POLICY_STREAM, partition_of, reserved_refused
 from allsource.storage.model.queries import StreamsRead
 from allsource.storage.model.reads.finding import Found, Search
 from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.postgres.appending import has_delay
 from allsource.storage.postgres.deleting import HAS_TYPES
-from allsource.storage.postgres.driver import IS_WRITABLE, holds, untraced
+from allsource.storage.postgres.driver import holds, untraced
 from allsource.storage.postgres.driver_internals import receive_notifications
 from allsource.storage.postgres.failures import connection_errors
 from allsource.storage.postgres.group_commit import (
@@ -90,9 +83,6 @@ _IS_READ_ONLY = """
     SELECT pg_is_in_recovery() OR reset_val = 'on'
     FROM pg_settings WHERE name = 'default_transaction_read_only'
 """
-
-_SUSPENSION = "%s was restored from a dump, so retention is suspended until `allsource retention resume`"
-_log = logging.getLogger("allsource.storage")
 
 _T = TypeVar("_T")
 
@@ -140,9 +130,6 @@ class Store(PostgresEventStreamRepository):
         await super().__aenter__()
         if not self._maintains:
             await self._stop_background_work()
-        if any(fork.is_from_dump for fork in self._pool.histories.forks):
-            with suppress(AllsourceError):  # the next use of the policies tries again
-                await self._stored_policies()  # stores a suspension now, so that no read has to
         return self
 
     async def _prepare(self, connection: Any) -> None:
@@ -159,31 +146,13 @@ class Store(PostgresEventStreamRepository):
             await allow_deletions(connection, self.target)
         self._scavenger.is_early = bool(await connection.fetchval(HAS_POLICIES))
 
-    async def _policies_in(self, newest: Event) -> StoredPolicies:
-        """Policies that came with a dump are suspended, because they would delete the restored events. The
-        first process that may write stores that. A plain repository does not, as it could not resume."""
-        policies, version, _ = stored = StoredPolicies.of(newest)
-        if not self.lacks_suspension(newest):
-            return stored
-        if not await self.fetch(f"SELECT WHERE {IS_WRITABLE}"):
-            return stored._replace(suspended=True)
-        try:
-            await self._append_own(policy_request(policies, new_event_id(), version, SUSPENDED))
-        except WrongExpectedVersion:
-            return await self._stored_policies()
-        except Unavailable:
-            raise
-        except (StorageFault, Rejected):  # the role may not write, or the store has moved
-            return stored._replace(suspended=True)
-        _log.warning(_SUSPENSION, self.target.description)
-        return StoredPolicies(policies, version + 1, suspended=True)
-
     # -- for the other modules
 
-    def lacks_suspension(self, newest: Event) -> bool:
-        """Whether the policies in this event are suspended, although it does not say so."""
-        is_from_dump = self._pool.histories.is_from_dump(newest.partition, newest.position)
-        return is_from_dump and bool(StoredPolicies.of(newest).in_effect)
+    def lacks_suspension(self, stored: StoredPolicies, position: int) -> bool:
+        """A process of the previous release records a dump only in its fork."""
+        forks, partition = self._pool.histories.forks, partition_of(POLICY_STREAM, self.partition_count)
+        is_from_dump = any(fork.is_from_dump and position <= fork.ends[partition] for fork in forks)
+        return (is_from_dump and bool(stored.in_effect)) or super().lacks_suspension(stored, position)
 
     async def why_read_only(self) -> str:
         """Why the server would not accept an application's writes, or ""."""
@@ -348,7 +317,7 @@ class Store(PostgresEventStreamRepository):
         for append, result in zip(appends, verdicts, strict=True):
             if isinstance(result, AppendResult):
                 self._advance(result.timestamp_us, result.partition)
-                self._wake_firing_for(append.request)
+                self._note_stored(append.request, result)
                 self._note_appended(result)
         return verdicts
 

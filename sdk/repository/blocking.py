@@ -73,11 +73,13 @@ class BlockingRepository(Blocking):
     erase = blocking(EventStreamRepository.erase, writes=True)
     erase_by_label = blocking(EventStreamRepository.erase_by_label, writes=True)
     set_retention = blocking(EventStreamRepository.set_retention, writes=True)
+    resume_retention = blocking(EventStreamRepository.resume_retention, writes=True)
     scavenge = blocking(EventStreamRepository.scavenge, writes=True)
 
     get_or_create_stream = blocking(EventStreamRepository.get_or_create_stream)
     load_stream = blocking(EventStreamRepository.load_stream)
     retention = blocking(EventStreamRepository.retention)
+    is_retention_suspended = blocking(EventStreamRepository.is_retention_suspended)
     read_stream = blocking(EventStreamRepository.read_stream)
     read_partition = blocking(EventStreamRepository.read_partition)
     read_tag = blocking(EventStreamRepository.read_tag)

@@ -97,6 +97,7 @@ class _Store:
         if is_database:
             timers = await client._fetch(DescribeTimers(), ClusterView)
             samples.append(Sample("timers_late_seconds", labels, timers.value["late_ms"] / 1000))
+            samples.append(Sample("retention_suspended", labels, await client.is_retention_suspended()))
         names = await group_names(client) if is_database else sorted(self.own_groups)
         self._groups = {name: self._groups.get(name) or client.group(name) for name in names}
         for name, group in self._groups.items():

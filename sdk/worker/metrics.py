@@ -52,6 +52,7 @@ GAUGES = {
     "group_parked_events": "The parked events of the group.",
     "group_retry_age_seconds": "How long the group's longest retry has been failing, or 0.",
     "timers_late_seconds": "On a database: for how long the first overdue timer has waited, or 0.",
+    "retention_suspended": "On a database: 1 while a restore has suspended retention and timers.",
     "outbox_rows": "With a relay: the rows in the outbox.",
     "outbox_held_rows": "With a relay: the rows that the store has rejected.",
     "outbox_oldest_age_seconds": "With a relay: the age of the oldest row, or 0.",

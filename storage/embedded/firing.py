@@ -18,6 +18,7 @@ from allsource.config.schema import Limits
 from allsource.storage.concurrency.event_loop import keep_running
 from allsource.storage.concurrency.tasks import has_ended_elsewhere
 from allsource.storage.model.appends.append import AppendRequest
+from allsource.storage.model.deletion.retention import SUSPENSION_IN_PYTHON
 from allsource.storage.model.errors import AllsourceError, EventIdConflict, NotFound
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.timer_rules.timed_append import DueStream
@@ -28,6 +29,8 @@ POLL_S = 1.0
 AFTER_FAILURE_S = 5.0
 LATE_S = 1.0
 """If no firing ends for this long, a round goes on without the unfinished ones."""
+REMIND_EVERY_S = 60.0
+"""How often the log says that suspended timers are due."""
 _LIMITS = Limits()
 
 _log = logging.getLogger("allsource")
@@ -41,8 +44,11 @@ class TimerFiring:
         due: Callable[[int], AsyncGenerator[QueuePage, None]],
         append: Callable[[AppendRequest], Awaitable[object]],
         now_us: Callable[[], Awaitable[int]],
+        is_suspended: Callable[[], Awaitable[bool]],
     ) -> None:
         """`due` yields the streams that are due at a time. `now_us` returns the current time."""
+        self._is_suspended = is_suspended
+        self._remind_at = 0.0
         self._due = due
         self._append = append
         self._now_us = now_us
@@ -112,6 +118,10 @@ class TimerFiring:
         self._collect_outcomes()
         async with aclosing(self._due(now_us)) as pages:
             async for page in pages:
+                # After the read, which may have been the first one from a restored database.
+                if page.due and await self._is_suspended():
+                    self._remind()
+                    return NEVER
                 has_fired |= await self._fire(page.due, now_us)
                 self._collect_outcomes()
                 next_us = min(next_us, now_us if page.due else page.next_us)
@@ -120,6 +130,11 @@ class TimerFiring:
             return next_us
         # The timers that are held back are still due, and must not cause one round after another.
         return max(next_us, now_us + int(min(LATE_S, AFTER_FAILURE_S) * 1e6))
+
+    def _remind(self) -> None:
+        if monotonic() >= self._remind_at:
+            self._remind_at = monotonic() + REMIND_EVERY_S
+            _log.error("timers are due and do not fire: %s", SUSPENSION_IN_PYTHON)
 
     async def _fire(self, streams: Iterable[DueStream], now_us: int) -> bool:
         """Returns whether it has begun any firing."""

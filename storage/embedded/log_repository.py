@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import heapq
+import logging
 import os
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from concurrent.futures import Future
@@ -65,6 +66,7 @@ from allsource.storage.model.chunks import (
     PackedEvent,
     compress_chunks,
 )
+from allsource.storage.model.deletion.retention import SUSPENSION_IN_PYTHON
 from allsource.storage.model.deletion.views import head_of, state_at
 from allsource.storage.model.entry import Configuration, NewAppend
 from allsource.storage.model.errors import (
@@ -117,6 +119,7 @@ from allsource.storage.reading.timers import (
     RecordsAhead,
     TimerQueue,
     TimersAsOf,
+    pending_count,
     timer_page,
     timers_at,
 )
@@ -129,6 +132,8 @@ Smaller steps cost throughput, and do not shorten a read's wait."""
 _PAGE = 1000
 _PAGE_LIMITS = Limits(read_bytes_max=256 << 10)
 """The limits of one page. Other tasks run between the pages of a scan."""
+
+_log = logging.getLogger("allsource")
 
 
 async def _compressed_in_steps(request: AppendRequest) -> AppendRequest:
@@ -173,8 +178,8 @@ class LogRepository(EventStreamRepository):
         self._sync: GroupSync
         self._writer: LogWriter
         self._order, self._turns = AppendOrder(), PartitionTurns()
-        self._holds_timers = False
-        """Whether this is an unchanged checkpoint, whose timers must not fire."""
+        self._why_read_only = ""
+        """The error of every write, if the opener has set one. No background work runs then."""
         self._ends: dict[int, PartitionState] = {}
         """The current end of each partition's log."""
         self._durable: dict[int, int] = {}
@@ -215,12 +220,25 @@ class LogRepository(EventStreamRepository):
         self._scavenging = LogScavenging(
             ScavengedStore(lambda: self._still(storage), self._durable_end, self._remove)
         )
-        self._scavenger.open(is_needed=storage.has_deletions or policies is not None)
         self._queues = {each: TimerQueue(storage, each) for each in range(storage.partition_count)}
         self._next_due_us = dict.fromkeys(self._queues, 0) if storage.has_format_4 else {}
-        self._holds_timers = storage.has_format_4 and self._is_unchanged_checkpoint()
-        self._firing.open(is_needed=storage.has_format_4 and not self._holds_timers)
+        if not self._why_read_only:
+            try:
+                if (storage.has_format_4 or policies is not None) and self._is_unchanged_checkpoint():
+                    await self._suspend_after_restore()
+            except BaseException:
+                await self._close()
+                raise
+            self._scavenger.open(is_needed=storage.has_deletions or policies is not None)
+            self._firing.open(is_needed=storage.has_format_4)
         return self
+
+    async def _suspend_after_restore(self) -> None:
+        stored = await self._stored_policies()
+        has_timers = any(pending_count(self._storage, each, NUMBER_MAX) for each in self._queues)
+        if (stored.policies or has_timers) and not stored.suspended:
+            await self._suspend(stored)
+            _log.warning("%s", SUSPENSION_IN_PYTHON)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -319,6 +337,8 @@ class LogRepository(EventStreamRepository):
         self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
     ) -> AppendResult:
         storage = self._storage
+        if self._why_read_only:
+            raise StorageFault(self._why_read_only)
         self._sync.check_loop()
         self._scavenger.resume()
         self._firing.resume()
@@ -339,9 +359,6 @@ class LogRepository(EventStreamRepository):
         keeps_time = request.timestamp_us is not None or bool(request.timers)
         durable, positions = self._durable, self._durable_positions  # reopening replaces them
         stored, next_position = await self._writer.append(partition, decision, timestamp_us, keeps_time)
-        if self._holds_timers:
-            self._holds_timers = False
-            self._firing.wake()
         if stored.index > durable[partition]:
             durable[partition], positions[partition] = stored.index, next_position
         return result_of(stored, duplicate=False)
@@ -512,6 +529,8 @@ class LogRepository(EventStreamRepository):
     # -- scavenging
 
     async def _scavenge(self, run: Run) -> ScavengeResult:
+        if self._why_read_only:
+            raise StorageFault(self._why_read_only)
         if run.policies and not run.is_thorough and self._has_inherited_policies():
             run = run._replace(policies=())  # reading an old backup must not expire its events
         result = await self._scavenging.run(run)

@@ -1,7 +1,7 @@
 """Checkpoints: complete copies of a data directory, created atomically.
 
 A checkpoint has the layout of a data directory (`directory`), and its FORMAT marks it as a checkpoint.
-`allsource verify --data-dir` can check it, and opening it as a repository turns it into an independent
+`allsource verify --data-dir` can check it, and a repository can read it or turn it into an independent
 store (`rocksdb.adoption`). A node never starts from one, because it lacks later votes and acknowledgements
 (RULES.md rule 9); `claim_directory` rejects it.
 
@@ -70,7 +70,7 @@ class CheckpointInfo(NamedTuple):
 
     name: str
     taken: str
-    """The creation time (RFC 3339). Empty once the checkpoint was opened as a repository."""
+    """The creation time (RFC 3339). Empty once the checkpoint was restored as a repository."""
     size_bytes: int
     """The total size of its files. Most are hard links, shared with the store until it deletes them."""
 
@@ -245,7 +245,7 @@ def remove_checkpoint(checkpoints: Path, name: str) -> CheckpointInfo:
         ) from error
     if not checkpoint.taken:
         raise CheckpointFailed(
-            f"{place} was opened as a repository and may have events of its own; nothing was removed: "
+            f"{place} was restored as a repository and may have events of its own; nothing was removed: "
             "remove the directory yourself if they are not needed",
             path=str(place),
         )

@@ -186,11 +186,12 @@ def claim_directory(
             raise _half_restored(path)
         if FORMAT not in names:
             _refuse_foreign_files(path, names - {RESTORING})
+        elif (format := read_format(path)) is not None:
+            _refuse_checkpoint(path, format)  # before the lock, which writes to a file
         lock = take_lock(path)
         try:
             format = read_format(path)
             if format is not None:
-                _refuse_checkpoint(path, format)
                 _check_owner(path, format, cluster_id, node_id, partitions)
                 return DataDirectory(path, lock, format, is_new=False)
             made = Format(

@@ -30,6 +30,7 @@ Modules of the repository
     lock_waits     keeps the calls that wait for a lock from occupying the pool
     liveness       repeats a call whose connection is silent while a new one responds
     histories      starts a new history after a failover, a restore or a crash
+    restores       tells a restore from an outage, as far as that is possible
 
 Modules of a node's storage
     storage        `PostgresStorage`, the implementation of `Storage`

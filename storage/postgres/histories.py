@@ -39,6 +39,14 @@ from allsource.storage.postgres.driver import IS_WRITABLE, Fetch, is_subscribed,
 from allsource.storage.postgres.failures import driver
 from allsource.storage.postgres.lookups import last_until
 from allsource.storage.postgres.migrate import repository_lineage
+from allsource.storage.postgres.restores import (
+    STARTED,
+    Restore,
+    Witness,
+    record_restore,
+    recorded_restore,
+    restore_at,
+)
 from allsource.storage.postgres.target import Target
 
 _log = logging.getLogger("allsource.storage")
@@ -49,7 +57,6 @@ Intent = Literal["read", "write", "switch over"]
 
 _ROW = "forks"
 _DATABASE = "(SELECT oid FROM pg_database WHERE datname = current_database())"
-_STARTED = "extract(epoch FROM pg_postmaster_start_time())::text"
 _RECOVERED = "extract(epoch FROM (pg_stat_get_archiver()).stats_reset)::text"
 _TIMELINE = "left(pg_walfile_name(pg_current_wal_lsn()), 8)"
 _SYSTEM = "(pg_control_system()).system_identifier::text"
@@ -100,6 +107,14 @@ class DataIdentity(msgspec.Struct, frozen=True):
             and self.timeline == earlier.timeline
         )
 
+    def may_be_restore_of(
+        self, earlier: DataIdentity, witness: Witness, *, is_standby: bool = False
+    ) -> bool:
+        """Whether this may be an older copy, even if it has everything that the witness has seen."""
+        is_upgrade = "" != self.catalog != earlier.catalog != ""
+        is_explained = is_standby or is_upgrade or self.continues(earlier)
+        return self.is_dump_of(earlier) or not (is_explained or witness.saw_end_of(earlier.started))
+
 
 class RecordedFork(msgspec.Struct, frozen=True):
     """A history, and for each partition the position after which it begins."""
@@ -127,19 +142,13 @@ class Histories(NamedTuple):
     """Whether they stay up to date for as long as the server's session lasts."""
     is_replica: bool = False
     """Whether the schema is a logical replica before its switchover."""
-    is_new_dump: bool = False
-    """Whether it was restored from a dump, and no process has recorded that yet."""
+    restore: Restore | None = None
+    """The newest restore, also if no process has recorded it yet."""
 
     @property
     def current(self) -> int:
         """The id of the history in which the schema continues."""
         return self.forks[-1].history if self.forks else current_history(self.founding)
-
-    def is_from_dump(self, partition: int, position: int) -> bool:
-        """Whether the event at this position was restored from a dump."""
-        return self.is_new_dump or any(
-            fork.is_from_dump and position <= fork.ends[partition] for fork in self.forks
-        )
 
     async def lineage(
         self,
@@ -168,7 +177,7 @@ class Histories(NamedTuple):
         )
 
 
-async def load_histories(connection: Any, target: Target, intent: Intent = "write") -> Histories:
+async def load_histories(connection: Any, target: Target, witness: Witness, intent: Intent) -> Histories:
     """Read the histories in the open transaction, and record a fork if one is due. They are valid once the
     transaction has committed."""
     if not await connection.fetchval("SELECT has_table_privilege('meta', 'SELECT')"):
@@ -180,37 +189,61 @@ async def load_histories(connection: Any, target: Target, intent: Intent = "writ
     may_record_sql = " AND ".join(
         [IS_WRITABLE, *[f"has_table_privilege({literal(meta)}, '{each}')" for each in ("INSERT", "UPDATE")]]
     )
-    founding, started = await repository_lineage(connection), await _if_revealed(connection, _STARTED)
+    founding, started = await repository_lineage(connection), await if_revealed(connection, STARTED)
     stored, tables, may_record, has_subscription = await connection.fetchrow(
         f"SELECT {record_sql}, {tables_sql}, {may_record_sql}, {is_subscribed(target)}"
     )
     record = _decode(stored, target)
     is_final = record is not None and (record.identity.tables, record.identity.started) == (tables, started)
-    is_replica = is_new_dump = False
+    is_replica, restore = False, None
     if started and not is_final:
-        server = [await _if_revealed(connection, sql) for sql in (_RECOVERED, _TIMELINE, _SYSTEM, _CATALOG)]
+        server = [await if_revealed(connection, sql) for sql in (_RECOVERED, _TIMELINE, _SYSTEM, _CATALOG)]
         identity = DataIdentity(tables, started, *server)
         has_switched = record is not None and identity.is_in_place_of(record.identity)
         if has_subscription and not has_switched and not (may_record and intent == "switch over"):
             is_replica = True
         elif may_record and intent != "read":
-            updated = _updated(record, identity, history_id(uuid4().bytes), await _ends(connection, target))
-            stored = await connection.fetchval(_REPLACE, stored, msgspec.json.encode(updated))
+            stored = await _replace(stored, identity, witness, connection, target)
             record, is_final = _decode(stored, target), True
-        elif record is not None:
-            is_new_dump = identity.is_dump_of(record.identity)
+        elif record and identity.may_be_restore_of(
+            record.identity, witness, is_standby=not identity.timeline
+        ):
+            restore = await restore_at(connection, await _ends(connection, target))
         if intent == "read":
             await _ends(connection, target)
+    if is_final and may_record:
+        await _compare_with(witness, record, connection, target)
+    restore = restore or await recorded_restore(connection)
     condition = f"encode(sha256({record_sql}), 'hex') = '{sha256(stored).hexdigest()}'"
     if is_final:
-        condition = f"{tables_sql} = '{tables}' AND {_STARTED} = '{started}'"
+        condition = f"{tables_sql} = '{tables}' AND {STARTED} = '{started}'"
     elif is_replica:
         condition += f" AND {is_subscribed(target)}"
     elif not started:
         _log.warning(_UNDETECTED, target.description, "EXECUTE on pg_postmaster_start_time()")
     elif intent != "read":
         condition += f" AND NOT ({may_record_sql})"  # a session outlasts its server's promotion
-    return Histories(founding, record.forks if record else (), condition, is_final, is_replica, is_new_dump)
+    return Histories(founding, record.forks if record else (), condition, is_final, is_replica, restore)
+
+
+async def _replace(
+    stored: bytes, identity: DataIdentity, witness: Witness, connection: Any, target: Target
+) -> bytes:
+    """Record a new identity unless another process is first, and return the record that is stored."""
+    record, ends = _decode(stored, target), await _ends(connection, target)
+    updated = msgspec.json.encode(_updated(record, identity, history_id(uuid4().bytes), ends))
+    stored = await connection.fetchval(_REPLACE, stored, updated)
+    if record and stored == updated and identity.may_be_restore_of(record.identity, witness):
+        await record_restore(connection, ends)
+    return stored
+
+
+async def _compare_with(witness: Witness, record: _Record | None, connection: Any, target: Target) -> None:
+    """Record a restore if this process has seen more of an earlier server, whoever was first."""
+    if record is None or not record.forks or witness.started in ("", record.identity.started):
+        return
+    if await witness.misses_commits(connection, record.forks[-1].ends):
+        await record_restore(connection, await _ends(connection, target))
 
 
 async def _ends(connection: Any, target: Target) -> tuple[int, ...]:
@@ -240,7 +273,7 @@ def _decode(stored: bytes, target: Target) -> _Record | None:
         raise Corrupt(f"{target.description}: the row {_ROW!r} of `meta` is unreadable: {error}") from error
 
 
-async def _if_revealed(connection: Any, expression: str) -> str:
+async def if_revealed(connection: Any, expression: str) -> str:
     """The value of an expression; empty if a managed server lacks or forbids its function."""
     asyncpg = driver()
     await connection.execute("SAVEPOINT probe")

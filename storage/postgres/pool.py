@@ -39,6 +39,7 @@ from allsource.storage.postgres.failures import connection_errors, driver, expla
 from allsource.storage.postgres.histories import Histories, Intent, load_histories
 from allsource.storage.postgres.liveness import Liveness, Replaced, connection_class, repeating
 from allsource.storage.postgres.lock_waits import LockWaits
+from allsource.storage.postgres.restores import Witness
 from allsource.storage.postgres.target import Target
 
 T = TypeVar("T")
@@ -101,6 +102,7 @@ class Pool:
         """Whether any connection has led through a pooler."""
         self._names_statements = True
         """False once a connection has led through a pooler that does not track them."""
+        self.witness = Witness()
         self.histories = Histories()
         """Up to date with every call that has returned, and with a transaction whose work has begun."""
         self._opened_in = 0
@@ -128,7 +130,7 @@ class Pool:
             async with connection.transaction(isolation="read_committed"):
                 await connection.execute(set_statement(settings, local=True))
                 await prepare(connection)
-                self._adopt(await load_histories(connection, self._target, self._intent))
+                self._adopt(await load_histories(connection, self._target, self.witness, self._intent))
 
         try:
             await watched(self._target, connection, run())
@@ -175,13 +177,15 @@ class Pool:
 
     async def _load_histories(self, connection: Any, intent: Intent) -> Histories:
         await connection.execute(begin_statement({**self._settings, "lock_timeout": "0"}))
-        histories = await load_histories(connection, self._target, intent)
+        histories = await load_histories(connection, self._target, self.witness, intent)
         await connection.execute("COMMIT")
         self._adopt(histories)
         return histories
 
     def _adopt(self, histories: Histories) -> None:
         before, self.histories = self.histories, histories
+        if histories.is_final and histories.condition != before.condition:
+            self.witness.forget()
         if histories.is_replica and not before.is_replica and self._intent != "read":
             _log.warning(_REPLICA, self._target.description)
         elif self._pool is not None and histories.current != before.current:

@@ -26,7 +26,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager, nullcontext, suppress
 from functools import partial
 from math import inf
 from pathlib import Path
@@ -43,14 +43,12 @@ from allsource.storage.model.answers import AppendResult, PartitionStats, Stream
 from allsource.storage.model.appends.append import (
     AppendRequest,
     deletion_in,
-    policies_set_by,
-    policy_request,
 )
 from allsource.storage.model.appends.append_fields import options_in
 from allsource.storage.model.appends.stored_ids import IdsPage, LookupIds
 from allsource.storage.model.backoff import backoff_s
-from allsource.storage.model.chunks import CheckedEvents, unpack_chunks
-from allsource.storage.model.deletion.retention import RESUMED, SUSPENDED, Policies
+from allsource.storage.model.chunks import CheckedEvents
+from allsource.storage.model.deletion.retention import SUSPENSION_IN_PYTHON, Policies, StoredPolicies
 from allsource.storage.model.errors import (
     AllsourceError,
     CheckpointsUnsupported,
@@ -59,8 +57,10 @@ from allsource.storage.model.errors import (
     NotFound,
     OutcomeUnknown,
     Overloaded,
+    Rejected,
     StorageFault,
     StreamDeleted,
+    Unavailable,
     WrongExpectedVersion,
 )
 from allsource.storage.model.events import Event
@@ -88,6 +88,7 @@ from allsource.storage.postgres.appending import Appending, LongSearch, LostRace
 from allsource.storage.postgres.deleting import IS_LIVE, STREAM_STATES, state_in
 from allsource.storage.postgres.driver import IS_WRITABLE, NO_CHECKPOINTS, SILENCE_S
 from allsource.storage.postgres.failures import connection_errors, explain, is_transient
+from allsource.storage.postgres.histories import if_revealed
 from allsource.storage.postgres.leases import MAY_LEASE, Lease
 from allsource.storage.postgres.liveness import Replaced, repeating
 from allsource.storage.postgres.lookups import last_until, prefix_end
@@ -101,6 +102,7 @@ from allsource.storage.postgres.migrate import (
 )
 from allsource.storage.postgres.moving import MAY_HAVE_MOVED, check_not_moved
 from allsource.storage.postgres.pool import Pool
+from allsource.storage.postgres.restores import CAN_WITNESS, WAL_END, Restore
 from allsource.storage.postgres.scavenging import MAY_SCAVENGE, Scavenging
 from allsource.storage.postgres.searching import LAST_NUMBER, LAST_POSITION, search
 from allsource.storage.postgres.server_clock import ServerClock
@@ -145,6 +147,7 @@ _SHARED_STORE = (
     "search_path=%s does not select a store: this address uses %s, whatever its search_path. Add"
     " ?schema=NAME for a separate, empty store, or ?schema=%s to keep this one"
 )
+_SUSPENDED = "%s was restored, or has had an outage that cannot be told from a restore: %s"
 _log = logging.getLogger("allsource.storage")
 
 
@@ -218,6 +221,9 @@ class PostgresEventStreamRepository(EventStreamRepository):
         self._has_label_tables = False
         """Whether the schema is known to have them. Another process may add them at any time."""
         self._opened_read_only = False
+        self._wal_end = "''"
+        """`WAL_END`, if the server reveals it."""
+        self._noticed: Restore | None = None
 
     async def __aenter__(self) -> Self:
         """Make or update the schema, then connect."""
@@ -232,6 +238,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
             self._has_label_tables = await connection.fetchval(f"SELECT {HAS_LABEL_TABLES}")
             self._may_lag = await connection.fetchval("SELECT pg_is_in_recovery()")
             self._opened_read_only = not await connection.fetchval(f"SELECT {IS_WRITABLE}")
+            self._wal_end = WAL_END if await if_revealed(connection, CAN_WITNESS) else "''"
             self._server_clock.set(as_microseconds(await connection.fetchval(_NOW)))
 
         if self._ignored_path:
@@ -242,6 +249,12 @@ class PostgresEventStreamRepository(EventStreamRepository):
                 "%s is on a standby, so reads can be stale and writes fail", self.target.description
             )
         self._may_lag |= self._pool.histories.is_replica
+        try:
+            with suppress(AllsourceError):  # the next use of the policies tries again
+                await self._notice_restore()
+        except BaseException:
+            await self._pool.close()
+            raise
         self._scavenger.open(is_needed=is_needed)
         self._firing.open(is_needed=may_fire)  # another process may set timers at any time
         return self
@@ -325,7 +338,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
         if has_delay(request):
             appending.server_us = await self._server_us()
         appended = await self._commit_once(appending)
-        self._wake_firing_for(request)
+        self._note_stored(request, appended)
         return appended
 
     async def _commit_once(self, appending: Appending) -> AppendResult:
@@ -366,8 +379,10 @@ class PostgresEventStreamRepository(EventStreamRepository):
             raise unknown from error
         return result._replace(duplicate=False) if unknown and has_written else result
 
-    def _wake_firing_for(self, stored: AppendRequest) -> None:
+    def _note_stored(self, stored: AppendRequest, result: AppendResult) -> None:
         """The next poll finds a later timer in time, so only one that is due soon needs a statement now."""
+        if result.streams:
+            self._pool.witness.appended = result.partition, result.last_position
         for timer in stored.timers:
             if timer.due_us - (0 if timer.is_delay else self._clock_us()) < _DUE_SOON_US:
                 self._firing.wake()
@@ -408,13 +423,22 @@ class PostgresEventStreamRepository(EventStreamRepository):
 
     async def _timer_time_us(self) -> int:
         """Any process fires the timers of all, so its clock counts only as far as the server's agrees."""
-        if not await self._has_timers_table():
-            return 0
+        if not self._has_label_tables:
+            self._has_label_tables = await self._poll(HAS_LABEL_TABLES)
+            if not self._has_label_tables:
+                return 0
         await self._verify_clock()
-        self._next_timer_us, now_us = await timers.earliest(self._pool.fetch), self._clock_us()
+        self._next_timer_us, now_us = await self._poll(f"({timers.EARLIEST})") or NEVER, self._clock_us()
         if self._pool.histories.is_replica:
             self._next_timer_us = NEVER
         return now_us if now_us < self._next_timer_us else min(await self._server_us(), now_us)
+
+    async def _poll(self, expression: str) -> Any:
+        """The value of an expression. The same statement shows how far the server has got."""
+        ((value, wal_end),) = await self._pool.fetch(f"SELECT {expression}, {self._wal_end}")
+        self._pool.witness.observe(wal_end)
+        await self._notice_restore()
+        return value
 
     async def _due_timers(self, now_us: int) -> AsyncGenerator[QueuePage, None]:
         """The holder of the lease looks for timers again after its release. It then finds those that the
@@ -449,9 +473,8 @@ class PostgresEventStreamRepository(EventStreamRepository):
         return await self._scavenging.run(run)
 
     async def _policies(self) -> Policies:
-        """A client that shares the store may have suspended them."""
         await self._verify_clock()  # a run reads the time next
-        return (await self._stored_policies()).in_effect
+        return await super()._policies()
 
     async def erase_by_label(self, labels: Iterable[str], *, dry_run: bool = False) -> LabelErasure:
         """Erase all events that have all the `labels`; see `Client.erase_by_label`."""
@@ -461,14 +484,37 @@ class PostgresEventStreamRepository(EventStreamRepository):
                 await record_erasure(super()._append_own)
         return result
 
-    async def _append_own(self, request: AppendRequest) -> AppendResult:
-        """A change of the policies keeps their suspension, as on a node."""
-        if (part := request.parts[0]).stream == POLICY_STREAM:
-            new, (event_id, _, _, metadata, _) = policies_set_by(request), unpack_chunks(part.chunks)[0]
-            if metadata != SUSPENDED:
-                metadata = (await self._stored_policies()).next_metadata(resumes=metadata == RESUMED)
-            request = policy_request(new, event_id, part.expected, metadata)
-        return await super()._append_own(request)
+    # -- after a restore
+
+    def lacks_suspension(self, stored: StoredPolicies, position: int) -> bool:
+        """Whether the newest policies are suspended, although their event at this position does not say
+        so. The position is 0 without one."""
+        restore = self._pool.histories.restore
+        return restore is not None and restore.suspends(stored, position)
+
+    async def _stored_policies(self) -> StoredPolicies:
+        """The first process that may write stores a suspension that is due."""
+        stored, position = await self._newest_policies()
+        if not self.lacks_suspension(stored, position):
+            return stored
+        if not await self._pool.fetch(f"SELECT WHERE {IS_WRITABLE}"):
+            return stored._replace(suspended=True)
+        try:
+            await self._suspend(stored)
+        except WrongExpectedVersion:
+            return await self._stored_policies()
+        except Unavailable:
+            raise
+        except (StorageFault, Rejected):  # the role may not write, or the store has moved
+            return stored._replace(suspended=True)
+        _log.warning(_SUSPENDED, self.target.description, SUSPENSION_IN_PYTHON)
+        return StoredPolicies(stored.policies, stored.version + 1, suspended=True)
+
+    async def _notice_restore(self) -> None:
+        """Store a suspension at once, so that every client and the alert report it."""
+        if (restore := self._pool.histories.restore) != self._noticed:
+            await self._stored_policies()
+            self._noticed = restore
 
     # -- reading
 

@@ -35,7 +35,7 @@ _STORE = f"""
     {INSERT} SELECT *, $4::bigint, $5::bigint FROM unnest($1::text[], $2::bigint[], $3::bytea[])
     {OR_REPLACE}
 """
-_EARLIEST = "SELECT queued_us FROM timers WHERE queued_us IS NOT NULL ORDER BY queued_us LIMIT 1"
+EARLIEST = "SELECT queued_us FROM timers WHERE queued_us IS NOT NULL ORDER BY queued_us LIMIT 1"
 _QUEUE = f"""
     SELECT queued_us, stream_id, changed_us, record FROM timers
     WHERE (queued_us, stream_id) > ($1, $2) AND queued_us <= $3
@@ -76,7 +76,7 @@ async def store(connection: Any, records: Sequence[TimerRecord], timestamp_us: i
 
 async def earliest(fetch: Fetch) -> int:
     """When the first stream is due."""
-    return next((queued_us for (queued_us,) in await fetch(_EARLIEST)), NEVER)
+    return next((queued_us for (queued_us,) in await fetch(EARLIEST)), NEVER)
 
 
 async def late_ms(fetch: Fetch) -> int:

@@ -1,4 +1,4 @@
-"""Turns a checkpoint into an independent store when it is first opened as a repository.
+"""Turns a checkpoint into an independent store: itself to restore it, or a temporary copy to read it.
 
 Each partition is truncated to its commit index, which removes nothing from a repository's checkpoint. Votes
 are cleared and the store gets a new identity, so no cluster can mistake it for the original. Each log
@@ -12,10 +12,15 @@ next open repeats the steps.
 from __future__ import annotations
 
 import os
+import shutil
+from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
+from tempfile import gettempdir
 
+from allsource.storage.files.checkpoint import scratch, sweep
 from allsource.storage.files.directory import claim_existing
+from allsource.storage.files.durable import DIRECTORY_MODE, explained
 from allsource.storage.files.format import now_rfc3339, read_format, write_format
 from allsource.storage.model.errors import StorageFault
 from allsource.storage.model.history import history_id
@@ -23,6 +28,57 @@ from allsource.storage.model.log import PartitionWrite
 from allsource.storage.model.partition import PARTITION_COUNT
 from allsource.storage.model.recovery.forced import start_history
 from allsource.storage.rocksdb.storage import RocksStorage
+
+
+class CheckpointCopy(RocksStorage):
+    """The store in a temporary copy of a checkpoint, which `close` removes. A node's logs must be
+    truncated before they are read, and the checkpoint itself must not change."""
+
+    def __init__(self, path: Path, *, cluster_id: str, node_id: str) -> None:
+        """Raises `StorageFault` or a subclass."""
+        beside = path.resolve().parent
+        with ExitStack() as undo, explained(path, "make a temporary copy of"):
+            if not os.access(beside, os.W_OK):
+                beside = Path(gettempdir())
+            sweep(beside)
+            copy = undo.enter_context(scratch(beside)) / "store"
+            checkpoint = claim_existing(path, read_only=True)
+            try:
+                _copy_tree(path, copy)
+            finally:
+                checkpoint.release()
+            _adopt(copy, cluster_id, node_id)
+            self._undo = ExitStack()  # a failed opening calls `close`
+            super().__init__(claim_existing(copy))
+            self._undo = undo.pop_all()
+
+    def close(self) -> None:
+        with self._undo:
+            super().close()
+
+
+def _copy_tree(source: Path, target: Path) -> None:
+    """Copy a directory. RocksDB never changes a table or a blob file, so those are linked if possible."""
+    target.mkdir(DIRECTORY_MODE)
+    for path in source.iterdir():
+        if path.is_dir():
+            _copy_tree(path, target / path.name)
+        elif not (path.suffix in (".sst", ".blob") and _link(path, target / path.name)):
+            shutil.copyfile(path, target / path.name)
+
+
+def _link(source: Path, target: Path) -> bool:
+    try:
+        os.link(source, target)
+    except OSError:
+        return False
+    return True
+
+
+def is_checkpoint(path: Path) -> bool:
+    """Raises `StorageFault` or a subclass if the directory's format is unreadable."""
+    format = read_format(path)
+    return format is not None and format.checkpoint is not None
 
 
 def prepare_repository(path: Path, *, cluster_id: str, node_id: str) -> int:
@@ -39,8 +95,8 @@ def prepare_repository(path: Path, *, cluster_id: str, node_id: str) -> int:
 def _adopt(path: Path, cluster_id: str, node_id: str) -> None:
     if any(part.exists() and not os.access(part, os.W_OK) for part in (path, path / "db")):
         raise StorageFault(
-            f"{path} is a read-only checkpoint, and opening a checkpoint as a repository changes it. Copy"
-            " it to a writable directory and open the copy. Nothing was changed",
+            f"{path} is a read-only checkpoint, and restoring a checkpoint changes it. Copy it to a"
+            " writable directory and restore the copy. Nothing was changed",
             path=str(path),
         )
     directory = claim_existing(path)

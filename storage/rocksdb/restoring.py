@@ -4,8 +4,8 @@ Committed entries are identical in every checkpoint that has them. Each log is c
 point (`model.recovery.restore_point`). Every record is verified first, and a corrupt one is taken from
 another checkpoint. The indexes are rebuilt. The log then gets its new voters (`model.recovery.forced`), and
 keeps its old configuration entries. The old cluster map is not copied: the control partition stays empty,
-and the new cluster bootstraps from its config file. Last come the restore's own events, which suspend the
-retention policies and record what is missing (`model.recovery.restore_deletions`).
+and the new cluster bootstraps from its config file. Last come the restore's own events, which suspend
+retention and timers, and record what is missing (`model.recovery.restore_deletions`).
 
 No node may start until every directory is complete. `storage.files.directory` enforces that.
 
@@ -66,6 +66,7 @@ from allsource.storage.model.recovery.restore_point import (
     choose_restore_point,
     moving_marks,
 )
+from allsource.storage.model.timer_state.timer_records import COUNT_MARK
 from allsource.storage.model.timers import TIMER_BYTES_MAX
 from allsource.storage.model.times import as_microseconds
 from allsource.storage.rocksdb.bulk import processes_for
@@ -77,7 +78,7 @@ _APPENDS_AT_ONCE = 256
 _APPEND_BYTES_AT_ONCE = 256 << 10
 _TABLES = "restoring-tables"
 """The folder in a data directory for the tables that are not ingested yet."""
-_REVISION = 2
+_REVISION = 3
 """Raise it when the same input leads to other logs, so that nodes restored by different releases notice."""
 
 
@@ -123,6 +124,7 @@ class Restore(ABC):
     point: RestorePoint
     retention = StoredPolicies()
     """The restored retention policies, once `run` is complete."""
+    _may_have_timers = False
     backup_us = 0
     """The time of the old cluster's newest backup, or 0. The new cluster then expects backups too."""
 
@@ -145,6 +147,10 @@ class Restore(ABC):
     def _expected_events(self, partition: int) -> int:
         """About how many events are restored."""
         return self._stored_events(partition)
+
+    def _had_timers(self) -> bool:
+        """False if the old cluster is known never to have had a timer."""
+        return True
 
     def _processes(self, events: int) -> int:
         return processes_for(events)
@@ -190,7 +196,10 @@ class Restore(ABC):
                 )
                 for p in range(self.source.partitions)
             ]
-            for copied in undo.enter_context(closing(self._copy(targets, progress))):
+            # All replicas of the policies must agree, although each may read only its node's partitions.
+            deciding = set(replicas[partition_of(POLICY_STREAM, self.source.partitions)])
+            self._may_have_timers = self._had_timers() and not all(map(deciding.issubset, replicas))
+            for copied in _policies_last(undo.enter_context(closing(self._copy(targets, progress)))):
                 p = copied.partition
                 yield self._finish(copied, replicas[p], (voters or replicas)[p], targets[p], digest)
             last_backup = {LAST_BACKUP: b"%d" % self.backup_us} if self.backup_us else {}
@@ -273,7 +282,10 @@ class Restore(ABC):
             self.retention = StoredPolicies.of(Event._make(copied.policy_event))
         event_ids = (hashlib.sha256(b"%b %d %d" % (digest, partition, n)).digest()[:16] for n in count())
         appends = list(self._deletions(partition, event_ids))
-        if copied.has_policies and self.retention.policies:
+        records = self._timer_records(partition) if targets else ()
+        timers.add(new.append for new in records)
+        self._may_have_timers |= timers.pending > 0
+        if copied.has_policies and (self.retention.policies or self._may_have_timers):
             appends.append(_suspension(self.retention, next(event_ids)))
             self.retention = self.retention._replace(suspended=True)
         if not targets:
@@ -282,8 +294,6 @@ class Restore(ABC):
         # Each of these steps writes one entry, so the length of a log shows which ones it still needs.
         steps: list[Callable[[PartitionState], PartitionWrite]] = [partial(self._founding, voters, digest)]
         steps += [partial(_appending, some) for some in _in_entries(appends)]
-        records = self._timer_records(partition)
-        timers.add(new.append for new in records)
         steps += [partial(_appending, some) for some in _by_size(records)]
         if moved := (*marks.values(), *timers.marks()):
             steps.append(partial(moving_marks, marks=moved))
@@ -303,6 +313,17 @@ class Restore(ABC):
         why, term = f"restored from {self.origin}", self._term(state.partition)
         # All machines write the same entries, so the cluster's own history starts at its founding.
         return forced(state, voters, why, term=term, history=history_id(digest), cause=CONTINUED)
+
+
+def _policies_last(logs: Iterator[Copied]) -> Iterator[Copied]:
+    """Whether to suspend the policies depends on the timers of all partitions."""
+    last = []
+    for copied in logs:
+        if copied.has_policies:
+            last.append(copied)
+        else:
+            yield copied
+    yield from last
 
 
 def _suspension(stored: StoredPolicies, event_id: bytes) -> NewAppend:
@@ -426,6 +447,15 @@ class Restoring(Restore):
         # Each process would convert a checkpoint of log format 1 for itself.
         is_current = all(format.layout is Layout.CURRENT for format in self._formats.values())
         return super()._processes(events) if is_current else 1
+
+    def _had_timers(self) -> bool:
+        with suppress(Corrupt):
+            return any(
+                copy.storage.mark(partition, COUNT_MARK)
+                for partition, copies in enumerate(self._copies)
+                for copy in copies
+            )
+        return True
 
     def __enter__(self) -> Restoring:
         return self

@@ -70,7 +70,9 @@ from allsource.storage.model.errors import StorageFault
 from allsource.storage.repository import RocksDBEventStreamRepository
 
 async def as_repository():
-    async with RocksDBEventStreamRepository(sys.argv[1]):
+    async with RocksDBEventStreamRepository(sys.argv[1]) as events:
+        assert await events.count_streams()
+    async with RocksDBEventStreamRepository(sys.argv[1], restore=True):
         pass
 
 assert not os.access(sys.argv[1], os.W_OK)

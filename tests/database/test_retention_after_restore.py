@@ -1,4 +1,4 @@
-"""A restore from a dump suspends retention, which would delete the restored events again."""
+"""A restore from a dump suspends retention and timers (rule 132)."""
 
 import asyncio
 
@@ -66,7 +66,8 @@ async def test_a_role_that_cannot_store_the_suspension_reads_it(postgres_server,
     restore()
     role = f"reads_{parse_target(own_url).schema}"
     postgres_server.psql(f"CREATE ROLE {role} LOGIN IN ROLE pg_read_all_data")
-    async with open_repository(own_url), Store(own_url.replace("postgres@", f"{role}@")) as store:
+    await open_repository(own_url).migrate()
+    async with Store(own_url.replace("postgres@", f"{role}@")) as store:
         assert await store.stored_policies() == (tuple(keeping(1)), 1, True)
 
 
@@ -79,6 +80,18 @@ async def test_a_repository_keeps_a_suspension(own_url, restore):
         assert (await repository.scavenge()).expired_events == 0
 
 
-async def test_a_repository_alone_continues_because_it_could_not_resume(own_url, restore):
+async def test_a_repository_alone_suspends_and_resumes(own_url, restore):
     restore()
-    assert await expired(open_repository(own_url)) == 4
+    async with open_repository(own_url) as repository:
+        assert (await repository.scavenge()).expired_events == 0
+        assert await repository.is_retention_suspended()
+        await repository.resume_retention()
+        assert (await repository.scavenge()).expired_events == 4
+
+
+async def test_a_client_suspends_after_a_dump_that_only_a_fork_records(postgres_server, own_url, restore):
+    """As a repository of the previous release leaves it."""
+    restore()
+    await open_repository(own_url).migrate()
+    postgres_server.psql(f"DELETE FROM {parse_target(own_url).schema}.meta WHERE name = 'restore'")
+    assert await expired(Store(own_url)) == 0

@@ -79,7 +79,7 @@ def adjust_databases(patches: pytest.MonkeyPatch, clocks: Clocks) -> None:
 
 @steps.step(3)
 async def restore_dump(world: World) -> None:
-    """Replace the store with a dump of itself. The groups continue, while retention is suspended."""
+    """Replace the store with a dump of itself. The groups continue, while retention and timers wait."""
     database = world.cluster
     steps.only_if(not database.members)
     running = await steps.stop_members(world)
@@ -88,7 +88,7 @@ async def restore_dump(world: World) -> None:
     await database.stop()
     await asyncio.to_thread(database.restore_dump)
     await database.start()
-    world.model.suspended |= bool(world.model.policies)
+    world.model.suspended |= bool(world.model.policies or world.model.timers)
     world.model.is_restored = True
     world.client = database.client()
     await world.client.open()

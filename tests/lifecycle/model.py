@@ -128,7 +128,7 @@ class Model:
     """By its first id, the keys of each append."""
     policies: dict[str, RetentionPolicy] = field(default_factory=dict)
     suspended: bool = False
-    """Whether a restore has suspended the policies."""
+    """Whether a restore has suspended the policies and the timers."""
     is_restored: bool = False
     """Whether a restore is part of this history."""
     may_be_postdated: bool = False

@@ -894,7 +894,10 @@ async def restore(world: World, back: int, until: int, undelete: bool, before_de
         event.erased |= is_erased
     world.seen[f"restore {point[0]}"] += 1
     world.seen["restore that loses events"] += not model.has({e.key: e.place for e in world.model.live()})
-    model.suspended, model.is_restored = bool(model.policies), True
+    model.suspended, model.is_restored = report["suspended"], True
+    require(
+        model.suspended or not (model.policies or report["pending_timers"]), "`restore` suspends nothing"
+    )
     require(
         report["pending_timers"] <= len(model.timers), f"`restore` counts {report['pending_timers']} timers"
     )

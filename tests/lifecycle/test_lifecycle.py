@@ -110,6 +110,26 @@ def test_groups_run_on_a_restored_database_while_retention_is_suspended() -> Non
     assert outcome.seen["event expired"]
 
 
+@pytest.mark.parametrize(
+    ("backend", "restore"),
+    [
+        ("rocksdb", "backup(False); cancel_timer('order-1'); restore(0, 0, False)"),
+        ("database", "restore_dump()"),
+    ],
+    ids=["cluster", "database"],
+)
+def test_timers_stay_suspended_until_they_are_resumed(backend: str, restore: str) -> None:
+    steps = parse(f"""
+        append('log-1', 1); set_timer('order-1', 0.5); set_timer('order-2', 0.5); {restore}; pass_time();
+        append('log-1', 1); cancel_timer('order-1'); resume_policies()
+    """)
+    outcome = run(0, steps, backend=backend)
+    assert not outcome.failure, outcome.report(f"scripts/lifecycle --backend {backend}")
+    assert outcome.calls == steps
+    assert outcome.seen["timer suspended"]
+    assert outcome.seen["timer fired"] == 1
+
+
 def test_a_command_acts_once_whatever_happens_to_its_stream() -> None:
     between = ["kill_node(0); restart_node()", "backup(False); restore(0, 0, False)", "migrate()"]
     steps = "; command('order-1', 'first'); ".join(

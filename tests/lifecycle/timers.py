@@ -15,8 +15,9 @@ TIMED_STREAMS = ("order-1", "order-2", "log-1")
 
 
 async def timers_fire_when_due(world: World) -> None:
-    """Exactly the timers that are not due are pending (rules 120 to 122). Notes in the model the events of
-    the others, whose number `oracle.events_are_readable` checks."""
+    """Exactly the timers that are not due are pending (rules 120 to 122), unless they are suspended (rule
+    132). Notes in the model the events of the others, whose number
+    `oracle.events_are_readable` checks."""
     model = world.model
     pending = {timer.stream: timer async for timer in world.client.scan_timers()}
     for stream in pending.keys() - model.timers.keys():
@@ -30,7 +31,8 @@ async def timers_fire_when_due(world: World) -> None:
                 timer.labels,
             )
             require(is_same, f"the timer of {stream} has changed")
-            expect(not is_due, f"the timer of {stream} is due, and has not fired")
+            expect(model.suspended or not is_due, f"the timer of {stream} is due, and has not fired")
+            world.seen["timer suspended"] += model.suspended and is_due
             continue
         del model.timers[stream]
         events = []
@@ -40,6 +42,7 @@ async def timers_fire_when_due(world: World) -> None:
             world.seen["timer scavenged before a backup"] += 1
             continue
         require(events, f"the timer of {stream} is lost")
+        require(not model.suspended, f"the timer of {stream} fires while it is suspended")
         require(is_due and events[0].timestamp_us >= timer.due_us, f"the timer of {stream} fires early")
         event, place = events[0], (events[0].partition, events[0].position)
         stored = Stored(

@@ -9,6 +9,7 @@ import structlog
 
 from allsource.cli import cut as search
 from allsource.cli.admin import AdminError
+from allsource.cli.app import run
 from allsource.client import NewEvent
 from allsource.config.load import load_settings
 from allsource.config.schema import Limits
@@ -191,7 +192,10 @@ async def test_without_a_cut_no_order_is_left_unhandled(tmp_path):
             client, lambda now: all(one.position > ends[one.partition] for one in now.partitions)
         )
         assert (await nodes.http("n2", "/v1/checkpoints", {"name": "monday"}))[0] == 201
-    status, restored = await command("restore", *old.parent.glob("n?/checkpoints/*"), "--into", new)
+    words = "restore", *old.parent.glob("n?/checkpoints/*"), "--into", new
+    assert await asyncio.to_thread(run, list(map(str, words))) == 2
+    assert not (new.parent / "n1").exists()
+    status, restored = await command(*words, "--all-events")
     orders, invoices = await after_billing(new)
     assert set(orders) <= set(invoices)
     assert len(invoices) == len(set(invoices))

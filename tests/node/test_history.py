@@ -467,7 +467,9 @@ async def test_deleted_events_do_not_move_a_fork(tmp_path, scavenges):
         await events.checkpoint(tmp_path / "copy")
         await write(events.append, "lost", 1)
         lost = await cursors(events)
-    async with RocksDBEventStreamRepository(tmp_path / "copy", deduplication_window_s=0) as events:
+    async with RocksDBEventStreamRepository(
+        tmp_path / "copy", restore=True, deduplication_window_s=0
+    ) as events:
         await write(events.append, "deleted", 3)
         await write(events.append, "new", 3)
         await events.truncate(STREAM, before=8)
@@ -483,6 +485,6 @@ async def test_a_checkpoint_that_is_opened_as_a_repository_starts_a_history(tmp_
         await events.checkpoint(tmp_path / "copy")
         await write(events.append_to_stream, "lost", 2)
         lost = await cursors(events)
-    async with RocksDBEventStreamRepository(tmp_path / "copy") as events:
+    async with RocksDBEventStreamRepository(tmp_path / "copy", restore=True) as events:
         await write(events.append_to_stream, "new", 3)
         await check_cursors(events, kept, lost)

@@ -60,7 +60,7 @@ async def test_a_lost_tracking_id_is_rejected_after_new_events_have_reused_its_n
         (kept,) = await bank.insert_events(events, [stored("kept", 1)])
         await events.checkpoint(tmp_path / "copy")
         (lost,) = await bank.insert_events(events, [stored("lost", 1)])
-    async with open_repository(f"rocksdb://{tmp_path}/copy") as events:
+    async with open_repository(f"rocksdb://{tmp_path}/copy?restore=true") as events:
         bank = BoundedContext("Bank")
         new = await bank.insert_events(events, [stored("new", version) for version in (1, 2, 3)])
         assert await bank.max_notification_id(events) == new[-1]

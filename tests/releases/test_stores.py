@@ -96,7 +96,7 @@ async def check_repository(address, recorded):
 @pytest.mark.parametrize("commit", RELEASES)
 async def test_a_rocksdb_repository_opens(commit, name, tmp_path):
     path = unpack(commit, name, tmp_path)
-    await check_repository(f"rocksdb://{path}", Recorded(commit, "repository"))
+    await check_repository(f"rocksdb://{path}?restore=true", Recorded(commit, "repository"))
     assert run(["verify", "--data-dir", str(path)]) == 0
 
 
@@ -155,7 +155,11 @@ async def test_a_checkpoint_inside_a_migrated_node_opens_as_a_repository(tmp_pat
     before = contents(directory / "checkpoints")
     open_node("a", data_dir=directory).close()
     assert contents(directory / "checkpoints") == before
-    await check_repository(f"rocksdb://{directory}/checkpoints/backup", Recorded(FORMAT_1, "cluster-1"))
+    address, recorded = f"rocksdb://{directory}/checkpoints/backup", Recorded(FORMAT_1, "cluster-1")
+    async with open_repository(address) as store:
+        assert acknowledged([event async for event in store.read_all()]) == recorded.events
+    assert contents(directory / "checkpoints") == before
+    await check_repository(f"{address}?restore=true", recorded)
 
 
 # -- the storage of nodes

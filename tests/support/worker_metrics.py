@@ -12,6 +12,7 @@ _OF_GROUPS = (
 WORKER_GAUGES = {
     "allsource_worker_info": _STORE,
     "allsource_timers_late_seconds": _STORE,
+    "allsource_retention_suspended": _STORE,
     **{f"allsource_group_{name}": {*_STORE, "group"} for name in _OF_GROUPS},
     **{f"allsource_outbox_{name}": {"outbox"} for name in ("rows", "held_rows", "oldest_age_seconds")},
 }

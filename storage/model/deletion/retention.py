@@ -4,8 +4,8 @@ The newest event of `POLICY_STREAM` holds all policies of a store. That stream h
 partition, so checkpoints and backups carry it like any other. If several prefixes match a stream, only the
 policy with the longest prefix applies. No policy applies to a stream whose name begins with `$`.
 
-A restore appends the policies again, with the metadata `SUSPENDED`. They then delete nothing, and every
-change keeps that metadata, until an event with the metadata `RESUMED` follows.
+A restore appends the policies again, with the metadata `SUSPENDED`. They then delete nothing, no timer
+fires, and every change keeps that metadata, until an event with the metadata `RESUMED` follows (rule 132).
 
 `retention_plan` turns the policies into truncations.
 """
@@ -31,6 +31,8 @@ from allsource.storage.model.stream_names.prefixes import wildcard_refused
 POLICIES_SET = "$RetentionSet"
 """The type of the events in `POLICY_STREAM`. Their data is the JSON form."""
 SUSPENDED, RESUMED = b'{"suspended":true}', b'{"suspended":false}'
+SUSPENSION = "a restore has suspended retention and timers until `allsource retention resume`"
+SUSPENSION_IN_PYTHON = f"{SUSPENSION}, or a call of `resume_retention()`"
 """The metadata of such an event, if it has any."""
 POLICIES_MAX = 256
 DOCUMENT_BYTES_MAX = 256 << 10

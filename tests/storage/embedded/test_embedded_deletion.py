@@ -119,15 +119,17 @@ async def test_an_open_store_expires_and_scavenges_by_itself(tmp_path, monkeypat
     await until(lambda: asyncio.all_tasks() == tasks)
 
 
-async def test_a_checkpoint_keeps_its_events_until_its_policies_are_set_again(tmp_path):
+async def test_a_checkpoint_keeps_its_events_until_its_policies_are_resumed(tmp_path):
     policies = [RetentionPolicy("log-", max_count=1)]
     async with open_repository(f"rocksdb://{tmp_path}/store") as events:
         await events.append("log-1", numbers(1, 30))
         await events.set_retention(policies)
         await events.checkpoint(tmp_path / "copy")
-    async with open_repository(f"rocksdb://{tmp_path}/copy") as events:
-        assert (await events._scavenger._run(is_thorough=False)).expired_events == 0
-        await events.set_retention(policies)
+    async with open_repository(f"rocksdb://{tmp_path}/copy?restore=true") as events:
+        for changed in (policies, [RetentionPolicy("other-", max_count=1), *policies]):
+            await events.set_retention(changed)
+            assert (await events.scavenge()).expired_events == 0
+        await events.resume_retention()
         assert (await events._scavenger._run(is_thorough=False)).expired_events == 29
 
 

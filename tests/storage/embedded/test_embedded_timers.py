@@ -110,21 +110,26 @@ async def test_superseded_timer_records_are_removed_in_the_background(monkeypatc
         assert await names(events, "a") == ["a", "b", "c"]
 
 
-async def test_a_checkpoint_fires_no_timer_before_its_first_write(tmp_path):
+async def test_a_restored_store_fires_no_timer_until_it_is_resumed(tmp_path, caplog):
     clock = Clock()
-    original, copy = (open_repository(f"rocksdb://{tmp_path}/{name}") for name in ("original", "copy"))
-    original._clock_us = copy._clock_us = clock
+    names_of_stores = "original", "copy", "copy?restore=true"
+    original, read, copy = (open_repository(f"rocksdb://{tmp_path}/{name}") for name in names_of_stores)
+    original._clock_us = read._clock_us = copy._clock_us = clock
     async with original:
         hours = [timer(str(count), timedelta(hours=count)) for count in (1, 2)]
         await original.append("a", event(), timers=hours)
         await original.checkpoint(tmp_path / "copy")
     clock.now += timedelta(hours=1)
+    async with read:
+        assert read._firing._task is None
+    for store in (copy, read):
+        async with store:
+            await store.append("b", event())
+            await store._firing._round(await store._firing._now_us())
+            assert (await names(store, "a"), await store.is_retention_suspended()) == (["1", "2"], True)
+    assert "timers are due" in caplog.text
     async with copy:
-        assert copy._firing._task is None
-    async with copy:
-        assert await names(copy, "a") == ["1", "2"]
-        assert copy._firing._task is None
-        await copy.append("b", event())
+        await copy.resume_retention()
         assert len(await after_firing(copy, "a", "2")) == 2
     clock.now += timedelta(hours=1)
     async with copy:

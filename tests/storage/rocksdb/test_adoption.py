@@ -1,4 +1,4 @@
-"""A checkpoint that is opened as a repository becomes an independent store of the committed events."""
+"""A repository reads a checkpoint's committed events, and with `restore` makes a store of them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from allsource.storage.model.errors import ForeignDirectory, NotFound, StorageFa
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.log import HardState, PartitionWrite, forks_in
 from allsource.storage.model.partition import partition_of
-from allsource.storage.repository import RocksDBEventStreamRepository
+from allsource.storage.repository import RocksDBEventStreamRepository, open_repository
 from allsource.storage.rocksdb import adoption as rocksdb_adoption
 from allsource.storage.rocksdb.storage import RocksStorage
 from tests.storage.contract import PARTITIONS
@@ -38,7 +38,7 @@ async def test_a_checkpoint_keeps_the_labels_and_their_format(tmp_path: Path) ->
         await events.append("s", NewEvent.json("T"), labels=["x"])
         await events.checkpoint(tmp_path / "copy")
     assert json.loads((tmp_path / "copy" / "FORMAT").read_text())["format"] == 8
-    async with RocksDBEventStreamRepository(tmp_path / "copy") as events:
+    async with RocksDBEventStreamRepository(tmp_path / "copy", restore=True) as events:
         assert [event.labels async for event in events.find(labels=["x"])] == [("x",)]
     assert json.loads((tmp_path / "copy" / "FORMAT").read_text())["format"] == 7
 
@@ -83,7 +83,7 @@ def verified(path: Path) -> RocksStorage:
 
 async def test_what_was_committed_is_there_and_no_more(copy: Path) -> None:
     for _ in range(2):
-        async with RocksDBEventStreamRepository(copy) as events:
+        async with RocksDBEventStreamRepository(copy, restore=True) as events:
             assert events.partition_count == PARTITIONS
             assert [event.version for event in await events.read_stream(KEPT)] == [1, 2, 3]
             for stream in (LOST, LATE):
@@ -93,12 +93,33 @@ async def test_what_was_committed_is_there_and_no_more(copy: Path) -> None:
             assert await events.count_streams() == 1
 
 
+@pytest.mark.parametrize("is_writable", [True, False])
+async def test_reading_a_checkpoint_leaves_it_unchanged(copy: Path, is_writable: bool, monkeypatch) -> None:
+    def files() -> dict[Path, bytes]:
+        return {path: path.read_bytes() for path in copy.parent.rglob("*") if path.is_file()}
+
+    before = files()
+    if not is_writable:  # root may write anywhere
+        (temporary := copy.parent / "temporary").mkdir()
+        monkeypatch.setattr(rocksdb_adoption, "gettempdir", lambda: str(temporary))
+        monkeypatch.setattr("os.access", lambda path, _: Path(path).is_relative_to(temporary))
+    async with RocksDBEventStreamRepository(copy) as events, open_repository(f"rocksdb://{copy}") as other:
+        for reader in (events, other):
+            assert [event.version for event in await reader.read_stream(KEPT)] == [1, 2, 3]
+        for write in (events.append(KEPT, NewEvent.json("T")), events.erase(KEPT), events.scavenge()):
+            with pytest.raises(StorageFault, match="restore=True"):
+                await write
+    with pytest.raises(ForeignDirectory, match="is a checkpoint"):
+        open_rocks(copy)
+    assert files() == before
+
+
 async def test_it_goes_on_as_a_store(copy: Path) -> None:
     for number in (1, 2):
-        async with RocksDBEventStreamRepository(copy) as events:
+        async with RocksDBEventStreamRepository(copy, restore=True) as events:
             await events.append_to_stream(KEPT, [NewEvent.json("T", number)], 2 + number)
             await events.append_to_stream(LOST, [NewEvent.json("T", number)], number - 1 or "no_stream")
-    async with RocksDBEventStreamRepository(copy) as events:
+    async with RocksDBEventStreamRepository(copy, restore=True) as events:
         assert [event.version for event in await events.read_stream(KEPT)] == [1, 2, 3, 4, 5]
         assert [event.json() for event in await events.read_stream(LOST)] == [1, 2]
         await events.checkpoint(copy.with_name("again"))
@@ -114,7 +135,7 @@ async def test_it_goes_on_as_a_store(copy: Path) -> None:
 
 async def test_an_adopted_checkpoint_has_a_new_identity(copy: Path) -> None:
     source = json.loads((copy / "FORMAT").read_bytes())
-    async with RocksDBEventStreamRepository(copy):
+    async with RocksDBEventStreamRepository(copy, restore=True):
         pass
     found = json.loads((copy / "FORMAT").read_bytes())
     assert (found["format"], found["cluster_id"], found["node_id"]) == (3, "standalone", "standalone")
@@ -141,7 +162,7 @@ async def test_a_full_disk_is_reported_and_loses_nothing(copy: Path) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(rocksdb_adoption, "write_format", full)
         with pytest.raises(StorageFault, match="could not become a store: No space left"):
-            async with RocksDBEventStreamRepository(copy):
+            async with RocksDBEventStreamRepository(copy, restore=True):
                 pass
     await test_what_was_committed_is_there_and_no_more(copy)
 

@@ -239,6 +239,15 @@ groups:
         annotations:
           summary: "Timers on {{ or $labels.instance $labels.cluster }} are more than a minute late."
           description: "Check that every partition has a leader, that no disk is nearly full, and the clocks. On a database, an application must have a client open, or allsource serve must run without --read-only."
+      - alert: AllsourceSuspendedAfterRestore
+        expr: >-
+          max by (job, cluster) (allsource_retention_suspended{store="database"}
+          or allsource_retention_suspended * on (job, instance) group_left (cluster) allsource_node_info) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "No timer of {{ $labels.cluster }} fires, and no event expires, because it may have been restored."
+          description: "Review allsource timers and allsource retention list, and run allsource retention resume. See After a restore in docs/operating/backup-and-restore.md."
       - alert: AllsourceBackupOld
         expr: >-
           min by (job, cluster)

@@ -387,8 +387,8 @@ function backups(cluster, partitions, { backupAgeMs: age }) {
 
 function suspension(cluster) {
   if (!cluster.suspended_policies) return [];
-  const text = "No policy deletes events, so the disk fills up. Review the policies, and resume them:";
-  return { level: "warn", title: "A restore has suspended retention", steps: [{ text, command: "allsource retention resume" }] };
+  const text = "No timer fires, and no policy deletes events. Review both, and resume them:";
+  return { level: "warn", title: "A restore has suspended retention and timers", steps: [{ text, command: "allsource retention resume" }] };
 }
 
 function moves(cluster, partitions) {

@@ -83,7 +83,7 @@ function policyList(stored) {
 function suspension(stored) {
   const text = h("p", null, "The policies will delete the expired events, and later ones as they expire.");
   return notice("warn",
-    "A restore has suspended retention. No policy deletes events until you resume them. ",
+    "No timer fires and no policy deletes events after a restore, until you resume them. ",
     canChange("delete") && button("Resume", () => changeDialog(stored, "Resume retention", text, null).requestSubmit()));
 }
 

@@ -1,0 +1,103 @@
+"""Notices that a database may have been restored, which suspends retention and timers (rule 132).
+
+A dump is always a restore, and a clean restart never is. A server that has recovered or was promoted looks
+the same after a crash, a failover, a base backup and a disk snapshot. Only a process that has used the
+previous server until the outage can tell them apart (`Witness`). Without one, it counts as a restore.
+
+The row `restore` of `meta` records the newest one, in the transaction of its fork (`histories`). The
+repository then appends the suspension to the stream of policies.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from time import monotonic
+from typing import Any
+
+import msgspec
+
+from allsource.storage.model.deletion.retention import StoredPolicies
+from allsource.storage.model.partition import POLICY_STREAM, partition_of
+
+OUTAGE_S_MAX = 600.0
+"""After a longer outage, a witness confirms nothing: others may have continued without it."""
+STARTED = "extract(epoch FROM pg_postmaster_start_time())::text"
+WAL_END = f"""CASE WHEN pg_is_in_recovery() THEN ''
+    ELSE {STARTED} || ' ' || (pg_current_wal_flush_lsn() - '0/0') END"""
+"""What a witness observes: the run of the server, and the end of its durable write-ahead log."""
+_RECOVERED_TO = "pg_last_wal_replay_lsn() - '0/0'"
+_FLUSHED_TO = "pg_current_wal_flush_lsn() - '0/0'"
+CAN_WITNESS = f"concat({STARTED}, {_RECOVERED_TO}, {_FLUSHED_TO})"
+"""It fails on a standby, and on a managed server that lacks or forbids one of the functions."""
+_MAY_READ_TIMERS = "SELECT coalesce(has_table_privilege(to_regclass('timers'), 'SELECT'), false)"
+_HAS_TIMERS = "SELECT EXISTS (SELECT FROM timers WHERE queued_us IS NOT NULL)"
+_RECORD = """
+    INSERT INTO meta VALUES ('restore', $1) ON CONFLICT (name) DO UPDATE SET value = excluded.value
+"""
+
+
+class Restore(msgspec.Struct, frozen=True):
+    """What a restore has brought back."""
+
+    position: int
+    """The last position in the partition of the policies."""
+    has_timers: bool
+
+    def suspends(self, stored: StoredPolicies, position: int) -> bool:
+        """Whether the newest policies, whose event has this position or 0, have yet to be suspended."""
+        has_work = self.has_timers or bool(stored.policies)
+        return has_work and not stored.suspended and position <= self.position
+
+
+class Witness:
+    """How far one process has seen a server get: by its poll for timers, and by its own appends."""
+
+    def __init__(self) -> None:
+        self.started = ""
+        """The run of the server, or empty before the first observation."""
+        self._wal_end = 0
+        self._observed_s = 0.0
+        self.appended = 0, 0
+        """The partition and the last position of this process's newest append."""
+
+    def observe(self, wal_end: str) -> None:
+        """Note a value of `WAL_END`."""
+        if wal_end:
+            started, end = wal_end.split()
+            if started != self.started:
+                self.appended = 0, 0
+            self.started, self._wal_end, self._observed_s = started, int(end), monotonic()
+
+    def forget(self) -> None:
+        """Call it when the process continues on another run of a server."""
+        self.started = ""
+
+    def saw_end_of(self, started: str) -> bool:
+        """Whether it has observed that run of a server until recently."""
+        return self.started == started and monotonic() - self._observed_s < OUTAGE_S_MAX
+
+    async def misses_commits(self, connection: Any, ends: Sequence[int]) -> bool:
+        """Whether the next run of the server lacks what it saw. `ends` are those of the newest fork."""
+        (partition, position), wal_end = self.appended, self._wal_end
+        recovered, flushed = await connection.fetchrow(f"SELECT {_RECOVERED_TO}, {_FLUSHED_TO}")
+        if recovered is None:  # a clean restart, or an older file copy
+            return bool(flushed < wal_end)
+        return bool(recovered < wal_end or ends[partition] < position)
+
+
+async def restore_at(connection: Any, ends: Sequence[int]) -> Restore:
+    """The restore that has left the partitions at these positions."""
+    has_timers = await connection.fetchval(_MAY_READ_TIMERS) and await connection.fetchval(_HAS_TIMERS)
+    partition = partition_of(POLICY_STREAM, await connection.fetchval("SELECT partitions FROM store"))
+    return Restore(ends[partition], has_timers)
+
+
+async def record_restore(connection: Any, ends: Sequence[int]) -> None:
+    """Store `restore_at`."""
+    await connection.execute(_RECORD, msgspec.json.encode(await restore_at(connection, ends)))
+
+
+async def recorded_restore(connection: Any) -> Restore | None:
+    """The newest restore, if there was one."""
+    stored = await connection.fetchval("SELECT value FROM meta WHERE name = 'restore'")
+    return msgspec.json.decode(stored, type=Restore) if stored else None
