@@ -378,7 +378,7 @@ WRONG = {
     "consumer on_empty_table": Wrong(
         lambda c, v: c.consumer("g", on_empty_table=v), "on_empty_table", [None, "stop"]
     ),
-    "consumer on_deleted": Wrong(lambda c, v: c.consumer("g", on_deleted=v), "on_deleted", [None, "stop"]),
+    "consumer on_deleted": Wrong(lambda c, v: c.consumer("g", on_deleted=v), "on_deleted", ["", "stop"]),
     "consumer notices": Wrong(lambda c, v: c.consumer("g", notices=v), "notices", [None, "yes", 1]),
     "append_many timestamp": Wrong(
         lambda c, v: c.append_many([("s", GOOD, "any")], timestamp=v), "time", NO_TIME

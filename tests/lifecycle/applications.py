@@ -115,6 +115,7 @@ class Group:
 
     def _consumer(self, client: Client, wanted: Filter) -> Consumer:
         options = {**self.options, "table": self._table if self.has_table else None}
+        options["on_empty_table"] = "replay"  # a restore can bring back a deleted group
 
         async def handle_batch(events: list[Event], context: Context) -> None:
             await self._handle_batch(events, context)

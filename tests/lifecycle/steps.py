@@ -509,14 +509,23 @@ def existing(world: World, name: str) -> Group:
 
 
 async def join(world: World, group: Group, wanted: Filter) -> None:
-    """Start a member that has the group's filter, or brings a new one."""
+    """Start a member that has the group's filter, or brings a new one. Its owner accepts a true gap."""
     member = group.start(world.client, wanted)
 
     async def has_begun() -> None:
         expect(member.task.done() or member.consumer.partitions, f"{group.name} gives a member no work")
 
-    if wanted != world.model.filters.get(group.name):
+    if wanted != (old := world.model.filters.get(group.name)):
         await world.eventually(has_begun)
+        error = member.task.exception() if member.task.done() else None
+        if old and isinstance(error, InvalidRequest) and error.details.get("reason") == "filter_gap":
+            is_true = any(wanted.handles(e) and not old.matches(e) for e in world.model.live())
+            require(is_true, f"{group.name} is refused for a gap that it does not have: {error}")
+            world.seen["gap of a wider filter refused"] += 1
+            await group.stop()
+            await world.client.group(group.name).reset_filter()
+            member = group.start(world.client, wanted)
+            await world.eventually(has_begun)
     world.model.filters[group.name] = wanted
 
 
@@ -536,12 +545,12 @@ async def stop_member(world: World, name: str, abruptly: bool) -> None:
 
 @step(4, name=tuple(GROUPS))
 async def widen_filter(world: World, name: str) -> None:
-    """A rolling deploy: the old members keep running beside one with a wider filter."""
+    """A rolling deploy: the old members keep running beside one with a wider filter, if it has no gap."""
     group = existing(world, name)
     wider = [FILTERS[WIDER[key]] for key in WIDER if FILTERS[key] == world.model.filters[name]]
     only_if(wider)
-    world.seen["members with different filters"] += bool(group.members)
     await join(world, group, wider[0])
+    world.seen["members with different filters"] += len(group.members) > 1
     await append_everywhere(world)
 
 

@@ -110,7 +110,7 @@ def test_a_decorated_blocking_handler_gets_types_that_are_registered_after_it(al
     assert values == RESERVED
 
 
-async def test_a_group_without_the_former_names_is_widened_beside_its_old_member(client, caplog):
+async def test_a_group_without_the_former_names_is_widened_only_if_it_accepts_the_gap(client):
     old_seats, seats = [], []
 
     @client.consumer("g", types=["Reserved"])
@@ -120,14 +120,15 @@ async def test_a_group_without_the_former_names_is_widened_beside_its_old_member
     await client.append(STREAM, history())
     async with running(old):
         await client.group("g").caught_up()
-        async with running(member(client, seat_types(), seats, types=["Reserved"])):
+        with pytest.raises(InvalidRequest) as refused:
+            await member(client, seat_types(), seats, types=["Reserved"]).run()
+        assert refused.value.details["reason"] == "filter_gap"
+        async with running(member(client, seat_types(), seats, types=["Reserved"], start="end")):
             await until_state(client, lambda state: "Taken" in state.filter.types)
             await until(lambda: not old.partitions)
             await client.append(STREAM, [event("Taken", 7), event("Reserved", 8)])
             await client.group("g").caught_up()
     assert (old_seats, seats[-2:]) == ([4], [7, 8])
-    (warning,) = [record for record in caplog.records if "former types" in record.getMessage()]
-    assert (warning.levelname, warning.args) == ("WARNING", ("g", ["Booked", "Changed", "Taken"]))
 
 
 async def test_not_types_leaves_the_stored_filter_as_it_is(client):
@@ -152,7 +153,7 @@ async def test_a_rebuild_gets_the_former_names(client, tmp_path):
             await client.group("g").caught_up()
         typed = declare(seat_types().handler(note))
         await typed.rebuild(lambda _: seats.clear())
-        assert (await client.group("g").state()).filter is None  # so no wait passes over the former names
+        assert "Taken" in (await client.group("g").state()).filter.types  # so no wait passes over it
         async with running(typed):
             await client.group("g").caught_up()
     assert [each.value for each in seats] == RESERVED

@@ -15,7 +15,7 @@ from allsource.client.consuming.claim import Claim
 from allsource.client.consuming.options import Context, Options, ParkingTable, parts_of
 from allsource.client.errors import HandlerFailed
 from allsource.client.read_models.retrying_table import RetryingTable
-from allsource.client.read_models.tables import VOID, RowsTable
+from allsource.client.read_models.tables import VOID, RowsTable, inherits, standard_rows
 
 _NEVER, _ADVANCED = 0, 1
 
@@ -25,15 +25,19 @@ class AdvanceCheck:
 
     def __init__(self, options: Options) -> None:
         self._options, self._row = options, f"{options.group}/advanced"
-        self.is_needed = not options.is_read_model and isinstance(options.table, ParkingTable)
+        table = options.table
+        self.is_needed = (
+            not options.is_read_model and isinstance(table, ParkingTable) and _is_usable(table, "position")
+        )
         """False once the handler has advanced."""
-        self._implies_advance = options.start == "beginning" and isinstance(options.table, RowsTable)
+        self._has_rows = isinstance(table, RowsTable) and _is_usable(table, "rows", "put_row")
         self._states: dict[tuple[int, int], int] = {}
         """By the partition and generation of a claim."""
 
     async def check_claim(self, table: RetryingTable, claim: Claim, partitions: int) -> None:
         """Raise `HandlerFailed` if the claim could repeat an effect."""
-        if not (self.is_needed and claim.suspect and self._options.on_empty_table == "raise"):
+        is_strict = self.is_needed and self._has_rows and self._options.on_empty_table == "raise"
+        if not (is_strict and claim.suspect):
             return
         if await self._read_state(table, claim.partition) != _NEVER:
             return
@@ -56,7 +60,7 @@ class AdvanceCheck:
             return
         if has_advanced or await table.position(group, context.partition) >= context.position:
             self.is_needed = False
-            if await self._read_state(table, context.partition) != _ADVANCED:
+            if self._has_rows and await self._read_state(table, context.partition) != _ADVANCED:
                 await table.put_row(group, context.partition, context.generation, self._row, _ADVANCED)
             return
         for part in parts_of(context):
@@ -70,7 +74,14 @@ class AdvanceCheck:
                 await table.move_past(group, *claim, part.position)
 
     async def _read_state(self, table: RetryingTable, partition: int) -> int:
+        if not self._has_rows:
+            return _NEVER
         state = (await table.rows(self._row, partition)).get(self._row, VOID)
-        if state == VOID and self._implies_advance:
+        if state == VOID and self._options.start == "beginning":
             return _ADVANCED if await table.position(self._options.group, partition) > 0 else VOID
         return state
+
+
+def _is_usable(table: object, *methods: str) -> bool:
+    """False for an inherited method in a subclass that may give the group's rows other names."""
+    return standard_rows(table) is not None or not any(inherits(table, name) for name in methods)

@@ -8,6 +8,7 @@ from contextvars import Context
 from typing import Any
 
 from allsource.client.consuming.log import LOG
+from allsource.client.consuming.results import check_has_run
 from allsource.storage.appending.causes import resume_call
 
 
@@ -15,7 +16,7 @@ def run_hook(context: Context, hook: Callable[[], object]) -> None:
     """Run a hook as part of the handler's call in which `context` was copied. Its error is only logged,
     because the transaction has ended, and the hooks of other events follow."""
     try:
-        context.run(resume_call, hook)
+        context.run(resume_call, lambda: check_has_run(hook(), "the hook"))
     except Exception:
         LOG.get().exception("a hook has failed after a read model's transaction, and is not repeated")
 

@@ -292,8 +292,7 @@ def _history_changed(group: str, partition: int, position: int, end: int | None)
     return HandlerFailed(
         f"group {group!r}: its table has handled partition {partition} up to position {position}, and "
         "that event belongs to another store, or a restore or a recovery has lost it. Call the "
-        f"consumer's `rebuild`, or delete the group's rows in {TABLE} and the effects of its handler, so "
-        f"that it starts again{keep}",
+        f"consumer's `rebuild`{keep}",
         partition=partition,
         reason=HistoryChanged.code,
         last_position=end,

@@ -523,7 +523,7 @@ def ahead_of_store(group: str, partition: int, position: int, newest: int) -> Ha
     return HandlerFailed(
         f"group {group!r}: its table says that partition {partition} is handled up to position {position}, "
         f"and its events end at {newest}. The table was kept for another store, or this one is an older "
-        f"copy. To start again, delete the group's rows in {TABLE}, and the effects that they count",
+        "copy. To start again, call the consumer's `rebuild`",
         partition=partition,
     )
 

@@ -65,7 +65,8 @@ async def test_a_group_advances_over_deleted_events(client, kind):
     seen = []
     with closing(sqlite3.connect(":memory:")) as database:
         table = SqliteTable(database)
-        options = {"concurrent": {"concurrency": 4}, "batch": {"batch": 9}, "table": {"table": table}}
+        options = {"concurrent": {"concurrency": 4}, "batch": {"batch": 9}}
+        options["table"] = {"table": table, "on_deleted": "skip"}
 
         @client.consumer("g", **options.get(kind, {}))
         async def handle(events, context):

@@ -1,6 +1,5 @@
 """What a member logs: the event that failed, and an outage."""
 
-
 import pytest
 
 from allsource.client import Backoff, NewEvent, Unavailable

@@ -839,8 +839,8 @@ async def test_handlers_wait_only_briefly_for_locks_while_a_claim_is_in_progress
 
 @on_sqlite3
 @pytest.mark.parametrize("ordered", [False, True])
-async def test_a_lost_table_is_reported_or_stops_the_group(view, clients, caplog, ordered):
-    strict = view.member(*clients, ordered=ordered, on_empty_table="raise")
+async def test_a_lost_table_stops_the_group_unless_it_may_replay(view, clients, ordered):
+    strict = view.member(*clients, ordered=ordered)
     async with running(strict):
         await handled(clients, 0)
     view.query("DELETE FROM allsource_marks")
@@ -849,9 +849,8 @@ async def test_a_lost_table_is_reported_or_stops_the_group(view, clients, caplog
             await strict.run()
     assert (failed.value.details["reason"], view.applied) == ("empty_table", [0])
 
-    async with running(view.member(*clients, ordered=ordered)) as task:
-        await until(lambda: task.done() or view.applied == [0, 0])
-    assert "counts those events twice" in caplog.text
+    async with running(view.member(*clients, ordered=ordered, on_empty_table="replay")) as task:
+        await until_applied(view, task, [0, 0])
 
     for repair in (partial(strict.rebuild, view.clear), clients[0].group("g").delete):
         view.query("DELETE FROM allsource_marks")

@@ -110,7 +110,7 @@ async def test_a_skip_reaches_the_table_and_a_rebuild_does_not_inherit_it(client
     await view.execute("DELETE FROM allsource_marks WHERE name = 'g'")
     view.applied.clear()
     with pytest.raises(HandlerFailed):
-        await view.member(client).run()
+        await view.member(client, on_empty_table="replay").run()
     assert (await group.state()).partitions[0].position == 1, "the state follows the rebuild"
     await group.skip(0, 2)
     await view.run_until(client, [0, 2, 3])
