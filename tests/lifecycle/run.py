@@ -10,11 +10,12 @@ import traceback
 from ast import literal_eval
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from itertools import chain
 from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
+from unittest.mock import patch
 
 import pytest
 
@@ -113,6 +114,9 @@ def run(
             await world.leave()
 
     with ExitStack() as stack:
+        # A group's members stand for separate programs, so their handlers may differ.
+        check = "allsource.client.consuming.consumer.checking_group_name"
+        stack.enter_context(patch(check, lambda *_: nullcontext()))
         log, handler = logging.getLogger("allsource"), logging.FileHandler(directory / "applications.log")
         log.addHandler(handler)
         stack.callback(handler.close)
