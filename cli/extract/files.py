@@ -32,6 +32,7 @@ from allsource.cli.transfer.export_format.lines import (
     new_export_id,
     other_bytes,
 )
+from allsource.cli.transfer.importer.following_groups import Original
 from allsource.cli.transfer.stream_state.timers import timer_in
 from allsource.client import Event, InvalidRequest, PendingTimer, StoredBatch
 from allsource.node.http import rawjson
@@ -187,6 +188,25 @@ def new_files(directory: Path, extraction: Extraction, partitions: int) -> Itera
     except BaseException:
         shutil.rmtree(directory, ignore_errors=True)
         raise
+
+
+class _EventLine(msgspec.Struct):
+    """The other lines of the file have no `position`."""
+
+    stream: str = ""
+    type: str = ""
+    position: int = 0
+
+
+def read_originals(directory: Path, extraction: Extraction) -> list[Original]:
+    """The first event of each stream and type. A running group can reach a stream's present events at any
+    moment, so their position does not count."""
+    first: dict[tuple[str, str], int] = {}
+    with (directory / EVENTS).open("rb") as lines:
+        for line in map(msgspec.json.Decoder(_EventLine).decode, lines):
+            if line.position and (stream := extraction.streams.get(line.stream)):
+                first.setdefault((line.stream, line.type), line.position if stream.was_deleted else 1)
+    return [Original(*key, position) for key, position in first.items()]
 
 
 def read_timers(directory: Path) -> list[tuple[PendingTimer, Record]]:

@@ -14,14 +14,22 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 import msgspec
 
 from allsource.cli.event_text.records import Record
 from allsource.cli.extract.changes import Changes, State
-from allsource.cli.extract.files import EVENTS, TIMERS, UNCERTAIN, ExtractedStream, Extraction, read_timers
+from allsource.cli.extract.files import (
+    EVENTS,
+    TIMERS,
+    UNCERTAIN,
+    ExtractedStream,
+    Extraction,
+    read_originals,
+    read_timers,
+)
 from allsource.cli.extract.live import check_quota, check_rights
 from allsource.cli.extract.report import Report
 from allsource.cli.file_locks import locked_directory
@@ -30,6 +38,11 @@ from allsource.cli.options import LABEL
 from allsource.cli.output import note, say
 from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.destination import CALL_S, Destination
+from allsource.cli.transfer.importer.following_groups import (
+    ALL_GROUPS,
+    FollowingGroups,
+    handle_again_option,
+)
 from allsource.cli.transfer.importer.importing import Import
 from allsource.cli.transfer.progress import ProgressLine
 from allsource.cli.transfer.stream_state.erasures import Erasures, LabelSets, NamedErasures
@@ -98,7 +111,10 @@ def _label_sets(context: click.Context, option: click.Parameter, values: Sequenc
     "--undelete-unverified", "unverified", is_flag=True, help="Accept data that an erasure may cover."
 )
 @erased_label_option("the extraction")
-def undelete(target: Target, directory: Path, unverified: bool, label_sets: LabelSets) -> int:
+@handle_again_option
+def undelete(
+    target: Target, directory: Path, unverified: bool, label_sets: LabelSets, handle_again: tuple[str, ...]
+) -> int:
     """Import the events and timers that extract has written."""
     try:
         with locked_directory(directory, f"another `undelete` is importing {directory}"):
@@ -113,7 +129,8 @@ def undelete(target: Target, directory: Path, unverified: bool, label_sets: Labe
                 if extraction.next_step == "none" and not timers:
                     note(f"allsource: an earlier run has finished with {directory}. Nothing was changed")
                 else:
-                    run_loop(_run(target, directory, extraction, timers, unverified, label_sets, report))
+                    accepted = _Accepted(unverified, label_sets, handle_again)
+                    run_loop(_run(target, directory, extraction, timers, accepted, report))
             finally:
                 for name, reason in extraction.left_out.items():
                     report.warn(name, f"left as it is, because {reason}")
@@ -127,13 +144,20 @@ def undelete(target: Target, directory: Path, unverified: bool, label_sets: Labe
     return int(bool(extraction.left_out or extraction.out_of_order))
 
 
+class _Accepted(NamedTuple):
+    """The options with which the user accepts a risk."""
+
+    unverified: bool
+    label_sets: LabelSets
+    handle_again: tuple[str, ...]
+
+
 async def _run(
     target: Target,
     directory: Path,
     extraction: Extraction,
     timers: list[tuple[PendingTimer, Record]],
-    unverified: bool,
-    label_sets: LabelSets,
+    accepted: _Accepted,
     report: Report,
 ) -> None:
     if (missing := extraction.timers - len(extraction.finished_timers) - len(timers)) > 0:
@@ -147,8 +171,11 @@ async def _run(
             raise InvalidRequest(f"{directory} is from another cluster, or from before a restore")
         check_quota(view, extraction.streams)
         cluster = Destination(client, len(view["partitions"]))
-        named = await _named_erasures(cluster, extraction, label_sets)
-        steps = _Steps(cluster, extraction, timers, unverified, named, report)
+        named = await _named_erasures(cluster, extraction, accepted.label_sets)
+        if extraction.next_step == "delete":
+            groups = FollowingGroups(cluster, accepted.handle_again)
+            await groups.check(read_originals(directory, extraction))
+        steps = _Steps(cluster, extraction, timers, accepted.unverified, named, report)
         extraction.runs += 1
         extraction.save(directory)  # a read-only directory must fail before the first deletion
         try:
@@ -272,6 +299,7 @@ class _Steps:
         unverified = self._unverified or extraction.is_unverified
         command = Import(
             undelete=True,
+            handle_again=(ALL_GROUPS,),  # they were checked before the first step
             unverified=unverified,
             named_erasures=self._named,
             originals_until={name: each.originals_until for name, each in extraction.streams.items()},

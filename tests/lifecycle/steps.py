@@ -1057,7 +1057,13 @@ async def import_undelete(world: World) -> None:
     await export(world)
     for count in (len(lost), 0):
         text = (
-            await world.run("import", world.cluster.export, "--undelete-unverified", "--skip-deleted")
+            await world.run(
+                "import",
+                world.cluster.export,
+                "--undelete-unverified",
+                "--skip-deleted",
+                "--handle-again=*",
+            )
         ).text
         require(number_before("undeleted(?! as)", text) == count, f"{count} events are deleted: {text}")
     copies = {(event.stream, event.version): event async for event in world.client.scan()}

@@ -47,7 +47,10 @@ async def undo_prefix(world: World, prefix: str, is_written_again: bool) -> None
         await world.run(*extract, "--undelete-unverified")
     with (undo / "timers.jsonl").open("ab") as wanted:
         wanted.write((undo / "uncertain.jsonl").read_bytes())
-    await world.run("undelete", undo)
+    if (output := await world.run("undelete", undo, may_fail=True)).status:
+        require("--handle-again" in output.text, f"`undelete` fails: {output.text}")
+        world.seen["undelete refused for a group"] += 1
+        await world.run("undelete", undo, "--handle-again", "*")
     shutil.rmtree(undo)
 
     await _note_copies(world, lost + model.live(prefix))

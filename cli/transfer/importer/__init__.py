@@ -20,6 +20,7 @@ Before the first write
     reused_ids       finds the ids that an input has twice
 
 Storing
+    following_groups the consumer groups that would handle undeleted events twice
     causes           puts an export in the order of causes and effects
     storing          appends the events in order, once, at their original versions
     batching         divides them into appends and parts

@@ -15,6 +15,7 @@ import click
 from allsource.cli.loop import run_loop
 from allsource.cli.output import say
 from allsource.cli.targets import Target, target_options
+from allsource.cli.transfer.importer.following_groups import handle_again_option
 from allsource.cli.transfer.importer.importing import Import
 from allsource.cli.transfer.importer.options import Index
 from allsource.cli.transfer.inputs.reading import FieldOptions, Reading
@@ -51,6 +52,7 @@ def _text_encoding(context: click.Context, option: click.Parameter, name: str | 
     is_flag=True,
     help="Like --undelete, also for events that an erasure may cover.",
 )
+@handle_again_option
 @click.option("--skip-deleted", is_flag=True, help="Accept that the store has deleted events of the file.")
 @click.option(
     "--assume-deleted",

@@ -20,6 +20,7 @@ class Options:
     partial: bool = False
     undelete: bool = False
     unverified: bool = False
+    handle_again: tuple[str, ...] = ()
     skip_deleted: bool = False
     skip_timers: bool = False
     keep_times: bool = False

@@ -40,6 +40,7 @@ from allsource.cli.transfer.importer.batching import (
 from allsource.cli.transfer.importer.checking import CLOCK_TOLERANCE_US, time_decreases
 from allsource.cli.transfer.importer.counts import Counts
 from allsource.cli.transfer.importer.deleted import DeletedEvents
+from allsource.cli.transfer.importer.following_groups import FollowingGroups, Original
 from allsource.cli.transfer.importer.options import Index, Options
 from allsource.cli.transfer.importer.placement import Placement
 from allsource.cli.transfer.inputs.events import is_derived
@@ -136,6 +137,7 @@ class Storing:
         self.removing = Removing(
             destination, whole=whole, renumbers=self.renumbers, undelete=options.undelete
         )
+        self._groups = FollowingGroups(destination, options.handle_again)
         self._placement = Placement(destination, self.deleted, self.counts, whole=whole)
         self._destination, self._index, self._on_progress = destination, options.index, on_progress
         self._client, self._partitions = destination.client, destination.partitions
@@ -356,6 +358,9 @@ class Storing:
         may_merge = not self._destination.keeps_ids or any(incoming.version for incoming in events)
         conflicts = 0
         while events:
+            await self._groups.check(
+                Original(each.stream, each.event.type) for each in events if each.copy_id
+            )
             is_contended = conflicts >= _CONFLICTS_MAX and not any(each.copy_id for each in events)
             parts = self._parts(events, index, is_contended)
             try:

@@ -27,7 +27,7 @@ from allsource.cli.output import LISTED_MAX
 from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.importer.storing import Storing
 from allsource.cli.transfer.stream_state.deletions import copy_key
-from allsource.client import BINARY, Event, InvalidRequest, NewEvent, TimerFired
+from allsource.client import BINARY, Event, InvalidRequest, NewEvent, NotFound, TimerFired
 from allsource.config.load import load_settings
 from allsource.storage.model.answers import removals_of
 from allsource.storage.model.appends.append import deletion_request
@@ -162,6 +162,44 @@ async def time_between_writes(shop):
     moment = max(time.time_ns() // 1000, *newest) + 20_000
     await asyncio.sleep((moment + 20_000) / 1e6 - time.time())
     return rfc3339(moment)
+
+
+async def follow(shop, name, newest, **selection):
+    """Let a group handle everything up to this append."""
+
+    @shop.client.consumer(name, **selection)
+    async def consumer(event, context): ...
+
+    running = asyncio.create_task(consumer.run())
+    await shop.client.group(name).wait_for(newest, timeout_s=60)
+    consumer.stop()
+    await running
+
+
+@pytest.mark.parametrize("command", ["undelete undo", "import undo/events.jsonl --undelete"])
+async def test_undelete_refuses_until_the_groups_that_have_handled_the_events_are_named(
+    shop, command, monkeypatch
+):
+    monkeypatch.setattr("allsource.cli.transfer.importer.load.run_loop", asyncio.run)
+    earlier = await shop.client.append("order-1", NewEvent.json("Placed"))
+    await follow(shop, "behind", earlier, types=["Paid"])
+    newest = await shop.client.append("order-1", NewEvent.json("Paid", 10))
+    await follow(shop, "totals", newest, prefix="order-", types=["Paid"])
+    await follow(shop, "mails", newest)
+    await follow(shop, "other-type", newest, types=["Shipped"])
+    await follow(shop, "other-prefix", newest, prefix=["offer-", "own-"])
+    await shop.client.delete("order-1")
+    await shop.backup()
+    await shop.extract()
+    # An import cannot know where this cluster had the events.
+    named = ["mails", "totals"] if command.startswith("undelete") else ["behind", "mails", "totals"]
+    assert f": {', '.join(named)}." in await shop.type(command, status=1)
+    accepted = " ".join(f"--handle-again {name}" for name in named[:-1])
+    assert ": totals." in await shop.type(f"{command} {accepted}", status=1)
+    with pytest.raises(NotFound):
+        await shop.client.read_stream("order-1")
+    await shop.type(f"{command} {accepted} --handle-again totals")
+    assert [event.type for event in await shop.events()] == ["Placed", "Paid"]
 
 
 async def test_the_recipe_brings_back_a_prefix_and_changes_nothing_else(shop, monkeypatch):
