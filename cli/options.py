@@ -18,9 +18,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from allsource.cli.output import note, require_terminal
+from allsource.cli.output import require_terminal
 from allsource.storage.model.errors import InvalidRequest
-from allsource.storage.model.stream_names.prefixes import wildcard_refused
 from allsource.storage.model.times import TIME_FORMS, read_time
 
 if TYPE_CHECKING:
@@ -64,19 +63,19 @@ def confirm(question: str) -> None:
 
 
 class LiteralName(click.types.StringParamType):
-    """A prefix, tag or label, in which `*` only matches itself. A prefix must not end in one, as a grant's
-    does."""
+    r"""A prefix, tag or label. It has no wildcards, so a `*` would silently select nothing. `\*` stands for
+    the character."""
 
     def __init__(self, name: str) -> None:
         self.name = name
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
         text = str(value)
-        if self is PREFIX and text.endswith("*"):
-            self.fail(wildcard_refused(text).message, param, ctx)
-        if "*" in text:
-            note(f"allsource: warning: a {self.name} has no wildcards, so `*` in {text!r} is literal")
-        return text
+        if "*" in text.replace(r"\*", ""):
+            start = text.partition("*")[0]
+            hint = f"the prefix {start!r}" if self is PREFIX else f"the whole {self.name}"
+            self.fail(rf"`*` is no wildcard here; write {hint}, or `\*` for the character", param, ctx)
+        return text.replace(r"\*", "*")
 
 
 PREFIX, TAG, LABEL = LiteralName("prefix"), LiteralName("tag"), LiteralName("label")

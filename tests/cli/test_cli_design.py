@@ -104,7 +104,7 @@ def test_every_command_that_asks_has_a_dry_run_and_no_other_preview() -> None:
 
 
 @pytest.mark.completeness
-def test_every_prefix_refuses_a_final_star() -> None:
+def test_every_prefix_refuses_a_star() -> None:
     prefixes = {
         (path, parameter.type)
         for path, command in COMMANDS.items()
@@ -116,14 +116,13 @@ def test_every_prefix_refuses_a_final_star() -> None:
     assert {path for path, _ in prefixes} >= {"streams", "tail", "export", "erase"}
 
 
-@pytest.mark.parametrize(
-    ("line", "warnings"),
-    [("streams a*b", 1), ("read --tag a*", 1), ("retention set order-", 0)],
-)
-def test_a_star_is_passed_on_with_a_warning(line: str, warnings: int, capsys: pytest.CaptureFixture[str]):
-    _, parameters = parse(line)
-    assert line.split()[-1] in parameters.values()
-    assert len(capsys.readouterr().err.splitlines()) == warnings
+@pytest.mark.parametrize("line", ["streams a*b", "read --tag a*", "erase --label user:*"])
+def test_a_star_is_refused_unless_it_is_escaped(line: str) -> None:
+    with pytest.raises(click.BadParameter):
+        parse(line)
+    _, parameters = parse(line.replace("*", r"\*"))
+    name = line.split()[-1]
+    assert name in parameters.values() or (name,) in parameters.values()
 
 
 @pytest.mark.parametrize(
