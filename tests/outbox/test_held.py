@@ -7,6 +7,7 @@ import random
 from contextlib import closing
 from datetime import timedelta
 from pathlib import Path
+from uuid import uuid4
 
 import pytest
 
@@ -43,6 +44,19 @@ async def test_a_held_row_starves_no_other_stream(
     await HeldRows(shop.url).retry(1)
     await shop.drain(client)
     assert await types_of(client, "order-'1?") == ["First", "Early", *["Waiting"] * (PAGE_ROWS + 1), "Last"]
+
+
+async def test_a_row_that_repeats_an_id_of_the_caller_is_held(shop: Shop, client: Client) -> None:
+    a, b, n = (NewEvent.json(name, id=uuid4()) for name in "ABN")
+    with closing(shop.connect()) as connection:
+        counts = [OUTBOX.append(connection, "order-1", each).events for each in ([a, b], [a, b], [n, b])]
+        connection.commit()
+    async with shop.relaying(client):
+        await until(lambda: not shop.rows("state = 0"))
+    assert (counts, await types_of(client, "order-1")) == ([2, 2, 2], ["A", "B"])
+    assert [(row.id, row.error_code) for row in await HeldRows(shop.url).list()] == [
+        (3, "event_id_conflict")
+    ]
 
 
 async def test_retry_and_discard_while_a_relay_runs(shop: Shop, client: Client) -> None:

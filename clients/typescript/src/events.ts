@@ -1,7 +1,7 @@
 /** Events and filters as a program sees them, and their form on the wire. */
 
 import { invalid } from "./errors.js";
-import { newEventId } from "./ids.js";
+import { generatedEventId } from "./ids.js";
 import type { Schemas } from "./routes.js";
 import { showingSchemaVersion, withSchemaVersion } from "./versions.js";
 
@@ -63,7 +63,7 @@ export interface EventFilter extends TypeFilter {
 export type Query = readonly { labels?: readonly string[]; types?: readonly string[] }[];
 
 export function encodeEvent(event: NewEvent): Schemas["NewEvent"] & { id: string } {
-  const { id = newEventId(), type, data, metadata: own, schemaVersion, ...others } = event;
+  const { id = generatedEventId(), type, data, metadata: own, schemaVersion, ...others } = event;
   rejectUnknown("an event", others);
   const metadata = withSchemaVersion(own, schemaVersion);
   if (typeof id !== "string") throw invalid("an event's id must be a UUID; omit it to get a random one");

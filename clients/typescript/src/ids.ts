@@ -12,6 +12,11 @@ export function newEventId(): string {
   return uuidOf(crypto.getRandomValues(new Uint8Array(16)), 4);
 }
 
+/** For an event without an `id`. Its end tells a node not to index it, which keeps large appends fast. */
+export function generatedEventId(): string {
+  return `${newEventId().slice(0, -8)}a1150a7c`;
+}
+
 /**
  * The id for an effect of an event, or of any UUID, so that a repeated handler stores it once. It equals
  * Python's `uuid5(event.uuid, name)`.

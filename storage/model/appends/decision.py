@@ -4,11 +4,12 @@ The order of the checks is part of the contract (replication rule 27):
 
 1. *Is it well formed?* `append.partition_of_append` checks the streams, and `check_append` the rest. They
    raise `InvalidRequest` or `TooLarge` regardless of what is stored, even for a retry.
-2. *Is it a retry?* Each part is identified by its first event id. A retry gets the original result, even if
-   its expected version is long out of date. Its marks are ignored, because they moved with the original.
-   The same ids with other events or labels are a conflict (`append_results`). Once all events of an
-   append have been deleted for the deduplication window, its ids count as unused. An append of marks alone
-   has no event ids: it is a retry if every mark already has exactly the requested value.
+2. *Is it a retry?* Each part is identified by its first event id, and each id that a caller gave begins a
+   part (`append.append_parts`). A retry gets the original result, even if its expected version is long out
+   of date. Its marks are ignored, because they moved with the original. The same ids with other events or
+   labels are a conflict (`append_results`). Once all events of an append have been deleted for the
+   deduplication window, its ids count as unused. An append of marks alone has no event ids: it is a retry
+   if every mark already has exactly the requested value.
 3. *Are the expectations met?* Each mark must move forward (`moves`), then the tag must be at its expected
    number, then the checks and the condition must hold (`conditions`), then each stream must be at its
    expected version. The first failure rejects the whole append.
