@@ -59,6 +59,13 @@ async def _run_once(world: World) -> None:
             raise
 
 
+def release(world: World) -> None:
+    """The manual's step for an outbox that gets another store."""
+    with closing(sqlite3.connect(world.directory / "shop.db")) as database, database:
+        Outbox().create(database)
+        database.execute("DELETE FROM allsource_outbox_relay")
+
+
 def require_empty(world: World) -> None:
     with closing(sqlite3.connect(world.directory / "shop.db")) as database:
         left = database.execute("SELECT stream FROM allsource_outbox").fetchall()

@@ -1187,6 +1187,7 @@ async def migrate(world: World, keep_times: bool = False) -> None:
     model.commands = old.commands
     running = await change_cluster(world, model, world.new_cluster())
     await world.run("import", file, *["--keep-times"] * keep_times)
+    outbox.release(world)
     if '{"timer":' in earlier:
         (older := world.directory / "older.jsonl").write_text(earlier)
         text = (await world.run("import", older, "--partial", "--again")).text

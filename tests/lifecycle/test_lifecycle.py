@@ -80,7 +80,7 @@ def test_a_run_begins_on_a_database_and_moves_to_a_cluster() -> None:
         stop_member('ledger', False); append('order-eu-2', 3); set_policy('order-eu-', 'count', False);
         run_schedule(); delete('log-2', False); erase_by_label(0, False); load_states('log-1', 2); export();
         scavenge(); move(); append_everywhere(); remove_policy(0); command('order-1', 'first');
-        command('order-2', 'second');
+        command('order-2', 'second'); relay_outbox(False);
         run_schedule(); subscribe('orders')
     """)
     outcome = run(0, steps, backend="database")
@@ -199,6 +199,15 @@ def test_a_stream_with_lost_events_is_handled_and_exported() -> None:
     assert not outcome.failure, outcome.report("scripts/lifecycle")
     assert outcome.seen["deletion undone"] == 1
     assert outcome.seen["placeholder with another id"] == 2
+
+
+def test_an_outbox_follows_a_restore_by_itself_and_a_migration_on_request() -> None:
+    steps = parse("""
+        append_everywhere(); backup(True); relay_outbox(False); restore(0, 0, False); relay_outbox(False);
+        migrate(); relay_outbox(False)
+    """)
+    outcome = run(0, steps)
+    assert not outcome.failure, outcome.report("scripts/lifecycle")
 
 
 def test_a_row_for_a_closed_stream_is_held_and_discarded() -> None:

@@ -12,7 +12,7 @@ from uuid import UUID, uuid5
 import pytest
 
 import allsource
-from allsource import EventBatch, EventIdConflict, InvalidRequest, NewEvent, StreamAppend, Timer
+from allsource import EventBatch, EventIdConflict, InvalidRequest, NewEvent, Rejected, StreamAppend, Timer
 from allsource.node.admission.grants import Grant
 from allsource.outbox import Outbox, Relay
 from allsource.testing.node import MemoryNode
@@ -126,7 +126,8 @@ async def test_an_outbox_row_is_a_retry_in_any_context_but_not_with_other_data(a
             with allsource.context(metadata={"request": number}, labels=[str(number)]):
                 Outbox().append(connection, "s", each)
     async with allsource_node.client(timeout_s=60) as client:
-        await Relay(client, f"sqlite:///{path}", once=True).run()
+        with pytest.raises(Rejected, match="event_id_conflict"):
+            await Relay(client, f"sqlite:///{path}", once=True).run()
         assert await added(client) == [(b'{"own":1,"request":0}', ("0",)), (b'{"request":2}', ("2",))]
     with closing(sqlite3.connect(path)) as connection:
         assert connection.execute("SELECT id FROM allsource_outbox").fetchall() == [(4,)]
