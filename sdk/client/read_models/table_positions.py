@@ -63,7 +63,7 @@ class TablePositions(Positions):
         self.options, self._table = options, table
         self.advances = AdvanceCheck(options)
         checked = self._standard_rows if options.on_empty_table == "raise" else None
-        self._others = checked and OtherMembers(checked, options.group)
+        self._others = None if checked is None else OtherMembers(checked, options.group)
         self._claims = SharedClaims(table)
         # An application's own class of table advances only one partition for each call.
         self.can_span_partitions = isinstance(table, SqlTable)
