@@ -64,7 +64,7 @@ async def test_a_redelivery_in_another_trace_is_a_duplicate(node, mode):
         for more, data in (({"region": "eu"}, 1), ({}, 2)):
             status, body = await deliver(node, mode, path, TRACES[1] | subject | more, data)
             assert (status, body["error"]) == (409, "event_id_conflict")
-    page = (await node.http("n1", "/v1/streams/s/events"))[1]
+    page = (await node.http("n1", "/v1/streams/s/events?limit=1"))[1]
     assert page["current_version"] == (5 if mode == "batch" else 1)
     assert page["events"][0]["metadata"]["traceparent"] == TRACES[0]["traceparent"]
 
