@@ -10,8 +10,8 @@ A connection that cannot write the record stays in the recorded history. That is
 process records the fork, so such a connection compares the record again with every call.
 
 A logical replica accepts writes, but a fork there would lie before the events that still arrive, and any
-other row could conflict with theirs. Its connections are therefore read-only until the switchover: the
-subscription is disabled, or the application appends there.
+other row could conflict with theirs. Its connections are therefore read-only until the switchover, when the
+subscription is disabled.
 """
 
 from __future__ import annotations
@@ -52,8 +52,8 @@ from allsource.storage.postgres.target import Target
 _log = logging.getLogger("allsource.storage")
 _UNDETECTED = "%s works, but this role cannot detect lost commits; grant it %s"
 
-Intent = Literal["read", "write", "switch over"]
-"""What a connection is for. `read` records no fork, and only `switch over` does on a logical replica."""
+Intent = Literal["read", "write"]
+"""What a connection is for. `read` records no fork."""
 
 _ROW = "forks"
 _DATABASE = "(SELECT oid FROM pg_database WHERE datname = current_database())"
@@ -200,7 +200,7 @@ async def load_histories(connection: Any, target: Target, witness: Witness, inte
         server = [await if_revealed(connection, sql) for sql in (_RECOVERED, _TIMELINE, _SYSTEM, _CATALOG)]
         identity = DataIdentity(tables, started, *server)
         has_switched = record is not None and identity.is_in_place_of(record.identity)
-        if has_subscription and not has_switched and not (may_record and intent == "switch over"):
+        if has_subscription and not has_switched:
             is_replica = True
         elif may_record and intent != "read":
             stored = await _replace(stored, identity, witness, connection, target)

@@ -53,10 +53,9 @@ DRAIN_S = 1.0
 _NO_TIMEOUT_S = 1e8
 
 _REPLICA = (
-    "%s is a logical replica, so consumer groups, timers and retention wait until its subscription is"
-    " disabled, or the application appends here"
+    "%s is a logical replica, so appends, consumer groups, timers and retention wait until its"
+    " subscription is disabled"
 )
-_SWITCHED = "%s is a logical replica, and an append has made it the primary copy; disable its subscription"
 _NEW_HISTORY = (
     "%s continues after a crash, a failover or a restore. Readers continue too, and raise an error only if"
     " the database has lost an event that they have passed"
@@ -186,25 +185,11 @@ class Pool:
         before, self.histories = self.histories, histories
         if histories.is_final and histories.condition != before.condition:
             self.witness.forget()
+        is_restart = any(fork.is_restart for fork in histories.forks[-1:])
         if histories.is_replica and not before.is_replica and self._intent != "read":
             _log.warning(_REPLICA, self._target.description)
-        elif self._pool is not None and histories.current != before.current:
+        elif self._pool is not None and histories.current != before.current and not is_restart:
             _log.warning(_NEW_HISTORY, self._target.description)
-
-    async def switch_over(self) -> None:
-        """Let a logical replica accept writes, although its subscription is still enabled."""
-        await self.fetch("SELECT")  # which updates the histories
-        if not self.histories.is_replica or self._intent == "read":
-            return
-        connection = await self._dial()
-        try:
-            histories = await self._load_histories(connection, "switch over")
-        except connection_errors() as error:
-            raise explain(error, self._target) from error
-        finally:
-            connection.terminate()
-        if histories.is_final:
-            _log.warning(_SWITCHED, self._target.description)
 
     async def _dial(self) -> Any:
         while True:

@@ -69,7 +69,6 @@ from allsource.storage.model.history import Lineage
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.partition import (
     DELETIONS,
-    GROUPS,
     PARTITION_COUNT,
     POLICY_STREAM,
     SYSTEM_PREFIX,
@@ -389,13 +388,18 @@ class PostgresEventStreamRepository(EventStreamRepository):
                 return
 
     async def _admit_on_replica(self, request: AppendRequest) -> None:
-        """The application's append is a logical replica's switchover. A snapshot is refused instead,
-        because loading a state appends one. After `Unavailable`, that load would wait for retries."""
+        """Refuse an append to a logical replica, where it would take the numbers of events that still
+        arrive. Loading a state appends a snapshot, and must not wait for retries after `Unavailable`."""
         is_snapshot = len(request.parts) == 1 and is_snapshot_stream(request.parts[0].stream)
         if is_snapshot and not await self._pool.fetch(f"SELECT WHERE {IS_WRITABLE}"):
             raise StorageFault(f"{self.target.description} is a replica or read-only; nothing was written")
-        if self._pool.histories.is_replica and _is_applications(request):
-            await self._pool.switch_over()
+        if self._pool.histories.is_replica:
+            await self._pool.fetch("SELECT")  # which updates the histories
+        if self._pool.histories.is_replica:
+            raise Unavailable(
+                f"{self.target.description} is a logical replica; nothing was written. To switch over,"
+                " run ALTER SUBSCRIPTION ... DISABLE there"
+            )
 
     async def _transact(self, work: Callable[[Any], Awaitable[T]], *, is_idempotent: bool = False) -> T:
         """Run an append in a transaction, with retries. The module docstring lists the outcomes."""
@@ -696,12 +700,6 @@ class PostgresEventStreamRepository(EventStreamRepository):
             as_microseconds(oldest),
             as_microseconds(newest),
         )
-
-
-def _is_applications(request: AppendRequest) -> bool:
-    """Whether the application has asked for the append, and not a consumer group or a due timer."""
-    has_events = any(not part.stream.startswith(GROUPS) for part in request.parts)
-    return request.firing is None and (has_events or bool(request.timers))
 
 
 def _info(row: Any) -> StreamInfo:

@@ -198,8 +198,7 @@ async def test_a_client_reads_a_physical_standby(server, caplog):
             assert "standby" in await store.why_read_only()
 
 
-@pytest.mark.parametrize("disables", [True, False])
-async def test_an_upgrade_by_logical_replication_keeps_read_models_and_cursors(server, disables):
+async def test_an_upgrade_by_logical_replication_keeps_read_models_and_cursors(server):
     green = server.dsn.replace("/postgres?", "/green?")
     await add_to_outbox(server.dsn, "earlier")
     server.psql(f"CREATE DATABASE green;\n\\c green\n{server._run('pg_dump', '--schema-only', server.dsn)}")
@@ -217,6 +216,8 @@ async def test_an_upgrade_by_logical_replication_keeps_read_models_and_cursors(s
             assert await store.why_read_only() == "it is a logical replica"
             with pytest.raises(Unavailable):
                 await store.move_marks(0, [("claim", 1, 1)])
+            with pytest.raises(Unavailable, match="ALTER SUBSCRIPTION"):
+                await store.append(STREAM, NewEvent.json("Early"))
         for table in ("meta", "events", "timers"):
             rows = f"SELECT t::text FROM allsource.{table} t ORDER BY 1"
             assert server.psql(f"\\c green\n{rows}") == server.psql(rows)
@@ -230,9 +231,7 @@ async def test_an_upgrade_by_logical_replication_keeps_read_models_and_cursors(s
         await until(server, "count(*) = 4 FROM handled", "green")
 
         has_fired = "count(*) = 1 FROM allsource.events WHERE event_type = 'Reminded'"
-        if disables:
-            server.psql("\\c green\nALTER SUBSCRIPTION up DISABLE")
-            await until(server, has_fired, "green")
+        server.psql("\\c green\nALTER SUBSCRIPTION up DISABLE")
         await client.append(STREAM, NewEvent.json("Shipped"))
         async with (
             read_model(client, green),
@@ -240,6 +239,7 @@ async def test_an_upgrade_by_logical_replication_keeps_read_models_and_cursors(s
         ):
             assert (await anext(aiter(rest))).type == "Shipped"
             await until(server, "count(*) = 5 FROM handled", "green")
+        await client.resume_retention()
         await until(server, has_fired, "green")
 
     (advance_sequence,) = re.findall(r"`(SELECT setval.*)`", MANUAL.read_text())
