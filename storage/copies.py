@@ -5,14 +5,35 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 from contextlib import suppress
+from pathlib import Path
 
 import msgspec
 
 from allsource.storage.interface import HasSite, Storage
-from allsource.storage.model.errors import DiskFull
-from allsource.storage.model.history import Fork, history_id
+from allsource.storage.model.entry import Configuration
+from allsource.storage.model.errors import Corrupt, DiskFull
+from allsource.storage.model.history import CONTINUED, Fork, history_id
 from allsource.storage.model.log import PartitionState
 from allsource.storage.model.recovery.copies import SITE, LastStart, next_start
+from allsource.storage.model.recovery.forced import reconfigured
+
+
+def ids_marker(data_dir: Path) -> Path:
+    """A file beside a repository's directory. It says that a store there has given out plain integers as
+    positions, which name no founding history."""
+    data_dir = Path(os.path.abspath(data_dir))
+    return data_dir.parent / f".{data_dir.name}.ids"
+
+
+def continue_predecessor(storage: Storage) -> None:
+    """Begin an empty store as if a restore had lost all events of the one that it replaces."""
+    partitions = range(storage.partition_count)
+    with suppress(Corrupt, DiskFull):  # the calls that these errors affect report them
+        if not any(storage.load(partition).last_index for partition in partitions):
+            continued = Configuration(
+                (), fork=Fork(0, history_id(os.urandom(8)), CONTINUED, is_intact=True)
+            )
+            storage.write([reconfigured(PartitionState(partition), continued) for partition in partitions])
 
 
 def forks_due(

@@ -13,8 +13,10 @@ the API that they share.
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Callable
+from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 from urllib.parse import parse_qsl, unquote, urlsplit
@@ -23,6 +25,7 @@ from allsource.config.connection_string import is_connection_string, unwrapped
 from allsource.config.placeholders import exists_literally, variable_in
 from allsource.config.schema import Limits
 from allsource.config.text_file import padding_of
+from allsource.storage.copies import continue_predecessor, ids_marker
 from allsource.storage.embedded.log_repository import LogRepository
 from allsource.storage.embedded.scavenging import DEDUPLICATION_WINDOW_S
 from allsource.storage.embedded.stream_repository import EventStreamRepository
@@ -117,11 +120,19 @@ class RocksDBEventStreamRepository(LogRepository):
                 disk_free_bytes_min=disk_free_bytes_min,
             )
         try:
+            if os.path.exists(ids_marker(self._path)):
+                continue_predecessor(storage)
             repair_undated(storage, self._clock_us())
         except BaseException:
             storage.close()
             raise
         return storage
+
+    def _mark_ids(self) -> None:
+        """Tell a later store in this directory of this one (`ids_marker`), if its parent is writable."""
+        if not self._why_read_only:
+            with suppress(OSError):
+                ids_marker(self._path).touch()
 
 
 def open_repository(address: str) -> EventStreamRepository:

@@ -20,6 +20,8 @@ from allsource.storage.model.errors import HistoryChanged
 from allsource.storage.model.history import CONTINUED, Lineage
 
 _HISTORIES = 10**5
+_RANGES_MAX = 2**63 // (_HISTORIES * TAG_NUMBERS)
+"""No more fit into 64 bits. The last range then continues through later forks."""
 
 
 class _Range(NamedTuple):
@@ -39,7 +41,7 @@ class NotificationIds:
         self._tag = tag
         self._ranges = [_Range(0, 0, NUMBER_MAX)]
         for fork in lineage:
-            if fork.cause == CONTINUED:
+            if fork.cause == CONTINUED and len(self._ranges) < _RANGES_MAX:
                 base = (len(self._ranges) * _HISTORIES + fork.history % _HISTORIES) * TAG_NUMBERS
                 self._ranges = [span._replace(last=min(span.last, fork.after)) for span in self._ranges]
                 self._ranges.append(_Range(base, fork.after, NUMBER_MAX))

@@ -30,7 +30,11 @@ from allsource.eventsourcing.library import OperationalError, translated
 from allsource.storage.concurrency.loop_thread import LoopThread
 from allsource.storage.concurrency.threads import current_owner, in_thread, start_thread
 from allsource.storage.model.errors import AllsourceError
-from allsource.storage.repository import EventStreamRepository, open_repository
+from allsource.storage.repository import (
+    EventStreamRepository,
+    RocksDBEventStreamRepository,
+    open_repository,
+)
 from allsource.storage.subscriptions.subscription import OnDeleted
 
 _T = TypeVar("_T")
@@ -83,6 +87,8 @@ class _Shared:
                 except BaseException:
                     thread.stop(lambda: _leave(repository))  # Ctrl-C may arrive just after it has opened
                     raise
+                if isinstance(repository, RocksDBEventStreamRepository):
+                    repository._mark_ids()
                 state.opened = _Opened(thread, repository)
             return state.opened
 

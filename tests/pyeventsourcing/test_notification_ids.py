@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
+from contextlib import closing
+from functools import partial
 
 import pytest
+from eventsourcing.persistence import ProgrammingError
 
 from allsource.eventsourcing.context import BoundedContext
 from allsource.eventsourcing.notification_ids import NotificationIds
+from allsource.eventsourcing.sharing import Lease
 from allsource.eventsourcing.subscription import NotificationFetcher
 from allsource.storage.model.errors import HistoryChanged
 from allsource.storage.model.history import CONTINUED, FOUNDED, HISTORY_MAX, Fork
@@ -37,6 +42,12 @@ def test_an_id_of_another_restore_of_the_same_backup_is_rejected():
 def test_ids_stay_plain_after_a_founding_and_after_a_restore_of_an_earlier_release():
     ids = NotificationIds("Bank", [Fork(0, 7, FOUNDED), Fork(2, 8)])
     assert (ids.id_of(3), ids.tracked_number(3)) == (3, 3)
+
+
+def test_ids_fit_into_64_bits_after_any_number_of_restarts():
+    ids = ids_after(*[(number, 10**5 - 1) for number in range(1000)])
+    assert ids.id_of(1000) < ids.id_of(1001) < 2**63
+    assert ids.tracked_number(ids.id_of(1001)) == 1001
 
 
 async def pulled(bank, events, tracked):
@@ -85,3 +96,30 @@ async def test_a_tracking_id_past_the_end_is_rejected(follow):
         await bank.insert_events(events, [stored("a", 1)])
         with pytest.raises(HistoryChanged):
             await follow(bank, events, 2)
+
+
+@pytest.mark.parametrize("how", ["reopened", "moved", "put back", "re-created"])
+def test_a_tracking_id_continues_only_in_a_directory_that_has_its_event(how, tmp_path):
+    data, copy = tmp_path / "data", tmp_path / "copy"
+
+    def call(method, *arguments):
+        with closing(Lease(f"rocksdb://{data}")) as lease:
+            return lease.call(partial(method, BoundedContext("Bank")), *arguments)
+
+    assert call(BoundedContext.insert_events, [stored("first", 1)]) == [1]
+    if how == "put back":
+        shutil.copytree(data, copy)
+    (tracked,) = call(BoundedContext.insert_events, [stored("second", 1)])
+    if how == "moved":
+        shutil.copytree(data, copy)
+    if how != "reopened":
+        shutil.rmtree(data)
+    if copy.exists():
+        copy.rename(data)
+    new = call(BoundedContext.insert_events, [stored("new", version) for version in (1, 2, 3)])
+    if how in ("reopened", "moved"):
+        assert call(pulled, tracked) == new
+    else:
+        with pytest.raises(ProgrammingError):
+            call(pulled, tracked)
+        assert call(pulled, None)[-3:] == new
