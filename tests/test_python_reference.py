@@ -126,7 +126,7 @@ def entry_of(name: str) -> str:
 def test_a_signature_is_left_out_only_if_the_client_has_the_same_parameters() -> None:
     same = entry_of("EventStreamRepository.read_tag")
     assert "def read_tag(" not in same
-    assert "with `limit=1000` by default, and returns `TagEventList`" in same
+    assert "returns `TagEventList`" in same
     assert "async def append(\n    *appends" in entry_of("EventStreamRepository.append")
 
 

@@ -150,7 +150,7 @@ async def _other_stream(client: Client) -> str:
         if page.events and page.events[0].type == "DemoStarted":
             return ""
     after = ""
-    while streams := await client.list_streams(after=after):
+    while streams := await client.list_streams(after=after, limit=1000):
         for info in streams:
             if not info.stream.startswith("$") and info.stream != _EXAMPLE_STREAM:
                 return info.stream

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing
 from dataclasses import replace
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import Any, NamedTuple, TypeAlias, TypeVar, cast
 
 from allsource.client.calls import Call
 from allsource.client.errors import UnreadableAnswer
@@ -39,7 +39,7 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.cluster.protocol.subscriptions import deleted_at
 from allsource.storage.model.answers import PartitionStats, StreamInfo
-from allsource.storage.model.errors import NotFound, Unavailable, overtaken
+from allsource.storage.model.errors import HistoryChanged, NotFound, Unavailable, overtaken
 from allsource.storage.model.events import Event
 from allsource.storage.model.queries import NO_LIMIT
 from allsource.storage.model.reads.finding import Found, Search, seen_up_to
@@ -55,6 +55,7 @@ from allsource.storage.model.reads.pages import (
     read_from,
     start_of,
 )
+from allsource.storage.model.reads.whole import MemoryBound
 
 PAGE_EVENTS = 1000
 """The page size of the iterators, and of reads without a limit."""
@@ -63,6 +64,7 @@ PAGES_AHEAD = 16
 
 Send: TypeAlias = Callable[[ReadRequest], Awaitable[Call]]
 """Sends the request for one page."""
+_Read = TypeVar("_Read", bound=PageRead)
 _Events = TypeVar("_Events", StreamEvents, PartitionEvents, TagEvents)
 
 
@@ -145,8 +147,56 @@ def _check_not_deleted(read: ReadStream, begin: int, end: int, first_version: in
         raise overtaken(read.stream, low, first_version, high)
 
 
+async def rest_of_stream(
+    read: ReadStream, page: StreamEvents, start: Send, bound: MemoryBound | None
+) -> StreamEvents:
+    """The first `page` of a read with all that follow it. The result ends at the version that it reports,
+    whatever is appended meanwhile. If a deletion overtakes the read, it has the events that are left."""
+    info, events, deleted = page.info, page.events, page.deleted
+    while 0 < page.next_from <= info.current_version:
+        if bound is not None:
+            bound.add(page.events)
+        read = _following(read, page.next_from)
+        call, fetched = await _page_reaching(info.current_version, read, start)
+        page = stream_events(fetched, call)
+        if page.first_version > info.first_version:
+            left = [event for event in events if event.version >= page.first_version]
+            events, deleted = left, deleted + len(events) - len(left)
+            first = min(page.first_version, info.current_version + 1)
+            info = page.info if read.forward else info.beginning_at(first)
+        events += [event for event in page.events if event.version <= info.current_version]
+        deleted += page.deleted
+    return StreamEvents(info, events, 0, deleted)
+
+
+def _following(read: _Read, next_from: int) -> _Read:
+    """The read of the next page."""
+    if number := start_of(read):
+        check_advance(*((number, next_from) if read.forward else (next_from, number)))
+    return cast("_Read", read_from(read, next_from))
+
+
+async def _page_reaching(end: int, read: PageRead, start: Send) -> tuple[Call, Any]:
+    """A page from a replica that has the number `end`, which an earlier page has reported. A local read may
+    reach a replica that lags, and whose page would leave a hole."""
+    call = await start(read)
+    page: Page = await call.future
+    if newest_of(page) >= end:
+        return call, page
+    if read.local:
+        return await _page_reaching(end, read._replace(local=False), start)
+    raise HistoryChanged(
+        "the store lost events between two pages of this read, as in a restore; read again"
+    )
+
+
 async def collect(
-    read: PageRead, start: Send, unpack: Callable[[Any, Call], _Events], *, one_page: bool = False
+    read: PageRead,
+    start: Send,
+    unpack: Callable[[Any, Call], _Events],
+    *,
+    one_page: bool = False,
+    bound: MemoryBound | None = None,
 ) -> _Events:
     """Up to `read.limit` events from this read's page and the following ones, as one page. If a truncation
     overtakes a stream's read, the result has only the events that are left, so it has no hole.
@@ -157,8 +207,8 @@ async def collect(
     events: list[Event] = []
     first, limit, end, deleted, history = read, read.limit, 0, 0, None
     while True:
-        call = await start(read if one_page else read._replace(limit=min(limit - len(events), PAGE_EVENTS)))
-        page: Page = await call.future
+        asked = read if one_page else read._replace(limit=min(limit - len(events), PAGE_EVENTS))
+        call, page = await _page_reaching(end, asked, start)
         unpacked = unpack(page, call)
         if isinstance(page, StreamPage) and page.first_version > 1:
             left = [event for event in events if event.version >= page.first_version]
@@ -178,9 +228,9 @@ async def collect(
             if (len(events), deleted) == (len(unpacked.events), unpacked.deleted):
                 return unpacked
             return replace(unpacked, events=events[:limit], deleted=deleted)
-        if number := start_of(read):
-            check_advance(*((number, page.next_from) if read.forward else (page.next_from, number)))
-        read = read_from(read, page.next_from)
+        if bound is not None:
+            bound.add(unpacked.events)
+        read = _following(read, page.next_from)
 
 
 async def search_page(start: Send, read: Search) -> Found:

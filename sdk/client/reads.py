@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Iterable
 from datetime import datetime
 from functools import partial
 from typing import Literal
@@ -32,6 +32,7 @@ from allsource.storage.model.labels import Match
 from allsource.storage.model.partition import partition_of, partition_of_tag, partitions_of
 from allsource.storage.model.queries import Consistency
 from allsource.storage.model.reads.subscriptions import Types, selection_of
+from allsource.storage.model.reads.whole import ALL, bound_of, read_whole
 from allsource.storage.model.stream_names.prefixes import Prefix, given_prefix
 from allsource.storage.model.timers import PendingTimer
 from allsource.storage.subscriptions import searches
@@ -42,8 +43,6 @@ PACKED_PAGE_EVENTS = 4000
 """The page size of `scan_pages`. A page of bulk appends then spans several log entries, which reduces the
 node's work for each event."""
 
-_TAG_LIMIT = queries.DefaultLimit(100)
-
 
 class ClientReads(ClientBase):
     """The reading methods of `Client`."""
@@ -53,7 +52,7 @@ class ClientReads(ClientBase):
         stream: str,
         *,
         from_version: int | None = None,
-        limit: int | None = 100,
+        limit: int | None = ALL,
         backward: bool = False,
         types: Types = (),
         not_types: Types = (),
@@ -62,8 +61,9 @@ class ClientReads(ClientBase):
         token: str = "",
         timeout_s: float | None = None,
     ) -> StreamEvents:
-        """Read one page of a stream, with at most `limit` events. `next_from` is where the next page
-        starts. With `limit=None`, the result has the events of all pages, up to the stream's current end.
+        """Read a stream's events, up to the result's `current_version`. Raises `TooLarge` if they need over
+        256 MiB of memory; `limit=None` lifts that bound. With a number as `limit`, it reads one page of at
+        most so many events, and `next_from` is where the next page starts.
 
         The read starts at `from_version`, by default at the first event (the newest, if `backward`).
         `types` selects event types and `not_types` excludes them; an empty list or None means no filter.
@@ -72,16 +72,18 @@ class ClientReads(ClientBase):
         replica and may lag, but always sees the append that returned `token`. Raises `NotFound` if the
         stream does not exist.
         """
-        size = queries.limit_of(limit)
+        is_whole = limit is ALL or limit is None
+        size = PAGE_EVENTS if is_whole else whole_number("limit", limit)
         read = queries.stream_read(
             stream, from_version, size, backward, types, not_types, as_of, consistency, token
         )
-        if limit is None:
-            return await paging.collect(read, self._sender(timeout_s), unpacking.stream_events)
-        wait_s = arguments.timeout(timeout_s, self._timeout_s)
-        call = self._start_at_once(read, wait_s) or await self._start(read, wait_s)
+        send = self._send if timeout_s is None else self._sender(timeout_s)
+        call = (timeout_s is None and self._start_at_once(read, self._timeout_s)) or await send(read)
         call.takes_packed = not (read.types or read.not_types)
-        return unpacking.stream_events(await call.future, call)
+        page = unpacking.stream_events(await call.future, call)
+        if is_whole and page.next_from:
+            return await paging.rest_of_stream(read, page, send, bound_of(limit, read))
+        return page
 
     async def stream_info(
         self,
@@ -124,7 +126,7 @@ class ClientReads(ClientBase):
         partition: int,
         *,
         from_position: int | None = None,
-        limit: int | None = PAGE_EVENTS,
+        limit: int | None = ALL,
         backward: bool = False,
         prefix: str | Iterable[str] = "",
         types: Types = (),
@@ -135,7 +137,7 @@ class ClientReads(ClientBase):
         token: str = "",
         timeout_s: float | None = None,
     ) -> PartitionEvents:
-        """Read one page of a partition by position, with at most `limit` events.
+        """Read the events of a partition by position: all of them, or one page with a `limit`.
 
         The read starts at `from_position`, by default at the first event (the newest, if `backward`).
         `prefix` (one, or a list of which any may match), `types`, `not_types`, `since` and `until` filter
@@ -156,15 +158,20 @@ class ClientReads(ClientBase):
             consistency,
             token,
         )
-        send = self._sender(timeout_s)
-        return await paging.collect(read, send, unpacking.partition_events, one_page=limit is not None)
+        return await paging.collect(
+            read,
+            self._sender(timeout_s),
+            unpacking.partition_events,
+            one_page=size != queries.NO_LIMIT,
+            bound=bound_of(limit, read),
+        )
 
     async def read_tag(
         self,
         tag: str,
         *,
         from_number: int | None = None,
-        limit: int | None = _TAG_LIMIT,
+        limit: int | None = ALL,
         query: Match | Iterable[Match] | None = None,
         backward: bool = False,
         types: Types = (),
@@ -173,24 +180,24 @@ class ClientReads(ClientBase):
         token: str = "",
         timeout_s: float | None = None,
     ) -> TagEvents:
-        """Read one page of the events of all streams with this `{tag}` (`"order-7"`, without braces),
+        """Read the events of all streams with this `{tag}` (`"order-7"`, without braces),
         ordered by tag number.
 
         The read starts at `from_number`, by default at the first event (the newest, if `backward`). The
         other arguments are as in `read_stream`. An unused tag has no events, and its last number is 0.
 
-        A `query` selects the events that match any of its items, and that are not erased. The default is
-        then no limit, and the result is shorter than `limit` only at the end. Pass its `last_number` and
-        its `history` as the `after` and the `history` of a `Condition`.
+        A `query` selects the events that match any of its items, and that are not erased. The result is
+        then shorter than `limit` only at the end. Pass its `last_number` and its `history` as the `after`
+        and the `history` of a `Condition`.
         """
-        limit = queries.tag_limit(limit, query)
         size, send = queries.limit_of(limit), self._sender(timeout_s)
         read = queries.tag_read(
             tag, from_number, size, backward, types, not_types, consistency, token, query
         )
+        bound, one_page = bound_of(limit, read), size != queries.NO_LIMIT
         if query is None:
-            return await paging.collect(read, send, unpacking.tag_events, one_page=limit is not None)
-        events = await searches.read_matching(read, partial(paging.search_page, send))
+            return await paging.collect(read, send, unpacking.tag_events, one_page=one_page, bound=bound)
+        events = await searches.read_matching(read, partial(paging.search_page, send), bound)
         partition = partition_of_tag(tag, self._partition_count())
         return TagEvents(
             tag, partition, list(events), events.last_number, events.next_from, 0, events.history
@@ -312,20 +319,24 @@ class ClientReads(ClientBase):
         partition: int | None = None,
         prefix: str = "",
         after: str = "",
-        limit: int | None = 1000,
+        limit: int | None = ALL,
         consistency: Consistency = "linearizable",
         timeout_s: float | None = None,
     ) -> list[StreamInfo]:
-        """List up to `limit` streams (None: all) with this `prefix` that sort after `after`, of one
-        partition or of all. They are ordered by the UTF-8 bytes of their names.
+        """List the streams with this `prefix` that sort after `after`, of one partition or of all: up to
+        `limit`, by default all. They are ordered by the UTF-8 bytes of their names.
 
-        `consistency` is as in `read_stream`.
+        `consistency` and the bound on memory are as in `read_stream`.
         """
         size, local, send = queries.limit_of(limit), queries.is_local(consistency), self._sender(timeout_s)
         count = self._open_dispatcher().partitions
         queries.streams_read(partition, prefix, after, size, count)
         partitions = partitions_of(prefix, count) if partition is None else [partition]
-        return await paging.list_streams(send, ListStreams(0, prefix, after, size, local), partitions)
+
+        def listed(most: int) -> Awaitable[list[StreamInfo]]:
+            return paging.list_streams(send, ListStreams(0, prefix, after, most, local), partitions)
+
+        return await (read_whole(StreamInfo, listed) if limit is ALL else listed(size))
 
     async def timers(
         self,

@@ -40,7 +40,7 @@ PAGE_RAW_MAX = 64 << 20
 
 @dataclass(frozen=True, slots=True)
 class StreamEvents:
-    """A page of a stream, in reading order. `next_from` is 0 if there is no next page. `deleted` counts
+    """Events of a stream, in reading order. `next_from` is 0 if there is no next page. `deleted` counts
     the deleted events that the page passed over."""
 
     info: StreamInfo

@@ -15,6 +15,7 @@ from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.labels import Match
+from allsource.storage.model.reads.whole import ALL
 from allsource.storage.subscriptions.subscription import OnDeleted
 from allsource.typed.aggregate import Aggregate, Loaded
 from allsource.typed.codecs import Codec
@@ -102,7 +103,7 @@ class BlockingTyped(Generic[V]):
         stream: str,
         *,
         from_version: int | None = None,
-        limit: int | None = 1000,
+        limit: int | None = ALL,
         backward: bool = False,
     ) -> list[Recorded[V]]:
         """See `Typed.read_stream`."""

@@ -19,6 +19,8 @@ from allsource.storage.model.labels import Condition, Match, labels_of, query_of
 from allsource.storage.model.partition import check_stream_id, tag_of
 from allsource.storage.model.reads.matching import matches
 from allsource.storage.model.reads.notices import Notice
+from allsource.storage.model.reads.pages import ReadStream
+from allsource.storage.model.reads.whole import ALL, MemoryBound
 from allsource.storage.model.timers import Timer
 from allsource.storage.subscriptions.subscription import OnDeleted, Start, Subscription
 from allsource.typed.bases import Base, append, checked_base, pages
@@ -373,17 +375,19 @@ class Typed(Generic[V]):
         stream: str,
         *,
         from_version: int | None = None,
-        limit: int | None = 1000,
+        limit: int | None = ALL,
         backward: bool = False,
     ) -> list[Recorded[V]]:
-        """Read up to `limit` events (None: all) of a stream. Raises `NotFound`."""
+        """Read a stream's events. `limit` is as in a repository's `read_stream`. Raises `NotFound`."""
         if limit is not None:
             whole_number("limit", limit)
-        return [
-            self.types.recorded(event)
-            async for page in pages(self.base, stream, from_version, backward, limit)
-            for event in page
-        ]
+        bound, recorded = MemoryBound(ReadStream), list[Recorded[V]]()
+        async with aclosing(pages(self.base, stream, from_version, backward, limit)) as stream_pages:
+            async for page in stream_pages:
+                if limit is ALL and recorded:  # a short stream saves the count
+                    bound.add(page)
+                recorded += map(self.types.recorded, page)
+        return recorded
 
     async def stream(
         self, stream: str, *, from_version: int | None = None, backward: bool = False

@@ -75,7 +75,7 @@ class GroupReader(Protocol):
     async def read_mark(self, partition: int, name: str) -> StoredMark: ...
 
     async def read_stream(
-        self, stream: str, *, from_version: int | None = None, limit: int = 100, backward: bool = False
+        self, stream: str, *, from_version: int | None = None, limit: int, backward: bool = False
     ) -> RecordPage: ...
 
     def stream(
@@ -428,7 +428,9 @@ async def subjects_of(
     with suppress(AccessDenied, NotFound):
         for place, event in sorted(notices.items(), reverse=True):
             if event.version and place not in subjects:
-                page = await store.read_stream(event.stream, from_version=event.version, backward=True)
+                page = await store.read_stream(
+                    event.stream, from_version=event.version, limit=RECENT, backward=True
+                )
                 for record in page.events:
                     if (record.partition, record.position) in notices and (notice := Notice.of(record)):
                         subjects[record.partition, record.position] = notice.stream

@@ -54,6 +54,7 @@ from allsource.storage.model.reads.finding import (
     seen_up_to,
 )
 from allsource.storage.model.reads.pages import ReadTag
+from allsource.storage.model.reads.whole import MemoryBound
 from allsource.storage.model.timers import PendingTimer
 
 PAGE_EVENTS = 1000
@@ -88,7 +89,7 @@ async def find(
             yield event
 
 
-async def read_matching(read: ReadTag, fetch: Fetch) -> TagEventList:
+async def read_matching(read: ReadTag, fetch: Fetch, bound: MemoryBound | None = None) -> TagEventList:
     """Up to `read.limit` events of a tag that match the read's query. A forward read continues at least to
     the end that its first page reported."""
     events, most = TagEventList(), read.limit
@@ -96,6 +97,8 @@ async def read_matching(read: ReadTag, fetch: Fetch) -> TagEventList:
     end, events.history = found.last_number, found.history
     events += found.events
     while len(events) < most and 0 < found.next_from <= end:
+        if bound is not None:
+            bound.add(found.events)
         limit = min(most - len(events), PAGE_EVENTS)
         found = await fetch(read._replace(from_number=found.next_from, limit=limit))
         events += found.events

@@ -278,7 +278,7 @@ async def test_local_reads_are_spread_over_the_replicas(client: Client, cluster:
         await client.read_stream("s", consistency="local", token=token)
         await client.read_partition(partition, consistency="local", token=token)
     for node in cluster.nodes.values():
-        local = ReadStream("s", local=True, token=token)
+        local = ReadStream("s", limit=1000, local=True, token=token)
         assert node.requests.count(local) + node.requests.count(
             ReadPartition(partition, local=True, token=token)
         ) in range(15, 26)

@@ -2,6 +2,7 @@
 
 Modules
     pages          reads of events, and the pages that they return
+    whole          reads without a limit, and their bound on memory
     finding        the request and the pages of `find`, and their merge across partitions
     matching       which events match a query, for reads and conditions
     subscriptions  selections, cursors and batches
