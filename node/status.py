@@ -1,6 +1,6 @@
 """The data behind `GET /v1/cluster`, `/metrics` and the health probes.
 
-Everything is *this node's* view. Leaders and terms come from its own replicas, or from the leaders'
+Everything is *this node's* view. Leaders, terms and voters come from its own replicas, or from the leaders'
 heartbeats. Commit indexes and positions are those of its own replicas, and 0 for a partition that it does
 not host.
 """
@@ -382,13 +382,19 @@ class NodeStatus:
         return tuple(sorted(row, key=lambda node: node != preferred))
 
     def _voters(self, partition: int, wanted: tuple[str, ...]) -> tuple[str, ...]:
-        """The voters according to this node's log, or the target replicas if it has no such log."""
-        member = self._member()
-        group = member.core.groups.get(partition) if member is not None else None
-        if group is None:
+        """The voters according to this node's log or, if it has none, the leader's heartbeats. Without
+        those, they are the nodes that last reported a replica, and the targets that never reported."""
+        if (member := self._member()) is None:
             return wanted
-        voters, _, outgoing, _ = group.log.configuration
-        return _nodes_in_order((*voters, *outgoing), wanted)
+        if (group := member.core.groups.get(partition)) is not None:
+            voters, _, outgoing, _ = group.log.configuration
+            return _nodes_in_order((*voters, *outgoing), wanted)
+        inventory = member.placement.inventory()
+        if partition in inventory.voters:
+            return _nodes_in_order(inventory.voters[partition], wanted)
+        hosts = [node for node, held in inventory.replicas.get(partition, {}).items() if held.is_hosted]
+        heard = {member.core.node_id, *member.core.newest_beats}
+        return _nodes_in_order((*hosts, *[node for node in wanted if node not in heard]), wanted)
 
     def _moves(self) -> list[Reassignment]:
         """The reassignments in progress for the partitions that this node leads."""

@@ -63,6 +63,36 @@ async def test_a_pending_replica_is_shown() -> None:
         assert [sampled(view, "members", state) for state in ("joining", "member", "leaving")] == [1, 3, 0]
 
 
+async def test_a_node_without_a_replica_shows_the_leaders_voters() -> None:
+    async with Cluster(5, replication_factor=3) as cluster:
+        founding, n1 = cluster.map, cluster.members["n1"]
+        newcomers = [Member(f"n{n}", "127.0.0.1", n, 100 + n) for n in (6, 7, 8)]
+        newest = apply(founding, [*members_of(cluster.settings), *newcomers], 3)
+        elsewhere = [
+            p
+            for p in range(founding.control)
+            if "n1" not in (*founding.nodes_of(p), *newest.nodes_of(p))
+            and {*founding.nodes_of(p)} != {*newest.nodes_of(p)}
+        ]
+        assert elsewhere
+        await until_settled(cluster.members.values(), stores_map=False)
+        for member in cluster.members.values():
+            member.placement.reconciler.apply_map(newest)
+        storage = MemoryStorage(cluster_id="test", node_id="n1", partition_count=8)
+        view = node_status(
+            cluster.settings, "n1", storage, cluster.queues["n1"], lambda: n1, lambda: newest
+        )
+        absent = {each.id for each in newcomers}
+        stuck = [p for p in elsewhere if {*newest.nodes_of(p)} - {*founding.nodes_of(p)} <= absent]
+        assert stuck
+
+        def shows_the_voters() -> bool:
+            shown = view.describe()["partitions"]
+            return all({*shown[p]["replicas"]} == {*founding.nodes_of(p)} for p in stuck)
+
+        await until(shows_the_voters)
+
+
 async def test_each_node_is_shown_as_compiled_pure_or_unknown() -> None:
     async with Cluster(3) as cluster:
         storage = MemoryStorage(cluster_id="test", node_id="n1", partition_count=8)

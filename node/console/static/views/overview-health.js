@@ -69,7 +69,7 @@ export function partitionsOf(cluster, lag = []) {
   });
 }
 
-/** The partitions with the replicas that exist. For one that the node does not host, `replicas` is only the target. */
+/** The partitions with the replicas that exist. A voter that is being refilled has none yet. */
 export function withHolders({ partitions, rebalance }) {
   const holders = new Map(rebalance?.moves.filter((move) => move.holders.length).map((move) => [move.partition, move.holders]));
   return partitions.map((one) => ({ ...one, replicas: holders.get(one.partition) ?? one.replicas }));
