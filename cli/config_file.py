@@ -15,7 +15,6 @@ from typing import Any, TypeVar
 import click
 
 from allsource.cli.database_rules import NODE_VARIABLE
-from allsource.cli.output import note
 from allsource.config.load import ConfigFault, load_settings
 from allsource.config.pipes import kept
 from allsource.config.server import lists_nodes
@@ -32,6 +31,8 @@ EXISTING_FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
+_NO_CLIENTS = frozenset({"certs", "config", "node"})
+"""These commands concern the file itself, and connect to no store."""
 _OPTION = "allsource.config"
 """The key in a context's `meta` that passes `--config` to the argument FILE."""
 _OMITTED = "\0"
@@ -66,15 +67,15 @@ def require_config(argument: str = "--config FILE") -> Path:
 
 
 def config_without_node() -> Path:
-    """`require_config` for a command that has no `--node`. Warns if the variable for that option names
-    another store. Its value may contain a password."""
+    """`require_config` for a command that has no `--node`. Raises `UsageError` if the variable for that
+    option names another store. Its value may contain a password."""
     file = require_config()
     if nodes := set(os.environ.get(NODE_VARIABLE, "").replace(",", " ").split()):
         listed = addresses_in(file)
         if listed is None or (listed and not nodes <= listed):  # the file of `serve` names no store
-            note(
-                f"allsource: warning: ignoring ${NODE_VARIABLE}, because this command needs a config file."
-                f" It uses {file}; to choose one, pass --config"
+            raise click.UsageError(
+                f"this command needs a config file, and ${NODE_VARIABLE} does not name the nodes of {file};"
+                " pass --config, or unset the variable"
             )
     return file
 
@@ -102,9 +103,8 @@ def given_or_default(context: click.Context, parameter: click.Parameter, given: 
     """A click callback that replaces an omitted config file with the default one."""
     if given is not None or context.resilient_parsing:
         return given
-    # A node is no client, and its standard error is a log.
-    is_node = context.info_name == "node" and context.parent is context.find_root()
-    return require_config() if is_node else config_without_node()
+    command = context.command_path.removeprefix(context.find_root().command_path).split()[:1]
+    return require_config() if _NO_CLIENTS.intersection(command) else config_without_node()
 
 
 class _OptionalFile(click.Path):

@@ -48,18 +48,23 @@ _ADDRESSES_SHOWN = 3
 
 
 class DurationOption(click.FloatRange):
-    """A duration option: seconds, or a number with a unit, such as `500ms` or `2m`. Unlike click's range,
-    it rejects `nan`."""
+    """A duration option: a number with a unit, such as `500ms` or `2m`. Unlike click's range, it rejects
+    `nan`."""
 
-    def __init__(self, low: float, high: float | None = None, *, unit_s: float = 1.0) -> None:
-        """`unit_s` is the unit of the bounds, of the result, and of a number that the user gives alone."""
+    def __init__(
+        self, low: float, high: float | None = None, *, unit_s: float = 1.0, needs_unit: bool = True
+    ) -> None:
+        """`unit_s` is the unit of the bounds and of the result. Unless it `needs_unit`, it is also that of
+        a number that the user gives alone."""
         super().__init__(low, high)
-        self._unit_s = unit_s
+        self._unit_s, self._needs_unit = unit_s, needs_unit
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         if match := _WITH_UNIT.fullmatch(str(value).strip()):
             amount, unit = float(match[1]), match[2]
             value = (amount / 1000 if unit == "ms" else amount * _SECONDS[unit[0]]) / self._unit_s
+        elif self._needs_unit and isinstance(value, str) and value.strip() != "0":
+            self.fail(f"{value!r} is not a duration with its unit, like 500ms, 1.5s or 2m.", param, ctx)
         try:
             float(value)
         except ValueError:
@@ -148,11 +153,17 @@ def name_store(store: Target | Settings) -> None:
 
 
 def name_store_of(client: Client) -> None:
-    """`name_store` for an application's client. Warns if the variable has another address."""
-    addresses = tuple(written_address(*seed) for seed in client._seeds) or (client._database,)
-    if not set(nodes_in_environment()) <= set(addresses):
-        note(f"allsource: warning: ignoring ${NODE_VARIABLE}, because the application selects the store")
-    name_store(Target(addresses, ""))
+    """`name_store` for an application's client. Raises `UsageError` if the command would change another
+    store than the variable's."""
+    own = Target(tuple(written_address(*seed) for seed in client._seeds) or (client._database,), "")
+    named = Target(nodes_in_environment(), "")
+    is_same = set(named.addresses) & set(own.addresses) or named.description == own.description
+    if named.addresses and changes_store() and not is_same:
+        raise click.UsageError(
+            f"the application uses {own.description}, and ${NODE_VARIABLE} names another store; set the"
+            " variable to that address, or unset it"
+        )
+    name_store(own)
 
 
 def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -184,7 +195,7 @@ def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
     @click.option("--key", type=EXISTING_FILE, help="The private key of --cert.")
     @click.option(
         "--timeout",
-        type=DurationOption(0.05, 600),
+        type=DurationOption(0.05, 600, needs_unit=False),
         default=5.0,
         show_default=True,
         metavar="S",
@@ -219,17 +230,20 @@ def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
 def nodes_in_environment() -> tuple[str, ...]:
     """The values of `--node` that the variable gives: one database, or addresses separated by commas."""
     text = trimmed(os.environ.get(NODE_VARIABLE, ""))
-    return (text,) if database_of(text) else tuple(text.replace(",", " ").split())
+    return (text,) if database_of(text) else tuple(text.replace(",", " ").split() or text.split())
 
 
 def _default_store(*, is_cluster: bool) -> tuple[Path | None, tuple[str, ...]]:
-    """The values of `--config` and `--node` if the user gives neither. Warns if it ignores the variable,
-    or prefers it to the config file of another store. The variable's value may contain a password."""
+    """The values of `--config` and `--node` if the user gives neither. Raises `UsageError` if the
+    variable is unusable, since the config file may be another store's. Its value may hold a password."""
     if not (nodes := nodes_in_environment()):
         return None, ()
     if reason := _why_unusable(nodes, is_cluster=is_cluster):
-        note(f"allsource: warning: ignoring ${NODE_VARIABLE}, because {reason}")
-        return None, ()
+        if _NAMES_DATABASE.search(database_of(nodes)) and click.get_current_context().info_name == "move":
+            return None, ()  # the variable names the source, so the file's cluster is the destination
+        raise click.UsageError(
+            f"${NODE_VARIABLE} {reason}; correct or unset it, or pass --config or --node"
+        )
     if (file := find_config()) is None:
         return None, nodes
     listed = addresses_in(file)
@@ -243,11 +257,11 @@ def _default_store(*, is_cluster: bool) -> tuple[Path | None, tuple[str, ...]]:
 
 def _why_unusable(nodes: tuple[str, ...], *, is_cluster: bool) -> str:
     if _NAMES_DATABASE.search(database_of(nodes)):
-        return "it names a database, and this command or its options need a cluster" if is_cluster else ""
+        return "names a database, and this command or its options need a cluster" if is_cluster else ""
     try:
         seeds(nodes)
     except InvalidRequest:
-        return "it is neither HOST:PORT nor postgresql://USER@HOST/DATABASE"
+        return "is neither HOST:PORT nor postgresql://USER@HOST/DATABASE"
     return ""
 
 
@@ -273,6 +287,8 @@ def find_target(
                 " credentials and TLS settings in the connection string"
             )
         return Target(nodes, "", timeout_s=timeout_s)
+    if tls_files.key is not None and tls_files.cert is None:
+        raise click.UsageError("--key needs --cert, the certificate that it belongs to")
     given = given_secret(secret_file)
     if config is None and not nodes:
         config = require_config(

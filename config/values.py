@@ -120,17 +120,17 @@ class Size:
 
 @dataclass(frozen=True)
 class Duration:
-    """A time in whole milliseconds: `100ms`, `1.5s`, `2m`, or a plain number of milliseconds."""
+    """A time in whole milliseconds: `100ms`, `1.5s` or `2m`. Only 0 needs no unit."""
 
     minimum: int
     maximum: int
 
     @property
     def allowed(self) -> str:
-        return f"a duration such as 100ms or 2s, {_range_of(self)}"
+        return f"a duration with its unit, such as 100ms or 2s, {_range_of(self)}"
 
     def parse(self, text: str) -> int:
-        return _within(self, _amount(text, _DURATIONS))
+        return _within(self, _time(text, _DURATIONS))
 
     def show(self, value: int) -> str:
         return written_duration(value)
@@ -141,10 +141,10 @@ class Period(Duration):
 
     @property
     def allowed(self) -> str:
-        return f"a duration such as 30s, 12h or 7d, {_range_of(self)}"
+        return f"a duration with its unit, such as 30s, 12h or 7d, {_range_of(self)}"
 
     def parse(self, text: str) -> int:
-        return _within(self, _amount(text, _PERIODS))
+        return _within(self, _time(text, _PERIODS))
 
     def show(self, value: int) -> str:
         if not value or value % _HOUR:
@@ -475,6 +475,13 @@ def written_size(value: int) -> str:
 def written_duration(value: int) -> str:
     """`2s` for 2000 milliseconds, `100ms` for 100."""
     return f"{value // 1000}s" if value >= 1000 and value % 1000 == 0 else f"{value}ms"
+
+
+def _time(text: str, units: dict[str, int]) -> int:
+    """Like `_amount`, but a time needs its unit, because people mean seconds as often as milliseconds."""
+    if (value := _amount(text, units)) and not text[-1].isalpha():
+        raise ValueError(text)
+    return value
 
 
 def _amount(text: str, units: dict[str, int]) -> int:

@@ -80,7 +80,7 @@ def _client_count(context: click.Context, option: click.Parameter, value: str) -
 )
 @click.option(
     "--seconds",
-    type=DurationOption(0.1, 600),
+    type=DurationOption(0.1, 600, needs_unit=False),
     default=5.0,
     show_default=True,
     help="Duration of each workload.",
@@ -115,7 +115,7 @@ def _client_count(context: click.Context, option: click.Parameter, value: str) -
 )
 @click.option(
     "--minutes",
-    type=DurationOption(0.01, unit_s=60),
+    type=DurationOption(0.01, unit_s=60, needs_unit=False),
     default=30.0,
     show_default=True,
     help="Time limit for filling the cluster with --grow.",

@@ -98,8 +98,8 @@ def _say_if_idle(state: GroupState) -> None:
     "--max-age",
     "max_age_s",
     type=DurationOption(0),
-    metavar="S",
-    help=f"The age from which --check counts an unhandled event as old; {MAX_AGE_S} seconds by default.",
+    metavar="TIME",
+    help=f"The age from which --check counts an unhandled event as old; {MAX_AGE_S}s by default.",
 )
 def list_(target: Target, as_json: bool, check: bool, max_age_s: float | None) -> int:
     """List the groups with their state, members, lag, parked events and errors."""
@@ -366,9 +366,9 @@ def _as_json(state: GroupState) -> dict[str, Any]:
     "--within",
     "within_s",
     type=DurationOption(0.01, TIMEOUT_MAX_S),
-    default=600,
+    default="10m",
     show_default=True,
-    metavar="S",
+    metavar="TIME",
     help="How long the group may take to catch up.",
 )
 def wait(target: Target, name: str, within_s: float) -> int:

@@ -22,9 +22,9 @@ _PROCESS_OPTIONS = (
         "--stop-timeout",
         "stop_timeout_s",
         type=DurationOption(0.05, 86_400),
-        default=STOP_TIMEOUT_S,
+        default=f"{STOP_TIMEOUT_S:g}s",
         show_default=True,
-        metavar="S",
+        metavar="TIME",
         help="How long the work in progress may take to finish after SIGTERM or Ctrl-C.",
     ),
     click.option(

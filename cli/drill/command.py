@@ -121,7 +121,7 @@ _COMMON_OPTIONS = (
         "--within",
         "within_ms",
         type=DurationOption(0, unit_s=0.001),
-        metavar="MS",
+        metavar="TIME",
         help="Fail if a partition accepts no writes for longer than this.",
     ),
     click.option(

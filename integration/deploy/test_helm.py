@@ -46,6 +46,8 @@ def test_the_chart_passes_lint(values: tuple[str, ...]) -> None:
         ((*INSECURE, "zones={a,b}"), "zones"),
         ((*INSECURE, "zones={a,b,c/d}"), "zones"),
         ((*INSECURE, "config.secret=in-plain-text"), "existingSecret"),
+        ((*INSECURE, "config.reassign_after=1800"), "reassign_after"),
+        ((*INSECURE, "config.scavenge.backup_wait=86400"), "backup_wait"),
         ((*INSECURE, "config.http.allowed_hosts=a"), "allowedHosts"),
         ((*INSECURE, "backup.destination=/tmp/shop"), "destination"),
         ((*INSECURE, "backup.destination=/backups/shop"), "backup.existingClaim"),

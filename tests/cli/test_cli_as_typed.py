@@ -33,12 +33,12 @@ nodes: [{id: n1, host: 127.0.0.1, port: 7001, http_port: 8001}]
 USERS = "- name: ann\n  certificate: true\n  grants:\n    - roles: [read]\n      streams: [orders]\n"
 
 
-@pytest.mark.parametrize(("text", "seconds"), [("1.5", 1.5), ("500ms", 0.5), ("2 s", 2), ("2min", 120)])
-def test_a_duration_may_have_a_unit(text, seconds):
+@pytest.mark.parametrize(("text", "seconds"), [("0", 0), ("500ms", 0.5), ("2 s", 2), ("2min", 120)])
+def test_a_duration_has_a_unit(text, seconds):
     assert DurationOption(0, 600).convert(text, None, None) == seconds
 
 
-@pytest.mark.parametrize("text", ["1h", "1,5", "nan", "soon"])
+@pytest.mark.parametrize("text", ["1.5", "1h", "1,5", "nan", "soon"])
 def test_an_invalid_duration(text):
     with pytest.raises(click.BadParameter):
         DurationOption(0, 600).convert(text, None, None)

@@ -211,7 +211,7 @@ def test_no_path_that_a_command_creates_is_named_like_a_query() -> None:
     ("line", "name", "value"),
     [
         ("status --timeout 500ms", "timeout", 0.5),
-        ("drill kill-node --within 500", "within_ms", 500),
+        ("drill kill-node --within 500ms", "within_ms", 500),
         ("drill kill-node --within 2s", "within_ms", 2000),
         ("bench --minutes 2h", "minutes", 120),
     ],
@@ -286,20 +286,26 @@ def test_a_command_names_the_store_before_it_changes_it(path, monkeypatch, capsy
 
     monkeypatch.setattr(targets, "note", note_until_named)
     monkeypatch.setattr("allsource.cli.transfer.move.command.require_store", AsyncMock())
+    has_node = "--node" in documented_flags(COMMANDS[path])
     status, (out, err) = run(shortest_line(path).split()), capsys.readouterr()
+    assert "$ALLSOURCE_NODE" in err
+    assert "allsource.yaml" in err
+    if not has_node:
+        assert status == 2
+        monkeypatch.delenv("ALLSOURCE_NODE")
+        status, (out, err) = run(shortest_line(path).split()), capsys.readouterr()
     assert (status, out) == (0, ""), err
-    *_, warning, name = err.splitlines()
-    assert "$ALLSOURCE_NODE" in warning
-    assert "allsource.yaml" in warning
-    assert ("127.0.0.1:3" if "--node" in documented_flags(COMMANDS[path]) else "'production'") in name
+    assert ("127.0.0.1:3" if has_node else "'production'") in err.splitlines()[-1]
     assert "hunter2" not in err
 
 
-@pytest.mark.parametrize("line", ["cluster status", "users remove ada", "certs node n1", "config check"])
+@pytest.mark.parametrize("line", ["cluster status", "users remove ada"])
 @pytest.mark.usefixtures("beside_production")
-def test_only_a_default_file_of_another_cluster_causes_a_warning(line, monkeypatch, capsys) -> None:
-    parse(line)
-    assert "ignoring $ALLSOURCE_NODE" in capsys.readouterr().err
+def test_only_a_default_file_of_another_cluster_is_refused(line, monkeypatch, capsys) -> None:
+    with pytest.raises(click.UsageError, match="ALLSOURCE_NODE"):
+        parse(line)
+    parse("certs node n1")
+    parse("config check")
     parse(f"{line} --config allsource.yaml")
     monkeypatch.setenv("ALLSOURCE_NODE", "127.0.0.1:2")
     parse(line)

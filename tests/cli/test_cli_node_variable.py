@@ -55,21 +55,42 @@ def select(tmp_path, monkeypatch, capsys):
         # The options win.
         (DATABASE, "status --config allsource.yaml", CLUSTER, False),
         ("n1", "status --node a:1", ("a:1",), False),
-        # These need a cluster.
-        (DATABASE, "backup backups", CLUSTER, True),
-        (DATABASE, "checkpoint list", CLUSTER, True),
-        (DATABASE, f"move {DATABASE}", CLUSTER, True),
-        (DATABASE, "status --secret-file token", CLUSTER, True),
-        # These are no addresses.
-        ("n1", "status", CLUSTER, True),
-        ("role=primary", "status", CLUSTER, True),
-        ("http://localhost:8101", "status", CLUSTER, True),
-        (f"postgress://ada:{PASSWORD}@db/shop", "status", CLUSTER, True),
+        # The variable names the source.
+        (DATABASE, f"move {DATABASE}", CLUSTER, False),
     ],
 )
 def test_a_command_warns_when_it_chooses_between_variable_and_file(select, value, line, addresses, warns):
     target, has_warned = select(value, line)
     assert (target.addresses, has_warned) == (addresses, warns)
+
+
+@pytest.mark.parametrize(
+    ("value", "line"),
+    [
+        # These need a cluster.
+        (DATABASE, "backup backups"),
+        (DATABASE, "checkpoint list"),
+        (DATABASE, "status --secret-file token"),
+        # These are no addresses.
+        ("n1", "delete order-1 --yes"),
+        ("n1", f"move {DATABASE}"),
+        (",", "status"),
+        ("role=primary", "status"),
+        ("http://localhost:8101", "status"),
+        (f"postgress://ada:{PASSWORD}@db/shop", "status"),
+    ],
+)
+def test_a_command_refuses_a_variable_that_it_cannot_use(select, monkeypatch, capsys, value, line):
+    monkeypatch.setenv("ALLSOURCE_NODE", value)
+    assert run(line.split()) == 2
+    printed = capsys.readouterr().err
+    assert "ALLSOURCE_NODE" in printed
+    assert PASSWORD not in printed
+    assert select(value, f"{line} --config allsource.yaml")[0].addresses == CLUSTER
+
+
+def test_a_key_without_its_certificate_is_refused(select):
+    assert run(["status", "--key", "token"]) == 2
 
 
 def test_a_node_of_the_config_file_keeps_the_settings_of_that_file(select):

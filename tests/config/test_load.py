@@ -45,17 +45,17 @@ def test_a_minimal_file_gets_every_default(load: Load, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("line", "warned"),
-    [
-        ("reassign_after: 1800", ["reassign_after"]),
-        ("scavenge: {backup_wait: 86400, deduplication_window: 0}", ["scavenge.backup_wait"]),
-        ("reassign_after: 1800ms", []),
-        ("reassign_after: never", []),
-        ("suspicion_timeout: 1800", []),
-    ],
+    "line", ["reassign_after: 1800", "scavenge: {backup_wait: 86400}", "suspicion_timeout: 1800"]
 )
-def test_a_long_period_without_a_unit_draws_a_warning(load: Load, line: str, warned: list[str]) -> None:
-    assert [warning.partition(":")[0] for warning in load(line).warnings] == warned
+def test_a_time_needs_its_unit(load: Load, line: str) -> None:
+    with pytest.raises(ConfigFault, match="with its unit"):
+        load(line)
+    assert not load(line.replace("00", "00ms")).warnings
+
+
+def test_zero_and_never_need_no_unit(load: Load) -> None:
+    loaded = load("reassign_after: never\nscavenge: {deduplication_window: 0}")
+    assert (loaded.reassign_after_ms, loaded.scavenge.deduplication_window_ms) == (0, 0)
 
 
 def test_every_key_is_read(load: Load) -> None:
@@ -283,7 +283,7 @@ def test_all_errors_are_reported_together(faults: Faults) -> None:
             Fault(
                 8,
                 "limits.request_timeout",
-                "found '1us'; allowed: a duration such as 100ms or 2s, from 100ms to 600s",
+                "found '1us'; allowed: a duration with its unit, such as 100ms or 2s, from 100ms to 600s",
             ),
         ),
         ("log: loud\n", Fault(7, "log", "found 'loud'; allowed: a mapping of format, level")),

@@ -58,7 +58,7 @@ def test_sizes(text: str, bytes_: int) -> None:
 
 @pytest.mark.parametrize(
     ("text", "milliseconds"),
-    [("100", 100), ("100ms", 100), ("2s", 2000), ("0.1s", 100), ("1.5 s", 1500), ("2m", 120_000)],
+    [("0", 0), ("100ms", 100), ("2s", 2000), ("0.1s", 100), ("1.5 s", 1500), ("2m", 120_000)],
 )
 def test_durations(text: str, milliseconds: int) -> None:
     assert DURATION.parse(text) == milliseconds
@@ -84,6 +84,7 @@ def test_durations(text: str, milliseconds: int) -> None:
         (Size(10, 20), "9"),
         (Size(10, 20), "21"),
         (SIZE, "9" * 5000),
+        (DURATION, "100"),
         (DURATION, "1.5ms"),
         (DURATION, "1us"),
         (DURATION, "1h"),

@@ -388,7 +388,7 @@ def test_a_worker_keeps_a_read_model_of_the_outbox(shop: Shop, node: MemoryNode,
         """
         call_command("migrate")
         append("order-1", NewEvent.json("Placed"))
-        call_command("allsource_worker", "consumers:see", "--relay", "--stop-timeout", "200")
+        call_command("allsource_worker", "consumers:see", "--relay", "--stop-timeout", "200s")
         """
     )
     assert shop.sql("SELECT * FROM seen") == [("Placed",)]

@@ -61,7 +61,7 @@ async def test_a_relay_takes_over_from_a_paused_one(
     postgres: Shop, node: MemoryNode, client: Client
 ) -> None:
     command = [sys.executable, "-m", "allsource", "relay", postgres.url, "--node", node.address]
-    command += ["--timeout", "60", "--log-format", "json", "--stop-timeout", "200"]
+    command += ["--timeout", "60", "--log-format", "json", "--stop-timeout", "200s"]
     environment = {**os.environ, SECRET_VARIABLE: node.secret}
     with closing(postgres.connect()) as connection:
         for number in range(200):

@@ -125,12 +125,12 @@ def query(sql, file="seen.db"):
         return sorted(db.execute(sql))
 
 
-def test_a_rebuild_names_its_store_and_warns_of_another_one(allsource, node, monkeypatch):
-    for address in (node.address, "staging.invalid:1"):
+def test_a_rebuild_names_its_store_and_refuses_another_one(allsource, node, monkeypatch):
+    for address, status in ((node.address, 0), ("staging.invalid:1", 2)):
         monkeypatch.setenv("ALLSOURCE_NODE", address)
-        printed = allsource(f"rebuild {TARGETS[0]} --clear shop:clear --yes")
+        printed = allsource(f"rebuild {TARGETS[0]} --clear shop:clear --yes", status)
         assert node.address in printed
-        assert ("$ALLSOURCE_NODE" in printed) == (address != node.address)
+        assert ("$ALLSOURCE_NODE" in printed) == bool(status)
 
 
 @pytest.mark.parametrize("target", TARGETS)

@@ -33,6 +33,13 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- if dig "http" "allowed_hosts" "" .Values.config -}}
   {{- fail "The chart sets config.http.allowed_hosts. Use the value allowedHosts instead." -}}
 {{- end -}}
+{{- range $section := list .Values.config .Values.config.limits .Values.config.scavenge -}}
+  {{- range $key, $value := $section -}}
+    {{- if and (regexMatch "_(after|interval|timeout|wait|window)$" $key) (regexMatch "^[1-9][0-9_.e+]*$" (toString $value)) -}}
+      {{- fail (printf "The setting %s in config needs a unit: ms, s, m, h or d. A node does not start without it." $key) -}}
+    {{- end -}}
+  {{- end -}}
+{{- end -}}
 {{- $service := printf "%s.%s" $name .Release.Namespace -}}
 {{- $hosts := list $name $service (printf "%s.svc" $service) (printf "%s.svc.%s" $service .Values.clusterDomain) -}}
 {{- $settings := dict
