@@ -252,7 +252,9 @@ async def _status(
 
 
 async def _native_status(target: Target, groups_s: float) -> tuple[dict[str, Any], list[GroupState] | None]:
-    async with target.connect() as client:
+    client = target.connect()
+    client._database_use = "inspect"
+    async with client:
         view = await client.cluster()
         try:
             async with asyncio.timeout(groups_s):

@@ -118,6 +118,9 @@ async def whole_stream(first: ReadStream, start: Send) -> AsyncGenerator[Event, 
             call = ahead.popleft()
             try:
                 page = stream_events(await call.future, call)
+                if first.local and page.current_version < end:
+                    call, fetched = await _page_reaching(end, first._replace(local=False), start)
+                    page = stream_events(fetched, call)
             except NotFound as missing:
                 if end and deleted_at(missing):
                     _check_not_deleted(first, begin, end, deleted_at(missing) + 1)

@@ -47,9 +47,10 @@ def check_address(url: str) -> None:
 def store_for(url: str, use: DatabaseUse) -> Store:
     """The store of a client."""
     store = (RepeatableReadStore if use == "export" else Store)(
-        url, maintains=use == "application", only_reads=use in ("reading", "follow", "export")
+        url, maintains=use == "application", only_reads=use not in ("application", "command")
     )
     store.expects_events = use in ("application", "follow")
+    store.freshness.is_required = use not in ("inspect", "export")
     return store
 
 

@@ -173,6 +173,12 @@ class Service:
         return await self._appends[kind].run(request, call.partition, set_sent, on_lost)
 
     async def _read(self, call: Call) -> Result:
+        if getattr(call.request, "local", True) or isinstance(call.request, requests.GroupHeartbeat):
+            return await self._result_of(call)
+        async with self._store.freshness:
+            return await self._result_of(call)
+
+    async def _result_of(self, call: Call) -> Result:
         read = call.request
         self._store.check_token(getattr(read, "token", ""), call.partition)
         if isinstance(read, requests.ReadMark):

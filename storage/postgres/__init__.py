@@ -22,6 +22,7 @@ Modules of the repository
     group_positions  reads how far the consumer groups are, for retention
     stored_errors  removes the errors that groups have stored about removed events
     skipping       the versions that an import skips, because their events are deleted
+    freshness      fails reads of a standby, a replica or a store that has moved
     moving         makes the store read-only for `allsource move`
     timers         the table of timers
     kept_ids       the ids of imported events, which outlast their deletion

@@ -26,7 +26,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import asynccontextmanager, nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from functools import partial
 from math import inf
 from pathlib import Path
@@ -37,6 +37,7 @@ from typing import Any, Self, TypeVar
 from allsource.config.connection_string import unwrapped
 from allsource.config.schema import Limits
 from allsource.storage.embedded.append_order import PartitionTurns
+from allsource.storage.embedded.paging import partition_spans
 from allsource.storage.embedded.scavenging import DEDUPLICATION_WINDOW_S, Run, ScavengeResult
 from allsource.storage.embedded.stream_repository import EventStreamRepository
 from allsource.storage.model.answers import AppendResult, PartitionStats, StreamInfo
@@ -74,9 +75,9 @@ from allsource.storage.model.partition import (
     SYSTEM_PREFIX,
     EntityId,
 )
-from allsource.storage.model.queries import StreamsRead
+from allsource.storage.model.queries import Consistency, StreamsRead
 from allsource.storage.model.reads.finding import Found, Search
-from allsource.storage.model.reads.pages import PageRead, ReadStream, ReadTag, start_of
+from allsource.storage.model.reads.pages import PageRead, ReadPartition, ReadStream, ReadTag, start_of
 from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.model.stream_names.snapshots import is_snapshot_stream
 from allsource.storage.model.timer_state.timer_records import listed
@@ -87,6 +88,7 @@ from allsource.storage.postgres.appending import Appending, LongSearch, LostRace
 from allsource.storage.postgres.deleting import IS_LIVE, STREAM_STATES, state_in
 from allsource.storage.postgres.driver import IS_WRITABLE, NO_CHECKPOINTS, SILENCE_S
 from allsource.storage.postgres.failures import connection_errors, explain, is_transient
+from allsource.storage.postgres.freshness import Freshness
 from allsource.storage.postgres.histories import if_revealed
 from allsource.storage.postgres.leases import MAY_LEASE, Lease
 from allsource.storage.postgres.liveness import Replaced, repeating
@@ -109,6 +111,7 @@ from allsource.storage.postgres.stored_ids import ids_page
 from allsource.storage.postgres.tables import EVENT_COLUMNS, labelled_events_of, labels_column
 from allsource.storage.postgres.target import SCHEMA, ignored_search_path, parse_target
 from allsource.storage.reading.timers import NEVER, QueuePage
+from allsource.storage.subscriptions.ordered import Read
 from allsource.storage.subscriptions.searches import LabelErasure, record_erasure
 
 T = TypeVar("T")
@@ -207,6 +210,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
             frozen_s=self._frozen_s,
             only_reads=self._only_reads,
         )
+        self.freshness = Freshness(self._pool, self.target)
         self._scavenging = Scavenging(
             self._pool, self.target, self._policies, self._transact, clock_us, self._appends.notify
         )
@@ -243,10 +247,6 @@ class PostgresEventStreamRepository(EventStreamRepository):
         if self._ignored_path:
             _log.warning(_SHARED_STORE, self._ignored_path, self.target.description, SCHEMA)
         await self._pool.open(open_schema)
-        if self._may_lag:
-            _log.warning(
-                "%s is on a standby, so reads can be stale and writes fail", self.target.description
-            )
         self._may_lag |= self._pool.histories.is_replica
         try:
             with suppress(AllsourceError):  # the next use of the policies tries again
@@ -466,6 +466,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
         return listed(stream, records[stream][0].pending) if records else []
 
     async def _all_timers(self) -> AsyncIterator[PendingTimer]:
+        await self.freshness.check()
         if await self._has_timers_table():
             async for record in timers.pending(self._pool.fetch):
                 for timer in listed(record.stream, record.pending):
@@ -522,6 +523,22 @@ class PostgresEventStreamRepository(EventStreamRepository):
 
     # -- reading
 
+    def _call(
+        self,
+        timeout_s: float | None,
+        consistency: Consistency = "linearizable",
+        token: str = "",
+        *,
+        writes: bool = False,
+    ) -> AbstractAsyncContextManager[None]:
+        options = super()._call(timeout_s, consistency, token, writes=writes)
+        return options if writes or consistency == "local" else self._fresh_within(options)
+
+    @asynccontextmanager
+    async def _fresh_within(self, options: AbstractAsyncContextManager[None]) -> AsyncIterator[None]:
+        async with options, self.freshness:
+            yield
+
     @property
     def _history(self) -> int:
         """The current history. It is up to date with every statement that the pool has completed."""
@@ -558,6 +575,13 @@ class PostgresEventStreamRepository(EventStreamRepository):
         return int(rows[0][0]) if rows else 0
 
     async def _read(self, read: PageRead, *, records: bool = False) -> list[Event]:
+        """The store reads its own policies on a standby too."""
+        if read.local or (isinstance(read, ReadStream) and read.stream == POLICY_STREAM):
+            return await self._select(read, records)
+        async with self.freshness:
+            return await self._select(read, records)
+
+    async def _select(self, read: PageRead, records: bool) -> list[Event]:
         """Read with one statement, which filters in the database. Raises `Unavailable` or `Overloaded`."""
         where, order = _Where(), "ASC" if read.forward else "DESC"
         if isinstance(read, ReadStream):
@@ -598,8 +622,16 @@ class PostgresEventStreamRepository(EventStreamRepository):
             )
         )
         if not rows and isinstance(read, ReadStream):
-            await self.get_stream_info(read.stream)
+            await self._stream_info(EntityId(read.stream))
         return self._seen(labelled_events_of(rows))
+
+    def _partition_spans(self, read: ReadPartition) -> Read:
+        async def newest(source: EventSource) -> int:
+            """A partition that seems empty is not read, so this checks too."""
+            async with nullcontext() if read.local else self.freshness:
+                return await self._newest(source)
+
+        return partition_spans(read, self._read, newest)
 
     async def _search(self, read: Search) -> Found:
         history = self._history
@@ -608,6 +640,8 @@ class PostgresEventStreamRepository(EventStreamRepository):
         )
         if history != self._history:  # its statements may have read different histories
             return await self._search(read)
+        if not read.local:
+            await self.freshness.check()
         self._seen(found.events)
         return found._replace(history=history)
 
@@ -683,6 +717,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
         rows = await self._pool.fetch(
             f"SELECT count(*) FROM {STREAM_STATES} WHERE {IS_LIVE} AND {_IS_LISTED}"
         )
+        await self.freshness.check()
         return int(rows[0][0])
 
     async def _partition_stats(self, partition: int) -> PartitionStats:

@@ -132,6 +132,17 @@ async def test_a_local_read_does_not_continue_on_a_replica_that_lags(client, mon
     assert [event.version for event in read.events] == VERSIONS
 
 
+async def test_a_local_iteration_does_not_either(client, monkeypatch):
+    await client.append("short", new(5))
+
+    async def lagging(request):
+        return request._replace(stream="short") if request.local and request.from_version else request
+
+    before_each_page(monkeypatch, lagging)
+    events = client.stream(STREAM, consistency="local", backward=True)
+    assert [event.version async for event in events] == VERSIONS[::-1]
+
+
 async def test_a_short_stream_takes_one_request(client, monkeypatch):
     await client.append("short", new(150))
     before_each_page(monkeypatch, pytest.fail)

@@ -13,9 +13,19 @@ from types import SimpleNamespace
 import asyncpg
 import pytest
 
-from allsource import Client, NewEvent, PostgresTable, RetentionPolicy, StorageFault, Timer, Unavailable
+from allsource import (
+    Client,
+    NewEvent,
+    PostgresTable,
+    RetentionPolicy,
+    StorageFault,
+    Timer,
+    Unavailable,
+    open_repository,
+)
 from allsource.cli.app import run
 from allsource.cli.database_rules import ONLY_READ
+from allsource.client.calls import RetryAction
 from allsource.client.client import without_maintenance
 from allsource.client.reads import ClientReads
 from allsource.database.store import Store
@@ -99,6 +109,9 @@ async def server(few_partitions):
         yield server
 
 
+ANY_SERVER = "&target_session_attrs=prefer-standby"
+
+
 def command_client(url):
     return without_maintenance(Client(url, timeout_s=DEADLINE_S))
 
@@ -108,10 +121,14 @@ def next_transaction(server):
     return server.psql("SELECT pg_snapshot_xmax(pg_current_snapshot())")
 
 
+async def call_one(store, name, arguments):
+    result = getattr(store, name)(*arguments)
+    _ = [each async for each in result] if hasattr(result, "__aiter__") else await result
+
+
 async def call_everything(client):
     for name, arguments in CALLS.items():
-        result = getattr(client, name)(*arguments)
-        _ = [each async for each in result] if hasattr(result, "__aiter__") else await result
+        await call_one(client, name, arguments)
     await client.group("model").state()
     await client.erase_by_label(["ada"], dry_run=True)
     async with client.subscribe(stream=STREAM) as subscription:
@@ -190,12 +207,40 @@ async def test_an_erasure_without_the_privilege_fails_definitely(server):
 
 async def test_a_client_reads_a_physical_standby(server, caplog):
     with server.standby() as standby:
-        async with Client(standby.dsn, timeout_s=DEADLINE_S) as client:
+        async with Client(standby.dsn + ANY_SERVER, timeout_s=DEADLINE_S) as client:
             await call_everything(client)
             await load_with_a_snapshot_due(client)
         assert "scavenging failed" not in caplog.text
         async with Store(standby.dsn, maintains=False, only_reads=True) as store:
             assert "standby" in await store.why_read_only()
+
+
+def test_status_and_export_read_a_standby(server, capsys):
+    with server.standby() as standby:
+        for line in ("status", "export -", f"read {STREAM} --local"):
+            assert run([*line.split(), "--node", standby.dsn, "--timeout", "60s"]) == 0
+
+
+async def test_only_a_local_read_is_stale_on_a_standby(server, monkeypatch):
+    monkeypatch.setattr("allsource.database.service.judge", lambda *_: RetryAction.SETTLE)
+    with server.standby() as standby:
+        async with (
+            Client(standby.dsn, timeout_s=DEADLINE_S) as client,
+            open_repository(standby.dsn) as plain,
+        ):
+            for store in (client, plain):
+                for name, arguments in {**CALLS, "read_stream": ["missing"]}.items():
+                    if name != "cluster" and hasattr(store, name):
+                        with pytest.raises(Unavailable, match=r"standby.*local"):
+                            await call_one(store, name, arguments)
+                assert (await store.stream_info(STREAM, consistency="local")).current_version == 2
+                await store.read_stream(STREAM, consistency="local", timeout_s=DEADLINE_S)
+                await store.read_tag("t", query=[], consistency="local")
+                async with store.subscribe(stream=STREAM) as subscription:
+                    await anext(aiter(subscription))
+            standby.psql("SELECT pg_promote()")
+            for store in (client, plain):
+                assert (await store.stream_info(STREAM)).current_version == 2
 
 
 async def test_an_upgrade_by_logical_replication_keeps_read_models_and_cursors(server):
@@ -209,7 +254,7 @@ async def test_an_upgrade_by_logical_replication_keeps_read_models_and_cursors(s
         " WITH (create_slot = false)"
     )
     await until(server, "bool_and(srsubstate IN ('r', 's')) FROM pg_subscription_rel", "green")
-    async with Client(green, timeout_s=DEADLINE_S) as client:
+    async with Client(green + ANY_SERVER, timeout_s=DEADLINE_S) as client:
         await call_everything(client)
         await load_with_a_snapshot_due(client)
         async with Store(green, maintains=False) as store:

@@ -226,7 +226,7 @@ async def test_read_only_writes_nothing_and_works_for_a_reader_and_on_a_standby(
         with pytest.raises(AllsourceError, match="--read-only"):
             await serving(primary.dsn.replace("postgres@", "support@")).__aenter__()
         with primary.standby() as standby:
-            await check_only_reads(standby.dsn, http, ask)
+            await check_only_reads(f"{standby.dsn}&target_session_attrs=prefer-standby", http, ask)
 
 
 async def test_an_outage_gives_503_and_a_subscription_continues(own_url, postgres_server, http, ask):

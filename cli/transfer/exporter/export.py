@@ -286,7 +286,9 @@ class Export:
         """Create or continue a Parquet export in a directory."""
         from allsource.cli.transfer.export_format.parquet import Dataset
 
-        async with target.connect() as client:
+        client = target.connect()
+        client._database_use = "inspect"
+        async with client:
             until = await EndPositions.of(client, self._selection)
             header = await self._header(client)
             with _locked_directory(path):

@@ -12,6 +12,7 @@ repeated.
 
 from __future__ import annotations
 
+import asyncio
 import secrets
 import time
 from dataclasses import dataclass
@@ -42,6 +43,7 @@ from allsource.storage.model.partition import KEPT_IDS_MARK
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.model.times import as_microseconds, rfc3339
+from allsource.storage.postgres.freshness import LEASE_S
 from allsource.storage.postgres.moving import Move, read_move, replace_move
 from allsource.storage.subscriptions.subscription import first_of
 
@@ -177,7 +179,7 @@ class _Moving:
 
     async def _finish(self, move: Move) -> None:
         """Run what remains of the stages `copying` and `starting`."""
-        store = self.store
+        store, leases_end = self.store, time.monotonic() + LEASE_S
         note("allsource: the database's store is read-only now. A million events take minutes to copy")
         if move.stage == "checking":
             previous, move = move, replace(move, stage="copying")
@@ -195,6 +197,7 @@ class _Moving:
             await group.start(move.ends)
         say(f"{pluralize(len(groups), 'group')} moved")
         await self._copy_policies()
+        await asyncio.sleep(leases_end - time.monotonic())  # from then on, every read looks for a move
         await _record(store, move, replace(move, stage="done"))
 
     async def _copy_marks(self, source: Source, choice: str | None) -> None:

@@ -447,20 +447,25 @@ def test_subscribers_and_health_checks_fail_once_the_move_is_complete(source, st
         waiting = thread.submit(follow)
         interrupted(source, cluster, moving, "copy_timers")
         client.cluster()
+        client.list_streams()
         assert not waiting.done()
         move(source, cluster)
-        for call in (partial(waiting.result, DEADLINE_S), client.cluster):
+        for call in (partial(waiting.result, DEADLINE_S), client.cluster, client.list_streams):
             with pytest.raises(Rejected, match=cluster.node.address):
                 call()
-    statuses = {"status": 0, "status --check": 1, "groups list --check": 1, "tail --follow": 1}
+        assert client.list_streams(consistency="local")
+    failing = "streams", "groups list", "tail", "status --check", "groups list --check", "tail --follow"
+    statuses = {"status": 0, **dict.fromkeys(failing, 1)}
     for words, expected in statuses.items():
         status, printed = source.run(*words.split())
         assert (status, cluster.node.address in printed) == (expected, True), printed
-    assert source.run("tail")[0] == source.run("groups", "list")[0] == 0
+    assert source.run("streams", "--local")[0] == 0
     source.export()
 
     async def through_a_repository():
         async with open_repository(own_url) as store, store.subscribe(start="end") as events:
+            with pytest.raises(Rejected, match=cluster.node.address):
+                await store.read_stream("missing")
             await asyncio.wait_for(anext(aiter(events)), DEADLINE_S)
 
     monkeypatch.setattr("allsource.storage.subscriptions.repository_feed.WAIT_S", 0)
