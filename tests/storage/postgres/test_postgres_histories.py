@@ -217,7 +217,7 @@ async def test_sessions_that_outlast_a_promotion_do_not_mix_histories(server, sc
 
         relays[0].server = standby
         await early._pool._pool.expire_connections()
-        while len(await early.read_stream(STREAM)) > 1:
+        while len(await early.read_stream(STREAM, consistency="local")) > 1:
             early._pool._drop_kept()
         standby.psql("SELECT pg_promote()")
         await append(early, "New", "Last")
