@@ -142,13 +142,13 @@ class LabelContract:
         unused = await events.read_tag("unused", query=Match(["red"]))
         assert (unused.events, unused.last_number) == ([], 0)
 
-    async def test_a_query_has_no_default_limit(self, events: EventStreamRepository) -> None:
+    async def test_a_tag_has_no_default_limit(self, events: EventStreamRepository) -> None:
         await events.append("a{t}", new(1000), labels=["x"])
         await events.append("a{t}", new(5), labels=["x"])
         page = await events.read_tag("t", query=[Match(["x"])])
         assert (len(page.events), page.last_number) == (1005, 1005)
         plain = await events.read_tag("t")
-        assert len(plain) == 1000
+        assert len(plain) == 1005
         with pytest.raises(AttributeError, match="query="):
             _ = plain.last_number
 

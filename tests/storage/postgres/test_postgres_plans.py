@@ -143,6 +143,7 @@ async def check(connection: Any, operations: Operations, grow: str, tables: str,
 async def test_a_repository(connection: Any, postgres_url: str, analyzed_at: int | None) -> None:
     events = PostgresEventStreamRepository(postgres_url, clock_us=lambda: 1)
     events._pool = OneConnection(connection)  # type: ignore[assignment]
+    events.freshness.is_required = False
     numbers, retried = count(1), NewEvent.json("Rare")
     middle = as_datetime(ROWS // 2 * 1_000_000)
 
@@ -195,6 +196,7 @@ async def test_a_repository(connection: Any, postgres_url: str, analyzed_at: int
 async def test_shared_statements(connection: Any, postgres_url: str, analyze: bool) -> None:
     store, numbers = Store(postgres_url), count(1)
     store._pool = OneConnection(connection)  # type: ignore[assignment]
+    store.freshness.is_required = False
     await store.append("z{t}0", NewEvent.json("Rare"), labels=["first"])
 
     async def append(request: AppendRequest) -> None:
@@ -231,6 +233,7 @@ GROW_LABELS = f"""
 async def test_reads_by_label(connection: Any, postgres_url: str) -> None:
     events = PostgresEventStreamRepository(postgres_url, clock_us=lambda: 1)
     events._pool = OneConnection(connection)  # type: ignore[assignment]
+    events.freshness.is_required = False
     common, middle_us = "common" * 20, ROWS // 2 * 1_000_000
     await events.append("z{t}", NewEvent.json("Rare"), labels=["rare"])
 
@@ -272,6 +275,7 @@ async def test_a_repository_with_deletions(
 ) -> None:
     events = PostgresEventStreamRepository(postgres_url, clock_us=lambda: 1)
     events._pool = OneConnection(connection)  # type: ignore[assignment]
+    events.freshness.is_required = False
     numbers, retried, middle = count(1), NewEvent.json("Rare"), as_datetime(ROWS // 2 * 1_000_000)
     async with connection.transaction():
         await events.append("gone{t}", retried)
