@@ -25,6 +25,7 @@ from typing import Any, Literal
 from structlog.typing import FilteringBoundLogger
 
 from allsource.config.schema import LogSettings
+from allsource.config.values import Period
 from allsource.storage.concurrency.event_loop import new_event_loop
 from allsource.storage.model.arguments import describe_value, seconds
 from allsource.storage.model.errors import AllsourceError, InvalidRequest
@@ -291,3 +292,8 @@ def _holding_threads() -> list[str]:
     return [
         each.name for each in threading.enumerate() if not each.daemon and each != threading.main_thread()
     ]
+
+
+def time_with_unit(text: str) -> float:
+    """The seconds of a stop timeout such as `30s`. argparse's error quotes this function's name."""
+    return Period(50, 86_400_000).parse(text) / 1000

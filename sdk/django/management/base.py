@@ -10,15 +10,9 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from allsource.client import Client, InvalidRequest
 from allsource.client.client import without_maintenance
-from allsource.config.values import Period
 from allsource.django.conf import client_options, database_url
-from allsource.worker.process import STOP_TIMEOUT_S, run_worker
+from allsource.worker.process import STOP_TIMEOUT_S, run_worker, time_with_unit
 from allsource.worker.relays import relay_target
-
-
-def time_with_unit(text: str) -> float:
-    """The seconds of a time such as `30s`. argparse's error quotes this function's name."""
-    return Period(50, 86_400_000).parse(text) / 1000
 
 
 _PROCESS_OPTIONS = ("health", "stop_timeout_s", "log_format", "log_level")
