@@ -486,7 +486,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
         result = await super().erase_by_label(labels, dry_run=dry_run)
         if not dry_run:  # unlike the other embedded stores, a database takes imports
             async with self._call(None, writes=True):
-                await record_erasure(super()._append_own)
+                await record_erasure(self._append_own)
         return result
 
     # -- after a restore
