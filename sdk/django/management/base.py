@@ -14,7 +14,6 @@ from allsource.django.conf import client_options, database_url
 from allsource.worker.process import STOP_TIMEOUT_S, run_worker, time_with_unit
 from allsource.worker.relays import relay_target
 
-
 _PROCESS_OPTIONS = ("health", "stop_timeout_s", "log_format", "log_level")
 
 
