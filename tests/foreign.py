@@ -15,3 +15,8 @@ def foreign_event(
     """An event that bypasses the validation in `NewEvent`."""
     kind = NewEvent if id is None else EventWithOwnId
     return tuple.__new__(kind, (id or new_event_id(), type, data, metadata, encoding))
+
+
+def in_one_part(events: list[NewEvent]) -> list[NewEvent]:
+    """The events as if their ids were generated, so that the store checks only the first."""
+    return [tuple.__new__(NewEvent, event) for event in events]

@@ -9,6 +9,7 @@ from allsource.cli.transfer.importer import batching, placement
 from allsource.client import NewEvent, WrongExpectedVersion
 from allsource.storage.model.expected import EXISTS
 from allsource.testing.node import MemoryNode
+from tests.foreign import in_one_part
 from tests.support.imports import Commands, event, lines, remove
 
 
@@ -40,7 +41,7 @@ def overtake(monkeypatch, *appends):
     async def append(destination, request, **options):
         while left and request.parts[0].expected == EXISTS:
             await destination.client.append(
-                "s", [NewEvent.json("T", n, id=UUID(int=n)) for n in left.pop(0)]
+                "s", in_one_part([NewEvent.json("T", n, id=UUID(int=n)) for n in left.pop(0)])
             )
         return await original(destination, request, **options)
 

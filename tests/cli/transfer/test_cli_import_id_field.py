@@ -13,6 +13,7 @@ from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.inputs.id_field import field_id, possible_ids
 from allsource.cli.transfer.precautions.forgotten import Forgotten
 from allsource.client import AccessDenied, NewEvent
+from tests.foreign import in_one_part
 from tests.support.imports import Commands, event, lines, refused, remove
 from tests.support.samples import slow_after
 from tests.support.transfers import Node
@@ -360,5 +361,5 @@ def test_rows_with_uuids_are_not_looked_up_by_unused_fields(cli, monkeypatch):
 
 def test_a_row_that_is_stored_under_an_unindexed_id_is_not_rejected(cli):
     load(cli, lines(event({"n": 2})), "--id=data.n")
-    remove(cli, "append", [NewEvent.json("T", {"n": n}, id=UUID(int=n)) for n in (1, 2)])
+    remove(cli, "append", in_one_part([NewEvent.json("T", {"n": n}, id=UUID(int=n)) for n in (1, 2)]))
     assert "1 was there" in load(cli, lines(event({"n": 2}, id=str(UUID(int=2)))))

@@ -13,6 +13,7 @@ from allsource.cli.transfer.destination import Destination
 from allsource.storage.appending.causes import HandlerCall
 from allsource.storage.appending.outputs import batch_handler
 from allsource.storage.model.events import new_event_id
+from tests.foreign import in_one_part
 from tests.support.samples import slow_after
 from tests.support.transfers import starting
 
@@ -77,11 +78,11 @@ def test_a_handler_of_single_events_cannot_mix_imported_outputs_with_others(star
 @pytest.mark.parametrize("is_continued", [False, True])
 def test_an_import_takes_a_derived_id_that_the_source_has_twice(start, is_continued):
     source, target = start(), start()
-    source.db.append("out", outputs(1, 2))
+    source.db.append("out", in_one_part(outputs(1, 2)))
     if is_continued:
         source.export()
         target.load()
-    source.db.append("out", outputs(3, 2))
+    source.db.append("out", in_one_part(outputs(3, 2)))
     source.export()
     target.load()
     assert target.state("out") == source.state("out")
@@ -91,7 +92,7 @@ def test_an_import_takes_a_derived_id_that_the_source_has_twice(start, is_contin
 @pytest.mark.parametrize("before", [0, 999], ids=["at the start", "at the end of an append"])
 def test_an_import_takes_an_id_that_begins_a_later_append_of_the_source(start, before, options):
     source, target = start(1), start(1)
-    source.db.append("out", [NewEvent.json("Other", 0) for _ in range(before)] + outputs(1, 2))
+    source.db.append("out", [NewEvent.json("Other", 0) for _ in range(before)] + in_one_part(outputs(1, 2)))
     source.add("other", *range(1000))
     source.db.append("out", outputs(2))
     source.db.append("out", outputs(3))

@@ -239,7 +239,7 @@ def test_a_handler_repeats_an_append_of_which_only_some_events_are_deleted(start
 
 def test_an_export_has_the_ids_of_deleted_events_but_not_their_content(start):
     source, target = start(), start()
-    events = [NewEvent.json("A", "private", metadata={"private": 1}), output(2, "B")]
+    events = [NewEvent.json("A", "private", metadata={"private": 1}), NewEvent.json("B", 2)]
     first = source.db.append("s", events, labels=["private:1"])
     source.db.delete("s")
     source.export()

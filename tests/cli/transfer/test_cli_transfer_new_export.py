@@ -6,6 +6,7 @@ import pytest
 
 from allsource import NewEvent
 from allsource.storage.model.events import new_event_id
+from tests.foreign import in_one_part
 from tests.support.transfers import starting
 
 pytestmark = pytest.mark.long
@@ -22,7 +23,7 @@ def start(tmp_path, capsys):
 
 def append(cluster, *names):
     """One append. The first letter of each name is the event's type."""
-    cluster.db.append("s", [NewEvent.json(name[0], name, id=uuid4()) for name in names])
+    cluster.db.append("s", in_one_part([NewEvent.json(name[0], name, id=uuid4()) for name in names]))
 
 
 def left(cluster):
@@ -127,7 +128,9 @@ def test_an_own_event_in_place_of_a_filtered_one_stays(start, own, is_truncated_
 @pytest.mark.parametrize("labels", [(), ("l",)], ids=str)
 def test_an_append_is_recognized_after_the_cluster_has_truncated_its_first_event(start, labels):
     source, target = start(), start()
-    source.db.append("s", [NewEvent.json(type_, 0, id=uuid4()) for type_ in "abc"], labels=labels)
+    source.db.append(
+        "s", in_one_part([NewEvent.json(type_, 0, id=uuid4()) for type_ in "abc"]), labels=labels
+    )
     transfer(source, target)
     target.db.truncate("s", 2)
     source.db.delete("s")
@@ -282,7 +285,8 @@ def test_a_deleted_copy_after_an_event_that_stays_is_reported(start):
 @pytest.mark.parametrize("kept", [0, 1])
 def test_an_append_can_be_truncated_twice(start, count, new_id, kept):
     source, target = start(), start()
-    source.db.append("s", [NewEvent.json("ab"[at % 2], at + 1, id=new_id()) for at in range(count)])
+    events = [NewEvent.json("ab"[at % 2], at + 1, id=new_id()) for at in range(count)]
+    source.db.append("s", in_one_part(events))
     transfer(source, target)
     for first_version in (2, count + 1 - kept):
         source.db.truncate("s", first_version)
