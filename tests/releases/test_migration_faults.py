@@ -206,7 +206,7 @@ def test_restore_takes_a_corrupt_partition_from_another_checkpoint(
     checkpoints = [str(directory.parent / node / "checkpoints" / "backup") for node in "ca"]
     assert run(["restore", checkpoints[0], "--into", str(config)]) != 0
     capsys.readouterr()
-    assert run(["restore", *checkpoints, "--into", str(config), "--json"]) == 0
+    assert run(["restore", *checkpoints, "--into", str(config), "--all-events", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["events"] == len(Recorded(FORMAT_1, "cluster-3").events)
     assert list((tmp_path / "temporary").iterdir()) == []
 

@@ -373,7 +373,8 @@ async def test_checkpoints_are_verified_and_restored_without_a_change(commit, si
     await command("verify", "--data-dir", checkpoints[0])
     await command("verify", "--data-dir", directory / "a")
     config = restore_config(tmp_path / "restored")
-    await command("restore", *checkpoints, "--into", config)
+    options = [] if (checkpoints[0] / "CUT").exists() else ["--all-events"]
+    await command("restore", *checkpoints, "--into", config, *options)
     assert contents(directory) == before
     shutil.rmtree(directory)
     async with running(config) as (_, client):

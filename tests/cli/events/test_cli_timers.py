@@ -777,6 +777,7 @@ async def test_a_restore_brings_back_the_timers_of_its_time(tmp_path, capsys):
         assert (status, said["pending_timers"]) == (0, count)
         assert site.command("verify", "--data-dir", site.new.parent / "n1")[0] == 0
         async with running(load_settings(site.new)) as nodes, nodes.client() as client:
+            await client.resume_retention()
             assert [each.type for each in await after_firing(client, "a", remaining)].count("Due") == 1
             with pytest.raises(TimerFired):
                 await client.append("a", [], cancel_timers=["payment"])
@@ -838,6 +839,8 @@ async def test_a_restore_works_out_the_timers_whose_records_were_scavenged(tmp_p
             with pytest.raises(TimerFired):
                 await client.append(stream, [], cancel_timers=["fired"])
         await client.append("c{t}", [], timers=[timer("fired", NOW)])
+        await nodes.shows("n1", lambda view: "suspended" in view["timers"].get("waiting", ""))
+        await client.resume_retention()
         assert [each.type for each in await after_firing(client, "c{t}", "set")].count("Due") == 2
 
 
@@ -852,6 +855,7 @@ async def test_a_timer_fires_after_a_restore_has_worked_it_out(tmp_path, capsys)
         is_copied = "payment" in await names(client, "a")
     assert site.restore("--until", rfc3339(placed.timestamp_us))[0] == 0
     async with running(load_settings(site.new)) as nodes, nodes.client() as client:
+        await client.resume_retention()
         types = [each.type for each in await after_firing(client, "a")]
         assert types == ["Placed", "Due"] or not is_copied
 
