@@ -122,12 +122,7 @@ async def claim(  # noqa: C901
     if jumps:  # a rival's claim refuses the first mark, and a reset since the reads refuses the second
         guards = [Mark(restored, 0, 1), Mark(attempts_mark(group), tried.position, generation)]
         generation = max(generation, time.time_ns() // 1000)
-    if table is not None and await _is_deleted(marks, group, partition):
-        known = await table.claim(group, partition, generation)
-        # A rival's claim shows in the marks before it stores its start in the table.
-        if known and known > skipped and await _is_deleted(marks, group, partition):
-            raise _outlived_deletion(group, partition, known)
-        generation += 1
+    generation = await _after_deletion(marks, table, group, partition, generation, skipped=skipped)
 
     async def take(*others: Mark) -> Mark:
         # The random position tells this claim from a rival's, which would otherwise pass for its retry.
@@ -172,6 +167,20 @@ async def claim(  # noqa: C901
     crashed = await marks.read_mark(partition, crashes_mark(group))
     crashes = crashed.position % ATTEMPTS_BASE if crashed.generation == tried.generation else 0
     return Claim(partition, generation, position, suspect, crashes, parking, skipped)
+
+
+async def _after_deletion(
+    marks: Marks, table: Table | None, group: str, partition: int, generation: int, *, skipped: int
+) -> int:
+    """Raise `HandlerFailed` if the table has a position from before the group's deletion. Returns the
+    generation with which the claim continues."""
+    if table is None or not await _is_deleted(marks, group, partition):
+        return generation
+    known = await table.claim(group, partition, generation)
+    # A rival's claim shows in the marks before it stores its start in the table.
+    if known and known > skipped and await _is_deleted(marks, group, partition):
+        raise _outlived_deletion(group, partition, known)
+    return generation + 1
 
 
 async def _is_deleted(marks: Marks, group: str, partition: int) -> bool:

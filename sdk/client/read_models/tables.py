@@ -170,12 +170,12 @@ class TableRows:
 
     async def check_not_hidden(self, group: str, partition: int) -> None:
         """A started group has no position here. Raises `HandlerFailed` if a later table on the search path
-        has one. Only the user knows whether that row belongs to this group or to another tenant's."""
+        has any. Only the user knows whether such a row belongs to this group or to another tenant's."""
         if self.driver.is_sqlite:
             return
         for hidden, first in (await self.driver.execute(hidden_copies(TABLE))).rows:
-            query = f"SELECT position FROM {hidden} WHERE {_IS_ROW}"
-            if (await self.driver.value(query, group, partition) or 0) > 0:
+            query = f"SELECT max(position) FROM {hidden} WHERE name = $1"
+            if (await self.driver.value(query, group) or 0) > 0:
                 raise _hidden_position(group, partition, hidden, first)
 
     def check_complete(self, oid: int | None, has_key: bool | None, is_restoring: bool) -> None:
