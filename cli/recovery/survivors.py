@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from http import HTTPStatus
 from typing import NamedTuple
 
@@ -43,10 +43,9 @@ async def find_survivors(
     settings: Settings, cluster_map: ClusterMap, node_id: str, founding_id: str
 ) -> list[Survivor]:
     """The other members that respond and have their data. The file's addresses override the map's."""
-    nodes = (*cluster_map.members, *settings.nodes)
-    addresses: Mapping[str, str] = {
-        node.id: written_address(node.host, node.http_port) for node in nodes if node.id != node_id
-    }
+    addresses = {each.id: written_address(each.host, each.http_port) for each in cluster_map.members}
+    addresses |= {each.id: written_address(each.host, each.http_port) for each in settings.nodes}
+    addresses.pop(node_id, None)
 
     async def ask(node: str) -> Survivor | None:
         try:

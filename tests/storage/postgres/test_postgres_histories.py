@@ -11,6 +11,7 @@ from itertools import count
 
 import pytest
 
+from allsource.eventsourcing.context import BoundedContext
 from allsource.storage.embedded.stream_repository import feed_of, history_after
 from allsource.storage.model.errors import ConditionFailed, HistoryChanged, Unavailable
 from allsource.storage.model.events import NewEvent
@@ -19,6 +20,7 @@ from allsource.storage.model.queries import MarksIn
 from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.postgres.histories import DataIdentity
 from allsource.storage.repository import open_repository
+from tests.pyeventsourcing.events import stored
 from tests.storage.postgres_proxies import Relay, pgbouncer
 from tests.storage.postgres_server import DEADLINE_S, PostgresServer
 
@@ -252,3 +254,15 @@ def test_a_major_upgrade_or_a_hidden_identifier_is_not_a_restore():
     assert identity("b", "17").is_dump_of(identity("a", "17"))
     assert not identity("b", "18").is_dump_of(identity("a", "17"))
     assert not identity("", "").is_dump_of(identity("a", "17"))
+
+
+async def test_a_follower_continues_through_a_clean_restart(server, url):
+    bank = BoundedContext("Bank")
+    async with open_repository(url) as events:
+        (tracked,) = await bank.insert_events(events, [stored("a", 1)])
+        server.restart(gently=True)
+        await append(events, "Reconnected")
+        new = await bank.insert_events(events, [stored("a", 2)])
+        for context in (bank, BoundedContext("Bank")):
+            following = await context.select_notifications(events, tracked, 10, None, (), False)
+            assert [each.id for each in following] == new
