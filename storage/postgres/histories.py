@@ -40,6 +40,7 @@ from allsource.storage.postgres.failures import driver
 from allsource.storage.postgres.lookups import last_until
 from allsource.storage.postgres.migrate import repository_lineage
 from allsource.storage.postgres.restores import (
+    HAS_CRASHED,
     STARTED,
     Restore,
     Witness,
@@ -107,13 +108,16 @@ class DataIdentity(msgspec.Struct, frozen=True):
             and self.timeline == earlier.timeline
         )
 
-    def may_be_restore_of(
-        self, earlier: DataIdentity, witness: Witness, *, is_standby: bool = False
+    async def may_be_restore_of(
+        self, earlier: DataIdentity, witness: Witness, connection: Any, *, is_standby: bool = False
     ) -> bool:
         """Whether this may be an older copy, even if it has everything that the witness has seen."""
+        if self.is_dump_of(earlier):
+            return True
         is_upgrade = "" != self.catalog != earlier.catalog != ""
-        is_explained = is_standby or is_upgrade or self.continues(earlier)
-        return self.is_dump_of(earlier) or not (is_explained or witness.saw_end_of(earlier.started))
+        if is_standby or is_upgrade or self.continues(earlier) or witness.saw_end_of(earlier.started):
+            return False
+        return not (self.timeline == earlier.timeline != "" and await if_revealed(connection, HAS_CRASHED))
 
 
 class RecordedFork(msgspec.Struct, frozen=True):
@@ -205,8 +209,8 @@ async def load_histories(connection: Any, target: Target, witness: Witness, inte
         elif may_record and intent != "read":
             stored = await _replace(stored, identity, witness, connection, target)
             record, is_final = _decode(stored, target), True
-        elif record and identity.may_be_restore_of(
-            record.identity, witness, is_standby=not identity.timeline
+        elif record and await identity.may_be_restore_of(
+            record.identity, witness, connection, is_standby=not identity.timeline
         ):
             restore = await restore_at(connection, await _ends(connection, target))
         if intent == "read":
@@ -233,7 +237,11 @@ async def _replace(
     record, ends = _decode(stored, target), await _ends(connection, target)
     updated = msgspec.json.encode(_updated(record, identity, history_id(uuid4().bytes), ends))
     stored = await connection.fetchval(_REPLACE, stored, updated)
-    if record and stored == updated and identity.may_be_restore_of(record.identity, witness):
+    if (
+        record
+        and stored == updated
+        and await identity.may_be_restore_of(record.identity, witness, connection)
+    ):
         await record_restore(connection, ends)
     return stored
 

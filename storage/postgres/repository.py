@@ -30,7 +30,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcon
 from functools import partial
 from math import inf
 from pathlib import Path
-from time import time_ns
+from time import monotonic, time_ns
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
@@ -103,7 +103,7 @@ from allsource.storage.postgres.migrate import (
 )
 from allsource.storage.postgres.moving import MAY_HAVE_MOVED, check_not_moved
 from allsource.storage.postgres.pool import Pool
-from allsource.storage.postgres.restores import CAN_WITNESS, WAL_END, Restore
+from allsource.storage.postgres.restores import CAN_WITNESS, IN_USE_EVERY_S, MARK_IN_USE, WAL_END, Restore
 from allsource.storage.postgres.scavenging import MAY_SCAVENGE, Scavenging
 from allsource.storage.postgres.searching import LAST_NUMBER, LAST_POSITION, search
 from allsource.storage.postgres.server_clock import ServerClock
@@ -227,6 +227,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
         self._wal_end = "''"
         """`WAL_END`, if the server reveals it."""
         self._noticed: Restore | None = None
+        self._next_mark_s = 0.0
 
     async def __aenter__(self) -> Self:
         """Make or update the schema, then connect."""
@@ -435,6 +436,8 @@ class PostgresEventStreamRepository(EventStreamRepository):
         self._next_timer_us, now_us = await self._poll(f"({timers.EARLIEST})") or NEVER, self._clock_us()
         if self._pool.histories.is_replica:
             self._next_timer_us = NEVER
+        if self._next_timer_us != NEVER:
+            await self._mark_in_use()
         return now_us if now_us < self._next_timer_us else min(await self._server_us(), now_us)
 
     async def _poll(self, expression: str) -> Any:
@@ -479,7 +482,9 @@ class PostgresEventStreamRepository(EventStreamRepository):
 
     async def _policies(self) -> Policies:
         await self._verify_clock()  # a run reads the time next
-        return await super()._policies()
+        if policies := await super()._policies():
+            await self._mark_in_use()
+        return policies
 
     async def erase_by_label(self, labels: Iterable[str], *, dry_run: bool = False) -> LabelErasure:
         """Erase all events that have all the `labels`; see `Client.erase_by_label`."""
@@ -490,6 +495,13 @@ class PostgresEventStreamRepository(EventStreamRepository):
         return result
 
     # -- after a restore
+
+    async def _mark_in_use(self) -> None:
+        """Record that the database is in use, so that a crash does not count as a restore."""
+        if self._firing_lease and monotonic() >= self._next_mark_s:
+            self._next_mark_s = monotonic() + IN_USE_EVERY_S
+            with suppress(AllsourceError):
+                await self._pool.fetch(MARK_IN_USE)
 
     def lacks_suspension(self, stored: StoredPolicies, position: int) -> bool:
         """Whether the newest policies are suspended, although their event at this position does not say

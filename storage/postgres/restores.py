@@ -1,8 +1,8 @@
 """Notices that a database may have been restored, which suspends retention and timers (rule 132).
 
-A dump is always a restore, and a clean restart never is. A server that has recovered or was promoted looks
-the same after a crash, a failover, a base backup and a disk snapshot. Only a process that has used the
-previous server until the outage can tell them apart (`Witness`). Without one, it counts as a restore.
+A dump is always a restore, and a clean restart never is. A server that has recovered or was promoted counts
+as restored, unless it was in use until a short outage. A process that stayed open knows that (`Witness`).
+After a crash that no process has survived, the row `in_use` of `meta` shows it.
 
 The row `restore` of `meta` records the newest one, in the transaction of its fork (`histories`). The
 repository then appends the suspension to the stream of policies.
@@ -29,6 +29,18 @@ _RECOVERED_TO = "pg_last_wal_replay_lsn() - '0/0'"
 _FLUSHED_TO = "pg_current_wal_flush_lsn() - '0/0'"
 CAN_WITNESS = f"concat({STARTED}, {_RECOVERED_TO}, {_FLUSHED_TO})"
 """It fails on a standby, and on a managed server that lacks or forbids one of the functions."""
+IN_USE_EVERY_S = 120.0
+_IN_USE_S = "(SELECT convert_from(value, 'UTF8')::float8 FROM meta WHERE name = 'in_use')"
+_NOW_S = "extract(epoch FROM now())"
+MARK_IN_USE = f"""
+    INSERT INTO meta SELECT 'in_use', convert_to({_NOW_S}::text, 'UTF8')
+    WHERE abs({_NOW_S} - coalesce({_IN_USE_S}, 0)) > {IN_USE_EVERY_S / 2}
+    ON CONFLICT (name) DO UPDATE SET value = excluded.value
+"""
+HAS_CRASHED = f"""CASE WHEN {STARTED}::float8 - {_IN_USE_S} < {OUTAGE_S_MAX + 1.5 * IN_USE_EVERY_S}
+    AND ({_RECOVERED_TO}) % pg_size_bytes(current_setting('wal_segment_size')) > 0 THEN 'yes' END"""
+"""Whether the server has recovered data that was in use shortly before. The write-ahead log of a base
+backup ends with a whole segment."""
 _MAY_READ_TIMERS = "SELECT coalesce(has_table_privilege(to_regclass('timers'), 'SELECT'), false)"
 _HAS_TIMERS = "SELECT EXISTS (SELECT FROM timers WHERE queued_us IS NOT NULL)"
 _RECORD = """

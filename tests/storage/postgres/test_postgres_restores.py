@@ -71,21 +71,31 @@ async def test_a_timer_of_a_base_backup_waits_until_it_is_resumed(server):
 async def test_policies_alone_are_suspended_too(server):
     async with open_repository(server.dsn) as events:
         await events.set_retention([RetentionPolicy("order-", max_count=1)])
-    server.restart(gently=False)
+    server.psql(server.dump("allsource"))
     async with open_repository(server.dsn) as events:
         assert await events.is_retention_suspended()
 
 
-async def test_a_restart_and_a_crash_that_a_process_has_seen_suspend_nothing(server):
+async def test_a_restart_and_a_crash_suspend_nothing(server):
     async with open_repository(server.dsn) as events:
         await place_order(events)
         for gently in (True, False):
             server.restart(gently=gently)
             assert not await is_suspended(events)
-    for gently in (True, False):  # nobody can tell the crash from a disk snapshot
+    for gently in (True, False):  # no process survives these
         server.restart(gently=gently)
         async with open_repository(server.dsn) as events:
-            assert await is_suspended(events) == (not gently)
+            assert not await is_suspended(events)
+
+
+async def test_a_disk_snapshot_that_was_last_in_use_an_hour_ago_is_a_restore(server):
+    async with open_repository(server.dsn) as events:
+        await place_order(events)
+    an_hour_ago = "convert_to((extract(epoch FROM now()) - 3600)::text, 'UTF8')"
+    server.psql(f"UPDATE allsource.meta SET value = {an_hour_ago} WHERE name = 'in_use'")
+    server.restart(gently=False)
+    async with open_repository(server.dsn) as events:
+        assert await is_suspended(events)
 
 
 async def test_a_restore_without_timers_and_policies_suspends_nothing(server):
@@ -106,7 +116,7 @@ async def test_a_failover_suspends_if_any_process_has_seen_more(server, lost):
             await place_order(first)
             await poll(second)
             with server.standby(primary_conninfo="") as standby:
-                async with open_repository(standby.dsn) as reader:
+                async with open_repository(f"{standby.dsn}&target_session_attrs=prefer-standby") as reader:
                     assert not await reader.is_retention_suspended()
                 if lost == "its own append":
                     await second.append("order-1", NewEvent.json("Paid"), cancel_timers=["timeout"])
