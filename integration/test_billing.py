@@ -154,6 +154,7 @@ def test_each_invoice_exists_once_after_kills_a_restore_a_move_and_a_new_read_mo
             old.kill("worker")
         old.kill("api")
         restore_from_a_dump(server)
+        old.run("allsource", "retention", "resume", "--yes", "--node", server.dsn)
         old.start("api", "worker")
         customers.finish()
 

@@ -36,7 +36,7 @@ from allsource.storage.model.errors import (
     InvalidRequest,
     NotFound,
 )
-from allsource.storage.model.history import continuations_of
+from allsource.storage.model.history import restores_of
 from allsource.storage.model.timers import Firing
 from allsource.storage.reading.timers import NEVER, QueuePage, TimerQueue, due_count, pending_count
 
@@ -247,7 +247,7 @@ class Timers:
 
     async def _must_wait(self, partition: int) -> bool:
         """Whether timers are suspended. Only a log that was restored depends on the policies' partition."""
-        if self._is_suspended is False or not continuations_of(self._replica.core.lineage(partition)):
+        if self._is_suspended is False or not restores_of(self._replica.core.lineage(partition)):
             return False
         self._is_suspended = (await read_policies(self._submit)).suspended
         return self._is_suspended

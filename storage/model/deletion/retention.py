@@ -31,9 +31,9 @@ from allsource.storage.model.stream_names.prefixes import wildcard_refused
 POLICIES_SET = "$RetentionSet"
 """The type of the events in `POLICY_STREAM`. Their data is the JSON form."""
 SUSPENDED, RESUMED = b'{"suspended":true}', b'{"suspended":false}'
+"""The metadata of such an event, if it has any."""
 SUSPENSION = "a restore has suspended retention and timers until `allsource retention resume`"
 SUSPENSION_IN_PYTHON = f"{SUSPENSION}, or a call of `resume_retention()`"
-"""The metadata of such an event, if it has any."""
 POLICIES_MAX = 256
 DOCUMENT_BYTES_MAX = 256 << 10
 
