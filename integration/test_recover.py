@@ -17,6 +17,10 @@ async def test_one_node_recovers_alone_and_keeps_all_its_data(clusters: Clusters
     for number in range(8):
         stream = f"/v1/streams/s{number}/events"
         assert (await ask(cluster, "n1", stream, append_body(expected_version="no_stream")))[0] == 201
+    policies = await allsource(
+        "retention", "set", "--prefix=x-", "--max-age=1d", "--yes", "--config", cluster.config
+    )
+    assert policies.returncode == 0, policies.stderr
     await cluster.caught_up("n3")
     for node_id in cluster.ids:
         assert await end(cluster, node_id) == 0
@@ -51,6 +55,11 @@ async def test_one_node_recovers_alone_and_keeps_all_its_data(clusters: Clusters
         status, page = await ask(cluster, "n3", stream)
         assert (status, [event["version"] for event in page["events"]]) == (200, [1, 2])
     assert "was recovered by force" in cluster.log("n3")
+
+    async def is_suspended() -> bool:
+        return (await ask(cluster, "n3", "/v1/retention"))[1].get("suspended", False)
+
+    await wait_for(cluster, is_suspended, "the suspension of retention and timers")
 
     cluster.start("n1", "n2")  # new disks under the old names
     for node_id in ("n1", "n2"):

@@ -10,12 +10,14 @@ from pathlib import Path
 import msgspec
 
 from allsource.storage.interface import HasSite, Storage
+from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.entry import Configuration
 from allsource.storage.model.errors import Corrupt, DiskFull
 from allsource.storage.model.history import CONTINUED, Fork, history_id
 from allsource.storage.model.log import PartitionState
-from allsource.storage.model.recovery.copies import SITE, LastStart, next_start
+from allsource.storage.model.recovery.copies import SITE, SUSPENDING_HISTORY, LastStart, next_start
 from allsource.storage.model.recovery.forced import reconfigured
+from allsource.storage.reading.timers import pending_count
 
 
 def ids_marker(data_dir: Path) -> Path:
@@ -48,6 +50,15 @@ def forks_due(
     site = site if counts_mounts else site._replace(mount="")
     start = next_start(last, storage.identity.replica_id, site, states, history_id(os.urandom(8)))
     if start != last:
+        values = {SITE: msgspec.json.encode(start)}
+        for fork in start.forks.values():
+            if fork.cause == CONTINUED and site.is_exact:
+                values[SUSPENDING_HISTORY] = b"%d" % fork.history
         with suppress(DiskFull):  # the next start finds the same difference
-            storage.put_meta({SITE: msgspec.json.encode(start)})
+            storage.put_meta(values)
     return start.forks
+
+
+def has_timers(storage: Storage) -> bool:
+    """Whether any partition has a pending timer."""
+    return any(pending_count(storage, each, NUMBER_MAX) for each in range(storage.partition_count))

@@ -29,11 +29,11 @@ from allsource.storage.copies import continue_predecessor, ids_marker
 from allsource.storage.embedded.log_repository import LogRepository
 from allsource.storage.embedded.scavenging import DEDUPLICATION_WINDOW_S
 from allsource.storage.embedded.stream_repository import EventStreamRepository
-from allsource.storage.files.format import STANDALONE
+from allsource.storage.files.format import STANDALONE, read_format
 from allsource.storage.interface import Storage
 from allsource.storage.migration.undated import repair_undated
 from allsource.storage.model.arguments import flag, text
-from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.errors import InvalidRequest, StorageFault
 from allsource.storage.open import check_rocksdb_can_run, open_storage
 from allsource.storage.postgres.repository import PostgresEventStreamRepository
 
@@ -85,7 +85,8 @@ class RocksDBEventStreamRepository(LogRepository):
         after its events were deleted.
 
         `restore` turns a checkpoint into an independent store, in place. Its retention policies and timers
-        are suspended until `resume_retention`. Any other directory opens as usual."""
+        are suspended until `resume_retention`. Any other store opens as usual, and a missing one is an
+        error."""
         self._restores = flag("restore", restore)
         wanted = limits or Limits()
         self._path = Path(path)
@@ -101,6 +102,8 @@ class RocksDBEventStreamRepository(LogRepository):
         from allsource.storage.rocksdb.adoption import CheckpointCopy, is_checkpoint, prepare_repository
 
         storage: Storage
+        if self._restores and read_format(self._path) is None:
+            raise StorageFault(f"{self._path} has no checkpoint to restore; nothing was created")
         if is_checkpoint(self._path) and not self._restores:
             self._why_read_only = (
                 f"{self._path} is a checkpoint, so it is open only for reading; nothing was written. To"

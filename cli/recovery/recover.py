@@ -57,6 +57,7 @@ from allsource.storage.model.history import CONTINUED, history_id
 from allsource.storage.model.identity import FOUNDING_ID
 from allsource.storage.model.log import INCOMPLETE, PartitionState
 from allsource.storage.model.printable import pluralize
+from allsource.storage.model.recovery.copies import SUSPENDING_HISTORY
 from allsource.storage.model.recovery.forced import FORCED, forced, own_events
 from allsource.storage.model.times import rfc3339
 
@@ -407,7 +408,9 @@ def _recover(storage: Storage, node_id: str, replica: _LocalReplica, highest_ter
     term += MISSED_TERMS_MAX
     # `CONTINUED` says that new events may reuse the positions of lost ones.
     storage.write([forced(state, [replica.name], why, term=term, history=history, cause=CONTINUED)])
-    storage.put_meta({f"{FORCED}{state.partition}": why.encode()})  # the node logs it at its next start
+    # The node logs the recovery at its next start, and then suspends retention and timers.
+    suspending = {SUSPENDING_HISTORY: b"%d" % history} if state.partition < storage.partition_count else {}
+    storage.put_meta({f"{FORCED}{state.partition}": why.encode(), **suspending})
 
 
 def _still_unavailable(

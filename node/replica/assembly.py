@@ -75,6 +75,7 @@ from allsource.node.requests.write.policy import AppendPolicy
 from allsource.node.requests.write.run_clock import RunClock
 from allsource.node.retention.service import Retention
 from allsource.node.retention.stored_errors import StoredErrors
+from allsource.node.retention.suspension import Suspension
 from allsource.storage.copies import forks_due
 from allsource.storage.interface import IndexesInSteps, OnLocalDisk, Remote, Storage
 from allsource.storage.model.history import ORIGIN, history_id
@@ -239,7 +240,9 @@ def build_member(context: ReplicaContext) -> ServingNode:
     hung_disks = HungDisks(driver.replica, context.network.send_beat, driver.resign, log)
     clock = _build_clock_watch(base)
     controller = _build_controller(base, states, _build_placement_watch(base, hung_disks, inventory_watch))
-    retention, timers, activity = _build_retention(base), _build_timers(base), _build_activity(base)
+    suspension = Suspension(base.context.storage, base.driver.replica.core, base.service.submit)
+    retention, timers = _build_retention(base, suspension), _build_timers(base, suspension)
+    activity = _build_activity(base)
     moves = MoveWatch(driver.replica, lambda: reconciler.map, inventory_watch.inventory, activity, log)
     stored_errors = _build_stored_errors(base)
     last_backup = LastBackup(
@@ -436,13 +439,14 @@ def _build_controller(
     )
 
 
-def _build_retention(base: _Base) -> Retention:
+def _build_retention(base: _Base, suspension: Suspension) -> Retention:
     context, replica = base.context, base.driver.replica
     return Retention(
         context.storage,
         replica,
         replica.core.groups,
         base.service.submit,
+        suspension,
         background=base.background,
         steady_us=context.clocks.steady,
         earliest_us=base.earliest_us,
@@ -465,13 +469,14 @@ def _build_stored_errors(base: _Base) -> StoredErrors:
     )
 
 
-def _build_timers(base: _Base) -> Timers:
+def _build_timers(base: _Base, suspension: Suspension) -> Timers:
     context, replica = base.context, base.driver.replica
     return Timers(
         context.storage,
         replica,
         replica.core.groups,
         base.service.submit,
+        suspension,
         context.settings.limits,
         background=base.background,
         quarantine=base.driver.quarantine,

@@ -26,7 +26,7 @@ from allsource.config.schema import Limits
 from allsource.node.observe.log_backoff import LogBackoff
 from allsource.node.requests.background import Background
 from allsource.node.requests.internal import SubmitSystem, call, gather_all
-from allsource.node.retention.policies import read_policies
+from allsource.node.retention.suspension import Suspension
 from allsource.storage.interface import Storage
 from allsource.storage.model.deletion.retention import SUSPENSION
 from allsource.storage.model.errors import (
@@ -36,7 +36,7 @@ from allsource.storage.model.errors import (
     InvalidRequest,
     NotFound,
 )
-from allsource.storage.model.history import restores_of
+from allsource.storage.model.history import CONTINUED
 from allsource.storage.model.timers import Firing
 from allsource.storage.reading.timers import NEVER, QueuePage, TimerQueue, due_count, pending_count
 
@@ -80,6 +80,7 @@ class Timers:
         replica: Replica,
         hosted: Mapping[int, object],
         submit: SubmitSystem,
+        suspension: Suspension,
         limits: Limits,
         *,
         background: Background,
@@ -94,7 +95,7 @@ class Timers:
         self._storage = storage
         self._replica = replica
         self._hosted = hosted
-        self._submit = submit
+        self._submit, self._suspension = submit, suspension
         self._limits = limits
         self._background = background
         self._quarantine = quarantine
@@ -246,10 +247,12 @@ class Timers:
         return 0
 
     async def _must_wait(self, partition: int) -> bool:
-        """Whether timers are suspended. Only a log that was restored depends on the policies' partition."""
-        if self._is_suspended is False or not restores_of(self._replica.core.lineage(partition)):
+        """Whether timers are suspended. Only a log that was restored or copied depends on the policies'
+        partition."""
+        forks = self._replica.core.lineage(partition)
+        if self._is_suspended is False or not any(fork.cause == CONTINUED for fork in forks):
             return False
-        self._is_suspended = (await read_policies(self._submit)).suspended
+        self._is_suspended = (await self._suspension.policies()).suspended
         return self._is_suspended
 
     async def _append(self, request: AppendRequest) -> None:

@@ -3,5 +3,6 @@
 Modules
     policies       reads the policies, and authorizes and stores a change
     stored_errors  erases the errors that consumer groups have stored about removed events
+    suspension     suspends retention and timers in a copied or recovered data directory
     service        the background rounds, what they keep for consumer groups, and the preview of a change
 """

@@ -36,7 +36,7 @@ from allsource.cluster.shell.replica import Replica
 from allsource.node.observe.log_backoff import LogBackoff
 from allsource.node.requests.background import Background
 from allsource.node.requests.internal import SubmitSystem, call, gather_all
-from allsource.node.retention.policies import read_policies
+from allsource.node.retention.suspension import Suspension
 from allsource.storage.groups.group_records import apply_link, parked_event
 from allsource.storage.interface import Storage
 from allsource.storage.model.appends.append import deletion_request
@@ -242,6 +242,7 @@ class Retention:
         replica: Replica,
         hosted: Mapping[int, object],
         submit: SubmitSystem,
+        suspension: Suspension,
         *,
         background: Background,
         steady_us: Callable[[], int],
@@ -255,7 +256,7 @@ class Retention:
         self._storage = storage
         self._replica = replica
         self._hosted = hosted
-        self._submit = submit
+        self._submit, self._suspension = submit, suspension
         self._background = background
         self._steady_us = steady_us
         self._earliest_us = earliest_us
@@ -351,6 +352,8 @@ class Retention:
         return RetentionPlanner(storage, policies, pace, saves=saves), GroupPositions(storage, pace)
 
     def _is_due(self, now: int) -> bool:
+        if self._suspension.is_due():
+            return True
         partition = partition_of(POLICY_STREAM, self._storage.partition_count)
         if partition not in self._hosted:
             return now >= self._round_at
@@ -408,7 +411,7 @@ class Retention:
 
     async def _start_passes(self) -> None:
         """Start a pass for each policy that is due and has none. After a change, all start again."""
-        stored = self._learn(await read_policies(self._submit))
+        stored = self._learn(await self._suspension.policies())
         policies = stored.in_effect
         names, hosted = await self._groups_for(policies), self._data_groups()
         if any(policy.size for policy in policies):  # an outdated replica may count deleted events
@@ -464,7 +467,7 @@ class Retention:
         """Commit and clear the batch. Returns False instead if the policies no longer have this version."""
         policies = run.planner.policies
         names = await self._groups_for(policies)
-        if (await read_policies(self._submit)).version != version:
+        if (await self._suspension.policies()).version != version:
             return False
 
         async def truncate(expired: Expired) -> None:

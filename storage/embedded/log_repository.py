@@ -24,7 +24,7 @@ from typing import Self
 from allsource.config.schema import Limits
 from allsource.storage.concurrency.event_loop import has_other_work
 from allsource.storage.concurrency.threads import in_thread
-from allsource.storage.copies import forks_due
+from allsource.storage.copies import forks_due, has_timers
 from allsource.storage.embedded.append_order import AppendOrder, PartitionTurns
 from allsource.storage.embedded.group_sync import GroupSync
 from allsource.storage.embedded.log_writer import LogWriter
@@ -105,6 +105,7 @@ from allsource.storage.model.reads.pages import (
     read_from,
 )
 from allsource.storage.model.reads.subscriptions import EventSource
+from allsource.storage.model.recovery.copies import SUSPENDING_HISTORY
 from allsource.storage.model.recovery.forced import found_history, reconfigured
 from allsource.storage.model.timer_rules.timed_append import Decision, with_timers
 from allsource.storage.model.timer_state import timer_records
@@ -119,7 +120,6 @@ from allsource.storage.reading.timers import (
     RecordsAhead,
     TimerQueue,
     TimersAsOf,
-    pending_count,
     timer_page,
     timers_at,
 )
@@ -224,7 +224,10 @@ class LogRepository(EventStreamRepository):
         self._next_due_us = dict.fromkeys(self._queues, 0) if storage.has_format_4 else {}
         if not self._why_read_only:
             try:
-                if (storage.has_format_4 or policies is not None) and self._is_unchanged_checkpoint():
+                if storage.get_meta(SUSPENDING_HISTORY):
+                    await self._suspend_after_restore()
+                    await in_thread(storage.put_meta, {SUSPENDING_HISTORY: b""})
+                elif (storage.has_format_4 or policies is not None) and self._is_unchanged_checkpoint():
                     await self._suspend_after_restore()
             except BaseException:
                 await self._close()
@@ -235,8 +238,7 @@ class LogRepository(EventStreamRepository):
 
     async def _suspend_after_restore(self) -> None:
         stored = await self._stored_policies()
-        has_timers = any(pending_count(self._storage, each, NUMBER_MAX) for each in self._queues)
-        if (stored.policies or has_timers) and not stored.suspended:
+        if (stored.policies or has_timers(self._storage)) and not stored.suspended:
             await self._suspend(stored)
             _log.warning("%s", SUSPENSION_IN_PYTHON)
 

@@ -26,13 +26,13 @@ def site_of(directory: DataDirectory) -> Site:
     """
     status, (birth, mount) = directory.synced.stat(), _birth_and_mount(directory.synced)
     # A new file can get the inode number of a deleted one, so that is the last resort.
-    files = birth or str(getattr(status, "st_birthtime", status.st_ino))
+    birth = birth or str(getattr(status, "st_birthtime", ""))
     boot = overwritten = ""
     with suppress(OSError):
         boot = _BOOT_ID.read_text().strip()
     with suppress(FileNotFoundError):
         overwritten = str((directory.database / "LOCK").stat().st_ctime_ns)
-    return Site(files, f"{boot}/{status.st_dev}/{overwritten}", mount)
+    return Site(birth or str(status.st_ino), f"{boot}/{status.st_dev}/{overwritten}", mount, bool(birth))
 
 
 def _birth_and_mount(path: Path) -> tuple[str, str]:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 from contextlib import asynccontextmanager
+from datetime import timedelta
 
 import pytest
 
-from allsource import NewEvent, RetentionPolicy, open_repository
+from allsource import NewEvent, RetentionPolicy, StorageFault, Timer, open_repository
 from allsource.storage.embedded.stream_repository import feed_of
 from allsource.storage.model.history import CONTINUED, Fork
 from allsource.storage.model.log import PartitionState
@@ -85,6 +87,31 @@ async def test_a_moved_store_keeps_its_cursors_and_reports_no_loss_of_other_stre
         assert (await follow(store, {"prefix": "order-"}, on_deleted="raise"))[0] == ["old", "new"]
 
 
+@pytest.mark.parametrize("has_work", [True, False])
+async def test_a_copy_suspends_timers_and_retention_once(opened, tmp_path, has_work):
+    def timeout(hours):
+        return [Timer("timeout", timedelta(hours=hours), NewEvent.json("TimedOut"))]
+
+    async def fires(store, stream):
+        await store.append(stream, [], timers=timeout(0))
+        async with asyncio.timeout(60), store.subscribe(stream=stream) as events:
+            return (await anext(aiter(events))).type == "TimedOut"
+
+    async with opened() as store:
+        await store.append("order-1", NewEvent.json("Placed"), timers=timeout(1) if has_work else [])
+    move(tmp_path / "data")
+    async with opened() as store:
+        if has_work:
+            async with asyncio.timeout(60):
+                while not await store.is_retention_suspended():  # noqa: ASYNC110
+                    await asyncio.sleep(0.02)
+            await store.resume_retention()
+        assert await fires(store, "order-2")
+    async with opened() as store:
+        assert await fires(store, "order-3")
+        assert not await store.is_retention_suspended()
+
+
 async def test_a_repository_starts_a_history_only_in_a_copy_and_keeps_its_policies(tmp_path):
     data, source = tmp_path / "data", EventSource("partition", 0)
     for _ in range(2):
@@ -96,6 +123,12 @@ async def test_a_repository_starts_a_history_only_in_a_copy_and_keeps_its_polici
         async with open_repository(f"rocksdb://{data}") as events:
             assert len(await feed_of(events).lineage(source)) == 2
             assert not events._has_inherited_policies()
+
+
+async def test_a_missing_store_is_not_restored(tmp_path):
+    with pytest.raises(StorageFault, match="no checkpoint to restore"):
+        await open_repository(f"rocksdb://{tmp_path}/mistyped?restore=true").__aenter__()
+    assert not any(tmp_path.iterdir())
 
 
 def test_a_fork_stays_due_until_the_log_grows():

@@ -21,6 +21,7 @@ from allsource.cluster.protocol.requests import AppendRequest
 from allsource.node.replica import timers as node_timers
 from allsource.node.requests.background import Background
 from allsource.storage.model import timers
+from allsource.storage.model.deletion.retention import StoredPolicies
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.timer_rules import timed_append
 from allsource.storage.model.timer_state import timer_records, timer_updates
@@ -111,6 +112,7 @@ class TimedOrders(Programs):
             node.driver.replica,
             hosted,
             submit,  # type: ignore[arg-type]  # only appends are submitted
+            mock.Mock(policies=mock.AsyncMock(return_value=StoredPolicies())),
             self.plan.limits_of(node.number),
             background=Background(NodeLog(node)),  # type: ignore[arg-type]
             quarantine=lambda _, damage: self.exception(damage.message),

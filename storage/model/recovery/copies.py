@@ -4,7 +4,7 @@ A copy cannot know whether its original went on. It need not: a fork at its own 
 positions that lie beyond it, so a store that was only moved rejects none. Each start therefore records its
 `Site`, and compares it with the previous one.
 
-- Other files are a copy. Its fork has the cause `CONTINUED`.
+- Other files are a copy. Its fork has the cause `CONTINUED`, and it suspends retention and timers.
 - A snapshot of a disk has the same files, but reaches the store through another boot, device or mount. So
   does many a plain restart. That fork has no cause, so that `eventsourcing` keeps its range of ids.
 """
@@ -21,6 +21,9 @@ from allsource.storage.model.log import PartitionState, forks_in
 
 SITE = "site"
 """A key of `Storage.put_meta`: the `LastStart`, as JSON."""
+SUSPENDING_HISTORY = "suspending_history"
+"""A key of `Storage.put_meta`: the history that a copy or a forced recovery starts, until retention and
+timers have been suspended for it (rule 132)."""
 RESTART_FORKS_MAX = 500
 """A log with this many forks gets no more for a restart. Readers fetch and store the whole lineage."""
 
@@ -34,6 +37,8 @@ class Site(NamedTuple):
     """Changes with the machine's boot and the device, and when the files are overwritten in place."""
     mount: str = ""
     """Changes whenever the device is mounted, as at each start of a container."""
+    is_exact: bool = True
+    """Whether only a copy changes `files`. Some file systems renumber their files at each mount."""
 
 
 class LastStart(msgspec.Struct, frozen=True):

@@ -1,0 +1,50 @@
+"""Suspends retention and timers after a loss that only this node knows of (rule 132): its data directory
+is a copy, or `unsafe-recover` has run on it.
+
+A copy matters only if this node starts a history from it. One that follows its peers has lost nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from allsource.cluster.consensus.multiraft import MultiRaft
+from allsource.cluster.protocol.requests import AppendResult
+from allsource.node.requests.internal import SubmitSystem, call
+from allsource.node.retention.policies import read_policies
+from allsource.storage.copies import has_timers
+from allsource.storage.interface import Storage
+from allsource.storage.model.appends.append import policy_request
+from allsource.storage.model.deletion.retention import SUSPENDED, StoredPolicies
+from allsource.storage.model.events import new_event_id
+from allsource.storage.model.recovery.copies import SUSPENDING_HISTORY
+
+
+class Suspension:
+    """The reader of the policies for a node's retention and timers."""
+
+    def __init__(self, storage: Storage, core: MultiRaft, submit: SubmitSystem) -> None:
+        self._storage, self._core, self._submit = storage, core, submit
+        self._history = int(storage.get_meta(SUSPENDING_HISTORY) or 0)
+        self._had_timers = self._history != 0 and has_timers(storage)
+        self._lock = asyncio.Lock()
+
+    def is_due(self) -> bool:
+        """Whether the next `policies` has a suspension to store."""
+        return self._history != 0 and any(
+            fork.history == self._history
+            for partition in self._core.groups
+            for fork in self._core.lineage(partition)
+        )
+
+    async def policies(self) -> StoredPolicies:
+        """The newest policies, after a suspension that is due. Raises the errors of an append."""
+        async with self._lock:
+            if self.is_due():
+                stored = await read_policies(self._submit)
+                if not stored.suspended and (stored.policies or self._had_timers):
+                    request = policy_request(stored.policies, new_event_id(), stored.version, SUSPENDED)
+                    await call(self._submit, request, AppendResult)
+                self._storage.stage_meta({SUSPENDING_HISTORY: b""})
+                self._history = 0
+        return await read_policies(self._submit)
