@@ -1,8 +1,9 @@
 """A file outside the data directory, which says that a store was founded there.
 
 A volume that is not mounted looks like a first start. In a larger cluster the peers know better
-(`join_state`), so the record exists only while the cluster has one machine. It is beside the config file,
-or in `$ALLSOURCE_STATE_DIR`. Where that is read-only, there is none.
+(`join_state`), so the record exists only while the cluster has one machine. It is in
+`$ALLSOURCE_STATE_DIR`, or beside the config file, or else in the user's state directory. If that is
+read-only too, there is none.
 """
 
 from __future__ import annotations
@@ -28,8 +29,14 @@ class StoreRecord:
         """The record for a config file; None unless it has one machine, with a data directory."""
         if len(settings.machines) != 1 or not settings.storage.traits.in_data_dir:
             return None
-        directory = os.environ.get("ALLSOURCE_STATE_DIR") or (file.is_file() and file.parent)
-        return cls(Path(directory), settings.machines[0].data_dir) if directory else None
+        data_dir = settings.machines[0].data_dir
+        if chosen := os.environ.get("ALLSOURCE_STATE_DIR"):
+            return cls(Path(chosen), data_dir)
+        beside = cls(file.parent, data_dir)
+        if file.is_file() and (os.access(file.parent, os.W_OK) or os.path.exists(beside.path)):
+            return beside
+        state = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
+        return cls(Path(state, "allsource"), data_dir) if os.path.isabs(state) else None
 
     def update(self, *, is_alone: bool) -> None:
         """Create or remove the file, according to whether this machine is the cluster's only one."""
@@ -37,4 +44,5 @@ class StoreRecord:
             if not is_alone:
                 self.path.unlink()
             elif not self.path.exists():
+                self.path.parent.mkdir(parents=True, exist_ok=True)
                 write_durably(self.path, b"allsource has a store in %b\n" % os.fsencode(self.data_dir))
