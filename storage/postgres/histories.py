@@ -40,13 +40,13 @@ from allsource.storage.postgres.failures import driver
 from allsource.storage.postgres.lookups import last_until
 from allsource.storage.postgres.migrate import repository_lineage
 from allsource.storage.postgres.restores import (
-    HAS_CRASHED,
     STARTED,
     Restore,
     Witness,
     record_restore,
     recorded_restore,
     restore_at,
+    was_in_use,
 )
 from allsource.storage.postgres.target import Target
 
@@ -117,7 +117,7 @@ class DataIdentity(msgspec.Struct, frozen=True):
         is_upgrade = "" != self.catalog != earlier.catalog != ""
         if is_standby or is_upgrade or self.continues(earlier) or witness.saw_end_of(earlier.started):
             return False
-        return not (self.timeline == earlier.timeline != "" and await if_revealed(connection, HAS_CRASHED))
+        return not await if_revealed(connection, was_in_use(is_promoted=self.timeline != earlier.timeline))
 
 
 class RecordedFork(msgspec.Struct, frozen=True):

@@ -2,7 +2,7 @@
 
 A dump is always a restore, and a clean restart never is. A server that has recovered or was promoted counts
 as restored, unless it was in use until a short outage. A process that stayed open knows that (`Witness`).
-After a crash that no process has survived, the row `in_use` of `meta` shows it.
+After an outage that no process has survived, the row `in_use` of `meta` shows it.
 
 The row `restore` of `meta` records the newest one, in the transaction of its fork (`histories`). The
 repository then appends the suspension to the stream of policies.
@@ -37,10 +37,10 @@ MARK_IN_USE = f"""
     WHERE abs({_NOW_S} - coalesce({_IN_USE_S}, 0)) > {IN_USE_EVERY_S / 2}
     ON CONFLICT (name) DO UPDATE SET value = excluded.value
 """
-HAS_CRASHED = f"""CASE WHEN {STARTED}::float8 - {_IN_USE_S} < {OUTAGE_S_MAX + 1.5 * IN_USE_EVERY_S}
-    AND ({_RECOVERED_TO}) % pg_size_bytes(current_setting('wal_segment_size')) > 0 THEN 'yes' END"""
-"""Whether the server has recovered data that was in use shortly before. The write-ahead log of a base
-backup ends with a whole segment."""
+_IS_PARTIAL_SEGMENT = f"({_RECOVERED_TO}) % pg_size_bytes(current_setting('wal_segment_size')) > 0"
+"""The write-ahead log of a base backup or an archive ends with a whole segment."""
+_HAS_TARGET = """EXISTS (SELECT FROM pg_settings
+    WHERE name ~ '^recovery_target(_time|_lsn|_xid|_name)?$' AND setting <> '')"""
 _MAY_READ_TIMERS = "SELECT coalesce(has_table_privilege(to_regclass('timers'), 'SELECT'), false)"
 _HAS_TIMERS = "SELECT EXISTS (SELECT FROM timers WHERE queued_us IS NOT NULL)"
 _RECORD = """
@@ -95,6 +95,14 @@ class Witness:
         if recovered is None:  # a clean restart, or an older file copy
             return bool(flushed < wal_end)
         return bool(recovered < wal_end or ends[partition] < position)
+
+
+def was_in_use(*, is_promoted: bool) -> str:
+    """SQL that is null unless the data was in use until a short outage, and is not from a backup. A
+    standby has started long before its promotion."""
+    outage_s = f"{_NOW_S if is_promoted else f'{STARTED}::float8'} - {_IN_USE_S}"
+    return f"""CASE WHEN {outage_s} < {OUTAGE_S_MAX + 1.5 * IN_USE_EVERY_S}
+        AND coalesce({_IS_PARTIAL_SEGMENT}, true) AND NOT {_HAS_TARGET} THEN 'yes' END"""
 
 
 async def restore_at(connection: Any, ends: Sequence[int]) -> Restore:

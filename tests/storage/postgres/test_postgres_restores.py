@@ -86,6 +86,21 @@ async def test_a_restart_and_a_crash_suspend_nothing(server):
         server.restart(gently=gently)
         async with open_repository(server.dsn) as events:
             assert not await is_suspended(events)
+    server.restart(gently=False)
+    server.restart(gently=True)
+    async with open_repository(server.dsn) as events:
+        assert not await is_suspended(events)
+
+
+async def test_a_switchover_while_the_application_is_stopped_suspends_nothing(server):
+    with server.standby() as standby:
+        async with open_repository(server.dsn) as events:
+            await place_order(events)
+        server.stop(gently=True)
+        standby.psql(f"SELECT pg_promote(true, {DEADLINE_S:.0f})")
+        async with open_repository(standby.dsn) as events:
+            assert await events.timers("order-1")
+            assert not await is_suspended(events)
 
 
 async def test_a_disk_snapshot_that_was_last_in_use_an_hour_ago_is_a_restore(server):
