@@ -54,6 +54,8 @@ class Origin(msgspec.Struct, omit_defaults=True):
     """See `states.Encoded`."""
     converted: tuple[str, Conversions] | None = None
     """The event's id and the conversions, if the state needs any. `event_id` is then stored empty."""
+    evolve: str = ""
+    """The name of the function that folded the state, if it is known."""
 
 
 class Newest(NamedTuple):
@@ -69,8 +71,10 @@ class Newest(NamedTuple):
 class SnapshotStore(Generic[S]):
     """The snapshots of one class and schema version, for all streams."""
 
-    def __init__(self, base: Base, codec: StateCodec[S], schema_version: int) -> None:
+    def __init__(self, base: Base, codec: StateCodec[S], schema_version: int, evolve: object) -> None:
         self._base, self.codec, self._schema_version = base, codec, schema_version
+        named = evolve if hasattr(evolve, "__qualname__") else getattr(evolve, "func", type(evolve))
+        self._evolve = f"{getattr(named, '__module__', '')}.{getattr(named, '__qualname__', '')}"
         self._is_scoped = False
         """Whether the grants required the scoped name last time, so that it is tried first."""
 
@@ -92,6 +96,8 @@ class SnapshotStore(Generic[S]):
             return Newest("any")
         try:
             origin = _decode(event.metadata)
+            if origin.evolve not in ("", self._evolve):  # another aggregate has the same class
+                return Newest(event.version)
             origin.event_id, conversions = origin.converted or (origin.event_id, None)
             return Newest(event.version, origin, self.codec.decode(event.data, origin.unset, conversions))
         except Exception as error:  # the class's own validation may raise anything
@@ -124,7 +130,9 @@ class SnapshotStore(Generic[S]):
         data, unset, conversions = self.codec.encode(state)
         if conversions:
             origin = msgspec.structs.replace(origin, event_id="", converted=(origin.event_id, conversions))
-        noted = msgspec.to_builtins(msgspec.structs.replace(origin, unset=unset), str_keys=True)
+        noted = msgspec.to_builtins(
+            msgspec.structs.replace(origin, unset=unset, evolve=self._evolve), str_keys=True
+        )
         event = NewEvent(
             SNAPSHOT, data, json_of({"stream": stream, **noted}, "metadata"), self.codec.encoding
         )

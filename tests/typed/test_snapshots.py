@@ -66,6 +66,13 @@ async def test_a_changed_evolve_takes_effect_without_a_schema_version(orders: Ty
     assert not await orders.base.list_streams(prefix="snapshots-")
 
 
+async def test_two_aggregates_of_one_class_share_no_snapshot(orders: Typed[OrderEvent]) -> None:
+    await orders.append("s", [OrderPaid(1)] * 3)
+    for evolve, total in 2 * [(Sum.after, 3), (doubled, 6)]:
+        sums = Snapshots(orders, Sum, evolve, schema_version=1, every=2)
+        assert await sums.load("s") == Loaded(Sum(total), 3)
+
+
 async def test_what_needs_snapshots_is_rejected_without_a_schema_version(orders: Typed[OrderEvent]) -> None:
     await orders.append("s", OrderPaid(1))
     for argument in ({"every": 10}, {"codec": codec_for(Sum)}):
