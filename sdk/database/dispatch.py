@@ -50,7 +50,7 @@ def store_for(url: str, use: DatabaseUse) -> Store:
         url, maintains=use == "application", only_reads=use not in ("application", "command")
     )
     store.expects_events = use in ("application", "follow")
-    store.freshness.is_required = use not in ("inspect", "export")
+    store.freshness.is_required, store.freshness.accepts_move = use != "inspect", use == "export"
     return store
 
 

@@ -104,8 +104,11 @@ class TypedSubscription(Generic[V]):
         """How many deleted events the subscription has passed over."""
         return self.base.deleted
 
-    async def __aiter__(self) -> AsyncGenerator[Recorded[V], None]:
-        async with aclosing(aiter(self.base)) as events:
+    def __aiter__(self) -> AsyncGenerator[Recorded[V], None]:
+        return self.base.watched(self._values())
+
+    async def _values(self) -> AsyncGenerator[Recorded[V], None]:
+        async with aclosing(self.base.each_event()) as events:
             async for event in events:
                 if self._is_wanted(event):
                     try:
@@ -115,8 +118,11 @@ class TypedSubscription(Generic[V]):
                         raise
                     yield recorded
 
-    async def batches(self) -> AsyncGenerator[TypedBatch[V], None]:
+    def batches(self) -> AsyncGenerator[TypedBatch[V], None]:
         """Yield batches of events, each with the cursor after it."""
+        return self.base.watched(self._batches())
+
+    async def _batches(self) -> AsyncGenerator[TypedBatch[V], None]:
         base = self.base
         while delivery := await base.hand_out(is_batch=True):
             values: list[Recorded[V]] = []

@@ -26,7 +26,9 @@ class Freshness:
 
     def __init__(self, pool: Pool, target: Target) -> None:
         self.is_required = True
-        """False for a reader that wants the database as it is, such as an export."""
+        """False for a reader that wants the database as it is, such as the status."""
+        self.accepts_move = False
+        """True for an export, with which the move itself reads."""
         self._pool, self._where = pool, target.description
         self._accepts_standby = target.parameters.get("target_session_attrs") == "prefer-standby"
         self._histories: object = None
@@ -49,13 +51,14 @@ class Freshness:
         if not self.is_required or (began < self._until and self._histories is self._pool.histories):
             return
         ((is_standby, may_have_moved),) = await self._pool.fetch(_STATE)
-        if may_have_moved:
+        if may_have_moved and not self.accepts_move:
             await check_not_moved(self._pool.fetch, self._where)
         if (is_standby or self._pool.histories.is_replica) and not self._accepts_standby:
             raise Unavailable(
                 f"{self._where} is on a {'standby' if is_standby else 'logical replica'}, which may lack"
                 ' events. Use the primary, or accept stale reads with consistency="local" or with'
-                " target_session_attrs=prefer-standby in the address"
+                " target_session_attrs=prefer-standby in the address",
+                reason="standby",
             )
         if not may_have_moved:
             self._histories, self._until = self._pool.histories, began + LEASE_S

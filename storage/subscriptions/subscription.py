@@ -21,12 +21,14 @@ from __future__ import annotations
 
 import asyncio
 import random
+import sys
+import weakref
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Sequence
 from datetime import datetime
 from functools import partial
 from types import TracebackType
-from typing import Literal, NamedTuple, Protocol, Self, TypeAlias
+from typing import Any, Literal, NamedTuple, Protocol, Self, TypeAlias, TypeVar
 
 from allsource.storage.model.arguments import describe_value, whole_number
 from allsource.storage.model.backoff import backoff_s
@@ -68,6 +70,8 @@ from allsource.storage.model.times import as_microseconds
 from allsource.storage.subscriptions.losses import Losses
 
 Start: TypeAlias = Literal["beginning", "end"] | datetime
+_I = TypeVar("_I")
+
 OnDeleted: TypeAlias = Literal["skip", "raise"]
 
 HELD_BYTES_MAX = 16 << 20
@@ -231,6 +235,11 @@ class Subscription:
         self._begun: tuple[EventSource, Span] | None = None
         self._handed_out: tuple[Sequence[Event], bool] = (), False
         """The events of the iteration's current delivery, and whether the subscriber gets them at once."""
+        self._has_read = False
+        """Until then, a standby means a wrong address, and not a failover."""
+        self._loop: weakref.ref[Any] | None = None
+        self._outer_error: BaseException | None = None
+        """The exception that was being handled when the loop began."""
         self._changed = asyncio.Event()
         self._has_capacity = asyncio.Event()
         self._has_capacity.set()
@@ -325,16 +334,27 @@ class Subscription:
 
     @property
     def cursor(self) -> str:
-        """The position after the last delivered event or batch. If an exception has ended the `async with`
-        before the next one was requested, it is the position before that event or batch."""
+        """The position after the last delivered event or batch. If an exception has ended the loop before
+        the next one was requested, it is the position before that event or batch."""
         if not self._cursor:
             raise InvalidRequest("this subscription is not open: use it in `async with`")
+        if self._loop and self._loop() is None and sys.exception() not in (None, self._outer_error):
+            self.take_back()  # an `except` or `finally` around the loop is asking
         return write_cursor(self._cursor, self._named_lineages())
 
     def _named_lineages(self) -> dict[EventSource, Lineage] | None:
         return None if len(self._unnamed) == len(self._cursor) else self._lineages
 
-    async def __aiter__(self) -> AsyncGenerator[Event, None]:
+    def watched(self, iterator: _I) -> _I:
+        """Note the iterator of the application's loop. The loop has ended when nothing refers to it."""
+        self._loop, self._outer_error = weakref.ref(iterator), sys.exception()
+        return iterator
+
+    def __aiter__(self) -> AsyncGenerator[Event, None]:
+        return self.watched(self.each_event())
+
+    async def each_event(self) -> AsyncGenerator[Event, None]:
+        """The events, for a wrapper that calls `watched` itself."""
         while delivery := await self.hand_out(is_batch=False):
             stops = self._stops
             for event in delivery.events:
@@ -345,8 +365,11 @@ class Subscription:
             else:
                 self.passed_all(delivery)
 
-    async def batches(self) -> AsyncGenerator[Batch, None]:
+    def batches(self) -> AsyncGenerator[Batch, None]:
         """Iterate over batches of events, each with its cursor. This is faster than event by event."""
+        return self.watched(self._batches())
+
+    async def _batches(self) -> AsyncGenerator[Batch, None]:
         while delivery := await self.hand_out(is_batch=True):
             self.passed_all(delivery)
             yield self.batch_of(delivery)
@@ -579,11 +602,12 @@ class Subscription:
                     span = span._replace(deleted=0)
             except (Unavailable, Corrupt) as error:
                 unreadable += isinstance(error, Corrupt)
-                if self._feed.is_closed or unreadable > _UNREADABLE_MAX:
+                is_misdirected = error.details.get("reason") == "standby" and not self._has_read
+                if self._feed.is_closed or unreadable > _UNREADABLE_MAX or is_misdirected:
                     raise
                 self.trouble = error.with_traceback(None)
             else:
-                self.trouble = None
+                self.trouble, self._has_read = None, True
                 if not (failures and waits and span.events) or self._selection.ordered:
                     return span
                 waits = False  # a long poll's replica may lack an erasure from during the outage

@@ -74,3 +74,40 @@ def test_a_blocking_loop_that_ends_at_an_event(allsource_node, fails, following)
                 raise KeyError
         with client.subscribe(stream="s", after=subscription.cursor) as rest:
             assert next(iter(rest)).version == following
+
+
+@pytest.mark.parametrize("is_typed", [False, True])
+async def test_a_cursor_that_is_saved_around_the_loop(allsource_node, is_typed):
+    async with allsource_node.client(timeout_s=60) as client:
+        await client.append("s", PAID)
+        async with (Typed(client, order_types()) if is_typed else client).subscribe(stream="s") as events:
+            try:
+                async for given in events:
+                    if (given.event if is_typed else given).version == 2:
+                        raise KeyError
+                    try:
+                        raise LookupError
+                    except LookupError:  # the loop goes on, so its event is finished
+                        inside = events.cursor
+            except KeyError:
+                around = events.cursor
+        for cursor in (inside, around):
+            assert await versions_after(client, cursor, stream="s") == [2, 3, 4]
+
+
+def test_a_blocking_loop_inside_an_except_clause(allsource_node):
+    with allsource_node.blocking_client(timeout_s=60) as client:
+        client.append("s", PAID)
+        try:
+            raise LookupError
+        except LookupError:
+            with client.subscribe(stream="s") as events:
+                next(iter(events))
+                finished = events.cursor
+                try:
+                    for _ in events:
+                        raise KeyError from None
+                except KeyError:
+                    assert events.cursor == finished
+        with client.subscribe(stream="s", after=finished) as rest:
+            assert next(iter(rest)).version == 2
