@@ -7,7 +7,7 @@ requests. So a thread closes its connections after a failure, which replaces a s
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager, nullcontext
+from contextlib import ExitStack, asynccontextmanager, contextmanager, nullcontext
 from contextvars import copy_context
 from functools import partial
 from typing import Any
@@ -90,10 +90,25 @@ def _execute(execute: Callable[..., Any], sql: Any, parameters: Any, many: bool,
     return execute(sql, parameters, many, context)
 
 
+def _refuse_write(execute: Callable[..., Any], sql: Any, parameters: Any, many: bool, context: Any) -> Any:
+    """A write to another database would commit apart from the position, and be repeated."""
+    if str(sql).lstrip()[:6].upper() in ("INSERT", "UPDATE", "DELETE"):
+        alias = context["connection"].alias
+        raise InvalidRequest(
+            f"a read model writes only to the database of its table, and not to {alias!r}. Pass"
+            f" DjangoTable(using={alias!r}), or write in `transaction.on_commit`"
+        )
+    return execute(sql, parameters, many, context)
+
+
 async def _call(handler: Handler, event: Event, connection: Any) -> None:
     """Call the handler, and tie its `on_commit` callbacks to the call."""
     first = len(connection.run_on_commit)
-    await handler(event, connection)
+    with ExitStack() as guards:
+        for other in connections.all():
+            if other.alias != connection.alias:
+                guards.enter_context(other.execute_wrapper(_refuse_write))
+        await handler(event, connection)
     context, callbacks = copy_context(), connection.run_on_commit
     callbacks[first:] = [
         (ids, partial(run_hook, context, each), *rest) for ids, each, *rest in callbacks[first:]

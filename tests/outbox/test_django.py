@@ -395,6 +395,35 @@ def test_a_worker_keeps_a_read_model_of_the_outbox(shop: Shop, node: MemoryNode,
     assert shop.rows() == 0
 
 
+def test_a_read_model_reads_another_database_and_does_not_write_it(
+    sqlite: Shop, node: MemoryNode, tmp_path: Path
+) -> None:
+    sqlite.sql("CREATE TABLE seen (type text)")
+    Project(tmp_path, node, default=sqlite, reports=sqlite).run(
+        """
+        from django.db import connections
+        from allsource import Backoff, HandlerFailed
+        from allsource.django import DjangoTable, new_client
+
+        call_command("migrate")
+        client, read = new_client(), []
+        client.append("order-1", NewEvent.json("Placed"))
+
+        @client.read_model("seen", table=DjangoTable(), poison="stop", retry=Backoff(attempts=1))
+        def see(event, connection):
+            with connections["reports"].cursor() as cursor:
+                read.append(cursor.execute("SELECT 1").fetchone())
+                cursor.execute("INSERT INTO seen VALUES (%s)", [event.type])
+
+        try:
+            see.run()
+        except HandlerFailed as error:
+            assert read and "DjangoTable(using='reports')" in str(error), error
+        """
+    )
+    assert sqlite.sql("SELECT * FROM seen") == []
+
+
 def test_working_needs_a_test_database_and_reports_a_failed_consumer(
     sqlite: Shop, node: MemoryNode, tmp_path: Path
 ) -> None:

@@ -424,8 +424,7 @@ class Attempts:
                         await self._record(0 if error is None else crashes)
                 finally:
                     self._isolation.release(call)
-            if error is None:
-                await self._position.returned(context)
+            if error is None and (error := await self._position.returned(context)) is None:
                 return None
             await self._raise_if_partial(error)
             if has_not_run(error):

@@ -70,6 +70,8 @@ class Claim(NamedTuple):
     """The initial value of the mark that counts what this claim parks."""
     skipped: int = 0
     """The position of a skip since the last claim; 0 if there was none."""
+    follows_crash: bool = False
+    """Whether the last member that made an attempt has ended without a release."""
 
 
 async def claim(  # noqa: C901
@@ -163,10 +165,10 @@ async def claim(  # noqa: C901
         await marks.move_marks(partition, [Mark(skip_mark(group), 0, generation)])
     # A table's position is that of its last event, so it can be further before the suspect.
     if suspect <= position or (table is None and suspect > position + 1):
-        return Claim(partition, generation, position, 0, 0, parking, skipped)
+        return Claim(partition, generation, position, 0, 0, parking, skipped, suspect > 0)
     crashed = await marks.read_mark(partition, crashes_mark(group))
     crashes = crashed.position % ATTEMPTS_BASE if crashed.generation == tried.generation else 0
-    return Claim(partition, generation, position, suspect, crashes, parking, skipped)
+    return Claim(partition, generation, position, suspect, crashes, parking, skipped, True)
 
 
 async def _after_deletion(

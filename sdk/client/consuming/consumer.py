@@ -326,7 +326,9 @@ class Consumer(Generic[_H]):
     async def rebuild(
         self, clear: Callable[[Any], Any] | None = None, *, on_deleted: OnDeleted = "raise"
     ) -> None:
-        """Empty a projection with a table, so that the group handles all events again from the beginning.
+        """Empty a projection with a table, so that the group handles all events again.
+
+        It starts at the time in `start`, and otherwise at the beginning.
 
         `clear(connection)` deletes the application's rows, and must not commit. It is an `async def` for a
         `PostgresTable` and an `AsyncEngine`, and otherwise a plain function. The default is the `clear` of
@@ -435,7 +437,7 @@ class Consumer(Generic[_H]):
             self._stop,
             vacant_s=VACANT_BEATS * BEAT_S,
             fence=self._fence,
-            gap=FilterGap(self._access, options, self._shared.positions.resumes_after, self._stop),
+            gap=FilterGap(self._access, options, self._shared.positions, self._stop),
         )
         try:
             await persist(partial(self._shared.positions.check_new_group, self._access), self._stop)

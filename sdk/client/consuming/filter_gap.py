@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
 
 from allsource.client.consuming.options import Options
+from allsource.client.consuming.positions import Positions
 from allsource.client.consuming.retry import persist
 from allsource.client.consuming.store import Access
 from allsource.storage.model.errors import InvalidRequest
@@ -20,24 +21,20 @@ from allsource.storage.subscriptions.subscription import first_of
 
 _PAGE = 100
 
-ResumesAfter = Callable[[int, int], Awaitable[int]]
-"""Takes a partition and the position of its mark. Returns the position after which a claim would resume."""
-
 
 class FilterGap:
     """The searches of one run of a member. Events before its `start` are no gap."""
 
-    def __init__(
-        self, access: Access, options: Options, resumes_after: ResumesAfter, stop: asyncio.Event
-    ) -> None:
-        self._access, self._options, self._resumes_after, self._stop = access, options, resumes_after, stop
+    def __init__(self, access: Access, options: Options, positions: Positions, stop: asyncio.Event) -> None:
+        self._access, self._options, self._positions, self._stop = access, options, positions, stop
         self._searched: dict[ReadPartition, int] = {}
         """Where each read continues, so that a second search covers only what was passed since."""
 
     async def find(self, former: GroupFilter) -> Event | None:
-        """Any event in the gap. Raises `RetryAbandoned`, and the permanent errors of the reads."""
+        """Any event in the gap. Raises `RetryAbandoned`, `EventsDeleted`, and the errors of reads."""
         if self._options.start == "end":
             return None
+        await persist(partial(self._positions.check_widening, self._access, former), self._stop)
         for partition in range(self._access.feed.partition_count):
             if event := await persist(partial(self._find_in, partition, former), self._stop):
                 return event
@@ -46,7 +43,7 @@ class FilterGap:
     async def _find_in(self, partition: int, former: GroupFilter) -> Event | None:
         access, options = self._access, self._options
         mark = await access.store.read_mark(partition, mark_of_group(options.group))
-        last = await self._resumes_after(partition, mark.position)
+        last = await self._positions.resumes_after(partition, mark.position)
         first = await first_of(access.feed, EventSource("partition", partition), options.start)
         for read in reads_of_difference(partition, options.filter, former):
             while (at := self._searched.get(read, first)) <= last:
@@ -68,10 +65,10 @@ class FilterGap:
             else "call this consumer's `rebuild`, or run `allsource rebuild`"
         )
         return InvalidRequest(
-            f"group {group!r} has passed over events that its filter ({former}) does not select and this"
+            f"group {group!r} is past events that its filter ({former}) does not select and this"
             f" member's ({self._options.filter}) does, such as version {event.version} of stream"
-            f' {event.stream!r}. To handle them, {repair}. To continue without them, pass start="end", or'
-            f" stop the members and run `allsource groups reset-filter {group}`",
+            f" {event.stream!r}. To handle them, {repair}. If it has handled them, or needs none, pass"
+            f' start="end", or stop the members and run `allsource groups reset-filter {group}`',
             reason="filter_gap",
             stream=event.stream,
             version=event.version,

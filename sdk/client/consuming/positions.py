@@ -22,6 +22,7 @@ from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import Lineage
+from allsource.storage.model.stream_names.group_filter import GroupFilter
 from allsource.storage.subscriptions.subscription import OnDeleted, check_on_deleted
 
 
@@ -62,6 +63,9 @@ class Positions:
     async def resumes_after(self, partition: int, mark: int) -> int:
         """The position after which a claim would resume, if the group's mark is at `mark`."""
         return mark
+
+    async def check_widening(self, access: Access, former: GroupFilter) -> None:
+        """Raise `EventsDeleted` if the group needs deleted events of streams that `former` lacks."""
 
     async def check_new_group(self, access: Access) -> None:
         """Before the member joins, raise `EventsDeleted` if the group is new and needs deleted events."""
@@ -134,8 +138,9 @@ class ClaimPosition:
     async def check_call(self, context: Context) -> None:
         """After any call, raise if it was not allowed to move the position."""
 
-    async def returned(self, context: Context) -> None:
-        """Note a successful call."""
+    async def returned(self, context: Context) -> Exception | None:
+        """Note a call that has returned. The result is an error if its effect has not committed."""
+        return None
 
     async def has_committed(self, context: Context) -> bool:
         """Whether a call that an outage has interrupted is known to have committed."""

@@ -37,7 +37,7 @@ class AdvanceCheck:
     async def check_claim(self, table: RetryingTable, claim: Claim, partitions: int) -> None:
         """Raise `HandlerFailed` if the claim could repeat an effect."""
         is_strict = self.is_needed and self._has_rows and self._options.on_empty_table == "raise"
-        if not (is_strict and claim.suspect):
+        if not (is_strict and claim.follows_crash):
             return
         if await self._read_state(table, claim.partition) != _NEVER:
             return

@@ -6,7 +6,7 @@ commit. The loss of the claim itself shows in the row's generation.
 
 A handler that has called `advance` and returned is taken to have committed. If it has swallowed a rollback
 instead, that looks like a loss, and the events are delivered again. So after a loss, the member reads the
-position after each call for a while (`Database.checks_left`).
+position after each call for a while (`Database.checks_left`), and a missing commit fails the attempt.
 """
 
 from __future__ import annotations

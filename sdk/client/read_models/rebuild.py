@@ -12,6 +12,7 @@ import asyncio
 import inspect
 from collections.abc import Callable
 from contextlib import aclosing, suppress
+from datetime import datetime
 from typing import Any, TypeGuard
 
 from allsource.client.consuming.group import ConsumerGroup
@@ -29,8 +30,10 @@ from allsource.storage.model.arguments import describe_value, is_async
 from allsource.storage.model.errors import EventsDeleted, InvalidRequest, NotFound
 from allsource.storage.model.partition import SYSTEM_PREFIX, deletions_stream
 from allsource.storage.model.reads.notices import Notice, loss_in
+from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.model.stream_names.groups import mark_of_group
-from allsource.storage.subscriptions.subscription import OnDeleted, check_on_deleted
+from allsource.storage.model.stream_names.prefixes import Prefix
+from allsource.storage.subscriptions.subscription import OnDeleted, check_on_deleted, first_of
 
 _POLL_S = 0.05
 
@@ -49,6 +52,13 @@ async def rebuild(
     if on_deleted == "raise":
         await check_nothing_deleted(access, options)
     group, share = ConsumerGroup(access, name), await access.beat(name)
+    stored = await read_definition(access.store, name)
+    if share.holders and not stored.admits(options.filter, is_ordered=options.ordered):
+        raise InvalidRequest(
+            f"group {name!r} has members with the filter ({stored.filter}) and ordered={stored.ordered},"
+            " which would rebuild it their way. Nothing was changed. Stop them first",
+            reason="filter_conflict",
+        )
     before = await table.generation(name)
     await group._begin_pause()
     with suppress(TimeoutError):
@@ -65,14 +75,17 @@ async def rebuild(
         if not share.paused and await table.generation(name) < generation:  # it was rolled back
             await group.resume()
         raise
+    if isinstance(options.start, datetime):
+        for partition in partitions:
+            first = await first_of(access.feed, EventSource("partition", partition), options.start)
+            await table.begin(name, partition, generation, first - 1)
     await group._forget(above=generation, has_table=True)
     stored = await read_definition(access.store, name)
-    # Otherwise old members and waits would pass over the events that only the new filter selects.
-    if stored.filter is not None and not stored.filter.covers(options.filter):
-        if options.filter.covers(stored.filter) and (share.holders or stored.ordered == options.ordered):
-            await group._define(stored.widened_to("", options.filter))
-        elif not share.holders:
-            await group.reset_filter()
+    if not stored.admits(options.filter, is_ordered=options.ordered):
+        await group.reset_filter()
+    elif stored.filter is not None and not stored.filter.covers(options.filter):
+        # Otherwise old members and waits would pass over the events that only the new filter selects.
+        await group._define(stored.widened_to("", options.filter))
     await group.resume()
 
 
@@ -143,14 +156,15 @@ async def check_nothing_deleted(access: Access, options: Options) -> None:
             )
 
 
-async def first_loss(access: Access, options: Options, partition: int) -> Notice | None:
-    """The notice of any of the group's streams in the partition that has lost events."""
+async def first_loss(access: Access, options: Options, partition: int, known: Prefix = ()) -> Notice | None:
+    """The notice of any of the group's streams in the partition that has lost events, and does not begin
+    with `known`."""
     name = deletions_stream(partition, access.feed.partition_count)
     records = access.store.stream(name, backward=True)  # the role `read` allows only this direction
     with suppress(NotFound):
         async with aclosing(records):
             async for record in records:
                 notice = loss_in(record, options.selection.prefix)  # deleted events have no known types
-                if notice and not notice.stream.startswith(SYSTEM_PREFIX):
+                if notice and not any(map(notice.stream.startswith, (SYSTEM_PREFIX, known))):
                     return notice
     return None

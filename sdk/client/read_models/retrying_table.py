@@ -224,13 +224,13 @@ class RetryingTable:
             self._release.begin(Reason.POSITION_IN_DOUBT)
             raise RetryAbandoned
 
-    async def returned(self, context: Context) -> None:
-        """Note a successful call of the handler. Raises `RetryAbandoned`."""
+    async def returned(self, context: Context) -> InvalidRequest | None:
+        """See `ClaimPosition.returned`. Raises `RetryAbandoned`."""
         database = self._database
         if self._last.advanced != context:
-            return
+            return None
         database.note_commit()
-        if database.checks_left <= 0:
+        if database.checks_left <= 0 or not isinstance(self._table, ParkingTable):
             self._last.note_position(context.row, context.partition, context.position)
         elif await self.has_committed(context):
             database.checks_left -= 1
@@ -238,6 +238,13 @@ class RetryingTable:
             database.checks_left = CHECKED_CALLS
             with self._reports.retrying() as report, suppress(InvalidRequest):
                 await database.wait(report, self._given_up)
+            if self.release_if_doubtful():
+                raise RetryAbandoned
+            return InvalidRequest(
+                "the handler has called `advance` and returned, but its transaction has not committed."
+                " Commit it, and catch a database's error only around a savepoint"
+            )
+        return None
 
     async def has_committed(self, context: Context) -> bool:
         """Whether a handler that has lost its connection is known to have committed. If the table cannot

@@ -39,7 +39,9 @@ from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import EventsDeleted, MarkRefused
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import Lineage, current_history
+from allsource.storage.model.stream_names.group_filter import GroupFilter
 from allsource.storage.model.stream_names.groups import committed_mark, own_table_mark
+from allsource.storage.model.stream_names.prefixes import Prefix
 from allsource.storage.subscriptions.subscription import OnDeleted
 
 
@@ -126,12 +128,19 @@ class TablePositions(Positions):
                     return  # it is older than the store's record of the group, so its claims decide
             raise
 
-    async def check_history(self, access: Access, partition: int) -> None:
-        """Raise `EventsDeleted` if the group needs events that the partition has lost."""
-        if self.options.needs_whole_history and (lost := await first_loss(access, self.options, partition)):
+    async def check_widening(self, access: Access, former: GroupFilter) -> None:
+        if known := former.prefixes or former.prefix:
+            for partition in range(access.feed.partition_count):
+                await self.check_history(access, partition, known)
+
+    async def check_history(self, access: Access, partition: int, known: Prefix = ()) -> None:
+        """Raise `EventsDeleted` if the group needs events that the partition has lost, apart from those of
+        the streams that begin with `known`."""
+        options = self.options
+        if options.needs_whole_history and (lost := await first_loss(access, options, partition, known)):
             raise EventsDeleted(
-                f"group {self.options.group!r}: events of stream {lost.stream!r} were deleted, so a new"
-                " read model may lack their effects. To build it from the remaining events, pass"
+                f"group {options.group!r}: events of stream {lost.stream!r} were deleted, so the read model"
+                " may lack their effects. Leave the stream out with `prefix`, or accept that with"
                 ' on_deleted="skip"',
                 stream=lost.stream,
                 partition=partition,
@@ -217,10 +226,11 @@ class _TablePosition(ClaimPosition):
     async def check_call(self, context: Context) -> None:
         await self.table.check_advance(context.group)
 
-    async def returned(self, context: Context) -> None:
-        await self.table.returned(context)
-        if (advances := self._member.advances).is_needed:
+    async def returned(self, context: Context) -> Exception | None:
+        failure = await self.table.returned(context)
+        if failure is None and (advances := self._member.advances).is_needed:
             await advances.returned(self.table, context, has_advanced=self._last.advanced == context)
+        return failure
 
     async def has_committed(self, context: Context) -> bool:
         return await self.table.has_committed(context)

@@ -33,7 +33,7 @@ from allsource.client.consuming.database_errors import (
     kind_of,
     sqlstate_of,
 )
-from allsource.client.consuming.options import BatchContext, Context, parts_of, replay_row
+from allsource.client.consuming.options import BatchContext, Context, Table, parts_of, replay_row
 from allsource.client.errors import HandlerFailed, PartitionLost
 from allsource.client.read_models.asyncpg_driver import AsyncpgDriver
 from allsource.client.read_models.declared_clear import DeclaredClear
@@ -107,7 +107,7 @@ class RowsTable(Protocol):
         ...
 
 
-class RebuildableTable(Protocol):
+class RebuildableTable(Table, Protocol):
     """What a `Table` may offer in addition, for `Consumer.rebuild`."""
 
     async def generation(self, group: str) -> int:

@@ -6,11 +6,13 @@ import functools
 import itertools
 import sqlite3
 from contextlib import closing
+from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
 import pytest
 
 from allsource.client import (
+    Backoff,
     EventsDeleted,
     GroupFilter,
     HandlerFailed,
@@ -219,7 +221,65 @@ async def test_deleted_events_that_it_would_not_get_need_no_consent(client, view
     assert view.counts == counts
 
 
+async def test_a_wider_prefix_needs_consent_to_lack_deleted_events(client, view):
+    await write(client, "Paid")
+    await client.append("cart-1", NewEvent.json("Paid"))
+    await work(client, view.read_model(client, prefix="order-"))
+    for stream in ("cart-1", STREAMS[0]):
+        await client.delete(stream)
+    await refusal(view.read_model(client, prefix=["order-", "cart-"]), EventsDeleted)
+    await work(client, view.read_model(client, prefix=["order-", "invoice-"]))
+    await work(client, view.read_model(client, prefix=["order-", "invoice-", "cart-"], on_deleted="skip"))
+
+
+# -- a rebuild
+
+
+@pytest.mark.parametrize(
+    "former", [{"types": WIDE}, {"types": ["Other"]}, {"types": NARROW, "ordered": True}]
+)
+async def test_a_rebuild_changes_nothing_beside_members_that_would_refuse_it(client, view, former):
+    await write(client, "Paid", "Refunded", "Other")
+    old, new = view.read_model(client, **former), view.read_model(client, types=NARROW)
+    async with running(old):
+        await until(lambda: old.partitions)
+        await caught_up(client)
+        counts = view.counts
+        with pytest.raises(InvalidRequest, match="Nothing was changed"):
+            await new.rebuild()
+        assert view.counts == counts != {}
+    await new.rebuild()
+    await work(client, new)
+    assert view.counts == {"Paid": 6}
+
+
+async def test_a_rebuild_begins_at_the_time_in_start(client, view):
+    early = await client.append("order-0", NewEvent.json("Refunded"))
+    start = datetime.fromtimestamp(early.timestamp_us / 1e6, UTC) + timedelta(milliseconds=1)
+    await until(lambda: datetime.now(UTC) > start)
+    await write(client, "Paid")
+    member = view.read_model(client, start=start)
+    await work(client, member)
+    await member.rebuild()
+    await work(client, member)
+    assert view.counts == {"Paid": 6}
+
+
 # -- a handler without `advance`
+
+
+async def test_a_handler_that_does_not_commit_fails(client, view):
+    @client.consumer("g", table=view.table, poison="stop", retry=Backoff(attempts=1))
+    async def forgetful(event, context):
+        with view.db:
+            view.table.advance(context)
+            view.db.rollback()
+
+    await write(client, "Paid")
+    with pytest.raises(HandlerFailed, match="has not committed"):
+        await asyncio.wait_for(forgetful.run(), DEADLINE_S)
+    await work(client, view.consumer(client))
+    assert view.counts == {"Paid": 6}
 
 
 @pytest.mark.parametrize("options", [{}, {"ordered": True, "batch": 4}])
@@ -245,16 +305,8 @@ async def crash(client, member, monkeypatch):
 
 
 async def test_a_crash_stops_a_handler_that_never_advances(client, view, monkeypatch):
-    member, move = view.consumer(client, advances=False), view.table._sql_rows.move_past
-
-    async def only_first(group, partition, generation, position):
-        if not await view.table.position(group, partition):
-            await move(group, partition, generation, position)
-
-    await write(client, "Paid")
-    await work(client, member)
-    await write(client, "Paid")
-    monkeypatch.setattr(view.table._sql_rows, "move_past", only_first)
+    member = view.consumer(client, advances=False)
+    await write(client, "Paid", "Paid")
     await crash(client, member, monkeypatch)
     assert await refusal(member) == "never_advanced"
     assert view.counts == {"Paid": 12}
