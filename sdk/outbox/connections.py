@@ -29,8 +29,10 @@ def execute(connection: Any, statements: Statements, values: Sequence[object] = 
     if "sqlalchemy.scoped_session" in kinds:
         execute(connection(), statements, values)
     elif "sqlalchemy.Session" in kinds:
-        if values:  # an append follows the changes before it, whose row locks put transactions in order
-            connection._autoflush()  # unlike `flush`, it obeys `autoflush`, and works in a flush's hook
+        # An append follows the changes before it, whose row locks put transactions in order.
+        is_due = values and (connection.autoflush or connection.dirty or connection.deleted)
+        if is_due and not connection._flushing:  # a flush's hook may append
+            connection.flush()
         execute(connection.connection(), statements, values)
     elif "sqlalchemy.Connection" in kinds:
         named = {f"p{number}": value for number, value in enumerate(values, 1)}

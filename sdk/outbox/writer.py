@@ -68,9 +68,9 @@ class Outbox:
         commits, unless the connection is in autocommit mode. Pass the result to a group's `wait_for`.
 
         `connection` is from psycopg or sqlite3, or is a `Connection` or `Session` of SQLAlchemy. A session
-        with `autoflush` is flushed first. The other arguments are those of `Client.append`. An invalid
-        append raises `InvalidRequest` or `TooLarge`, and writes nothing. The store checks
-        `expected_version` only after the commit: a mismatch holds the row.
+        is flushed first, unless it has no `autoflush` and only new objects. The other arguments are those
+        of `Client.append`. An invalid append raises `InvalidRequest` or `TooLarge`, and writes nothing. The
+        store checks `expected_version` only after the commit: a mismatch holds the row.
         """
         append = StreamAppend(
             stream, events, expected_version, labels=labels, timers=timers, cancel_timers=cancel_timers

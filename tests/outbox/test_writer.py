@@ -111,6 +111,10 @@ async def test_an_append_follows_the_changes_of_its_session(
         session.add(price := Price(id=1))
         await finished(append(session, "price-1", NewEvent.json("Set")))
         assert sqlalchemy.inspect(price).persistent == autoflush
+        await finished(session.flush())
+        price.id = 2
+        await finished(append(session, "price-1", NewEvent.json("Changed")))
+        assert not session.dirty
 
 
 @pytest.mark.parametrize("hook", ["before_flush", "after_flush"])
