@@ -41,6 +41,8 @@ class PauseWait:
     def __init__(self) -> None:
         self._deadlines: dict[str, float] = {}
         """For each member that has not confirmed, when the wait for it ends."""
+        self._waits_us: dict[str, int] = {}
+        """The last response's. A heartbeat raises one, as while an HTTP worker finishes its batch."""
         self._has_failed_over = False
         self._knows_members = False
 
@@ -72,10 +74,11 @@ class PauseWait:
             return True
         waits_us = dict(share.waits_us or ())
         for member, wait_us in waits_us.items():
-            if wait_us:
-                self._deadlines.setdefault(member, asked_at + wait_us / 1e6)
-            else:
+            if not wait_us:
                 self._deadlines.pop(member, None)
+            elif member not in self._deadlines or wait_us > self._waits_us.get(member, wait_us):
+                self._deadlines[member] = asked_at + wait_us / 1e6
+        self._waits_us = waits_us
         for member in self._deadlines.keys() - waits_us:
             if now < self._deadlines[member] and not self._has_failed_over:  # it has left the group
                 del self._deadlines[member]

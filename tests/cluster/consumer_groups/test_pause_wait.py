@@ -51,12 +51,15 @@ def test_a_silent_member_is_named_when_the_group_forgets_it() -> None:
     assert (pause.wait.unconfirmed, pause.wait.is_confirmed) == (("a",), False)
 
 
-def test_a_member_of_an_earlier_release_in_a_long_call_does_not_prolong_the_wait() -> None:
+def test_a_member_that_responds_during_a_long_batch_prolongs_the_wait() -> None:
     pause = Pause()
-    for now in range(0, SESSION_US + 1, SETTLING_US):
+    for now in range(0, 3 * SESSION_US, SETTLING_US):
         pause.group.beat("a", (0, 1), now, is_paused=True)
-        assert pause.is_over(now) == (now == SESSION_US)
-    assert pause.wait.unconfirmed == ("a",)
+        assert not pause.is_over(now)
+        assert not pause.is_over(now + SETTLING_US // 2)
+    pause.group.beat("a", (), 3 * SESSION_US, leaves=True, is_paused=True)
+    assert pause.is_over(3 * SESSION_US)
+    assert pause.wait.is_confirmed
 
 
 def test_a_member_that_the_next_coordinator_does_not_hear_is_named() -> None:
