@@ -6,6 +6,7 @@ A copy has a new id and a new position, so no group can recognize it.
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
@@ -39,6 +40,13 @@ class Original(NamedTuple):
     """A group that has not reached this position has not handled it, and never will."""
 
 
+def _application_of(original: Original) -> str:
+    """The `eventsourcing` application that has stored the event, if any. Its followers may keep their
+    positions anywhere, so it is recognized by its names: the stream `{App}/ID`, and `module:Class`."""
+    stream = re.match(r"\{([^}/]+)\}/", original.stream)
+    return stream[1] if stream and re.fullmatch(r"[\w.]+:[A-Z_][\w.]*", original.type) else ""
+
+
 class FollowingGroups:
     """Reads the groups when it is first asked. `accepted` are the values of `--handle-again`."""
 
@@ -62,6 +70,12 @@ class FollowingGroups:
                 f"cannot tell which consumer groups would handle these events twice: {error.message}. Use a"
                 " user with the role ops, or pass --handle-again '*'"
             ) from None
+        if applications := sorted(set(map(_application_of, wanted)) - {"", *self._accepted}):
+            raise InvalidRequest(
+                f"the followers of {', '.join(applications)} may have processed these events, and would"
+                " process them again under new ids. To accept that, pass --handle-again with each of these"
+                " names, and rebuild the followers afterwards"
+            )
         if names:
             raise InvalidRequest(
                 f"{pluralize(len(names), 'consumer group')} may have handled these events, and would handle"

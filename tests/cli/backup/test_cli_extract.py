@@ -164,6 +164,15 @@ async def time_between_writes(shop):
     return rfc3339(moment)
 
 
+async def test_undelete_refuses_until_an_eventsourcing_application_is_named(shop):
+    await shop.client.append("{Bank}/1", NewEvent.json("bank.domain:Account.Opened"))
+    await shop.client.delete("{Bank}/1")
+    await shop.backup()
+    await shop.extract("--stream {Bank}/1")
+    assert "followers of Bank" in await shop.type("undelete undo", status=1)
+    await shop.type("undelete undo --handle-again Bank")
+
+
 async def follow(shop, name, newest, **selection):
     """Let a group handle everything up to this append."""
 
