@@ -99,6 +99,19 @@ const HEARTBEAT_MAX_MS = 2000;
 const ERROR_LENGTH_MAX = 1000;
 const GENERATOR = "the handler is or returns a generator, whose body would never run; pass an async function";
 
+type Running = { transport: Transport; group: string; code: string };
+const RUNNING = new Set<Running>();
+
+/** Members divide a group's events, so two different handlers would each miss some. */
+function register(own: Running): void {
+  for (const { transport, group, code } of RUNNING) {
+    if (transport === own.transport && group === own.group && code !== own.code) {
+      throw invalid(`group ${group} already has another handler; give each handler a group of its own`);
+    }
+  }
+  RUNNING.add(own);
+}
+
 export class Worker<E extends EventType> {
   readonly #transport: Transport;
   readonly #group: string;
@@ -124,6 +137,8 @@ export class Worker<E extends EventType> {
     checkOptions("a worker", this.#options);
     checkConcurrency(this.#options, "perBatch" in this.#handler);
     const { signal, timeoutMs } = this.#options;
+    const running = { transport: this.#transport, group: this.#group, code: String(handler) };
+    register(running);
     let member: Member | undefined;
     try {
       member = await this.#join(); // only this request gives up during an outage
@@ -146,6 +161,7 @@ export class Worker<E extends EventType> {
       if (error instanceof HandlerFailedError) error.cause = this.#lastFailure;
       if (!signal?.aborted || error !== signal.reason) throw error;
     } finally {
+      RUNNING.delete(running);
       const { count } = this.#overtakers;
       if (count > 0)
         this.#warn(`group ${this.#group}: the next worker may repeat ${count} of the handled events`);
@@ -291,7 +307,7 @@ export class Worker<E extends EventType> {
     let progress: Progress = { count: events.length };
     if ("perBatch" in handler) {
       try {
-        this.#checkRan(await handler.perBatch(events, { signal, attempt, claims }));
+        await this.#finish(handler.perBatch(events, { signal, attempt, claims }));
       } catch (error) {
         progress = { count: 0, failure: { error } };
       }
@@ -304,7 +320,7 @@ export class Worker<E extends EventType> {
         if (this.#overtakers.pass(event)) return;
         await lease.renewIfOverdue();
         signal.throwIfAborted();
-        this.#checkRan(await handler.perEvent(event, { signal, attempt, generation }));
+        await this.#finish(handler.perEvent(event, { signal, attempt, generation }));
         this.#overtakers.add(event, generation);
       });
     }
@@ -312,7 +328,12 @@ export class Worker<E extends EventType> {
     return progress;
   }
 
-  #checkRan(result: unknown): void {
+  /** Waits for a handler's work, also for that of `events.map(async ...)`. */
+  async #finish(returned: unknown): Promise<void> {
+    const result = await returned;
+    for (const each of Array.isArray(result) ? await Promise.allSettled(result) : []) {
+      if (each.status === "rejected") throw each.reason;
+    }
     if (!kindOf(result).endsWith("Generator")) return;
     this.#misuse ??= invalid(GENERATOR);
     throw this.#misuse;

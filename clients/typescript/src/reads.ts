@@ -89,7 +89,7 @@ type FetchPage<Cursor> = (from: Cursor | undefined, limit: number) => Promise<Pa
 /** The cursor after the first `count` events of a page, at least one. */
 type CursorIn<Cursor> = (page: Page<Cursor>, count: number) => Cursor;
 
-/** The events of a read. It sends no request until it is iterated. */
+/** The events of a read. It sends no request until it is iterated, and returns its events once. */
 export class Reader<E extends EventType, Cursor> implements AsyncIterable<RecordedEvent<E>> {
   /** Whether the read has reached the end. */
   done = false;
@@ -105,6 +105,7 @@ export class Reader<E extends EventType, Cursor> implements AsyncIterable<Record
   #at: { from: Cursor | undefined; page: Page<Cursor>; count: number; remaining: number };
   /** Makes the error for a loop that was left from its body. */
   #left: (() => Error) | undefined;
+  #isUsedUp = false;
 
   constructor(
     { from, limit = Infinity, pageSize = 1000, signal }: PageOptions<Cursor>,
@@ -136,6 +137,7 @@ export class Reader<E extends EventType, Cursor> implements AsyncIterable<Record
 
   async *[Symbol.asyncIterator](): AsyncGenerator<RecordedEvent<E>, void, undefined> {
     if (this.#left) throw this.#left();
+    if (this.#isUsedUp) throw invalid("this reader has returned its events; start a new read");
     let inBody: Stored | undefined;
     try {
       while (!this.done && this.#at.remaining > 0) {
@@ -153,6 +155,7 @@ export class Reader<E extends EventType, Cursor> implements AsyncIterable<Record
         if (event) yield decodeEvent<E>(event);
         inBody = undefined;
       }
+      this.#isUsedUp = true;
     } finally {
       const [event, { count }] = [inBody, this.#at];
       if (event) this.#left = () => leftAt(event, this.#cursorAfter(count - 1), this.#cursorAfter(count));

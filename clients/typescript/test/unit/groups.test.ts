@@ -346,3 +346,28 @@ test("a handler that is or returns a generator ends the worker, and its event is
     ]);
   }
 });
+
+test("a batch is settled only after the promises in the handler's array", async () => {
+  const { client, log, options } = cluster({ fetch: [batch(1, 1, 2)] });
+  await client.consumeBatches(
+    "g",
+    (events) =>
+      events.map(async ({ version }) => {
+        await new Promise((resolve) => setTimeout(resolve, 20));
+        log.push(`done ${version}`);
+      }),
+    options,
+  );
+  assert.deepEqual(log.slice(1, 4), ["fetch m1", "done 1", "done 2"]);
+});
+
+test("a group takes several workers of one handler, and no other handler", async () => {
+  const { client, options } = cluster({ fetch: [] });
+  const worker = (seen: number[]) => client.consume("g", ({ version }) => seen.push(version), options);
+  const running = [worker([]), worker([])];
+  await failure(
+    client.consume("g", () => {}, options),
+    InvalidRequestError,
+  );
+  await Promise.all(running);
+});

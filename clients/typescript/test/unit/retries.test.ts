@@ -386,4 +386,5 @@ test("a failed toArray leaves the cursor, so that a second one returns every eve
   await assert.rejects(reader.toArray());
   assert.equal(reader.cursor, undefined);
   assert.equal((await reader.toArray()).length, 2);
+  await assert.rejects(reader.toArray(), /has returned its events/);
 });
