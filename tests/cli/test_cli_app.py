@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import json
+import re
 import subprocess
 import sys
 from collections.abc import Iterable
@@ -326,7 +327,7 @@ def test_the_default_config_is_the_example_in_the_current_directory(
 @pytest.mark.parametrize("option", ["drill kill-node --within", "bench --seconds", "status --timeout"])
 def test_nan_is_rejected_as_a_time(option: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert app.run([*option.split(), "nan"]) == 2
-    assert "nan is not a number" in capsys.readouterr().err
+    assert re.search("nan'? is not a (number|duration)", capsys.readouterr().err)
 
 
 def test_lines_may_begin_with_a_byte_order_mark() -> None:

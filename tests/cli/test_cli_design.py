@@ -15,7 +15,7 @@ from unittest.mock import AsyncMock
 import click
 import pytest
 
-from allsource.cli import options, targets
+from allsource.cli import options, output, targets
 from allsource.cli.app import cli, run
 from allsource.cli.database_rules import ONLY_READ
 from allsource.storage.model.printable import pluralize
@@ -280,7 +280,7 @@ def shortest_line(path: str) -> str:
 @pytest.mark.usefixtures("beside_production")
 def test_a_command_names_the_store_before_it_changes_it(path, monkeypatch, capsys) -> None:
     def note_until_named(text: str) -> None:
-        options.note(text)
+        output.note(text)
         if re.match("allsource: using (the )?cluster", text):
             raise click.exceptions.Exit
 

@@ -140,6 +140,8 @@ def note_stored(
 async def append(world: World, stream: str, count: int) -> None:
     known = world.model.streams.get(stream, Stream())
     events = [new_event(world, TYPES[n % 2], world.random.randbytes(16)) for n in range(count)]
+    if count > 2:  # as if the ids were generated, so that only the first is indexed
+        events = [tuple.__new__(NewEvent, event) for event in events]
     try:
         expected = "no_stream" if known.state == "deleted" else known.version
         labels = labels_for(events[0].id)

@@ -230,6 +230,8 @@ def test_a_new_filter_may_select_causes_that_the_old_one_passed_over() -> None:
 
 def test_each_firing_of_a_restored_timer_belongs_to_one_history() -> None:
     steps = "start_member('ledger', 'logs'); append_everywhere(); set_timer('log-1', 0.5); pass_time()"
-    outcome = run(0, parse(f"{steps}; backup(False); restore(0, 1, False); restore(0, 0, False)"))
+    outcome = run(
+        0, parse(f"{steps}; backup(False); restore(0, 1, False); resume_policies(); restore(0, 0, False)")
+    )
     assert not outcome.failure, outcome.report("scripts/lifecycle")
     assert outcome.seen["timer fired"] == 2

@@ -64,7 +64,7 @@ async def make(nodes: Nodes, name: Any) -> tuple[int, Any]:
 
 
 async def count(path: Path, stream: str = "s") -> int:
-    async with RocksDBEventStreamRepository(path) as events:
+    async with RocksDBEventStreamRepository(path, restore=True) as events:
         return len(await events.read_stream(stream))
 
 
@@ -219,7 +219,7 @@ async def test_a_caller_that_disconnects_does_not_abort_the_checkpoint(
 
 
 async def count_of_streams(path: Path) -> int:
-    async with RocksDBEventStreamRepository(path) as events:
+    async with RocksDBEventStreamRepository(path, restore=True) as events:
         return await events.count_streams()
 
 
@@ -248,7 +248,7 @@ async def test_a_used_checkpoint_or_another_directory_is_not_removed(one: Nodes,
     assert await count(place) == 1  # now it is a repository, and may have events of its own
     status, answer = await remove(one, "copy")
     assert (status, answer["error"]) == (500, "checkpoint_failed")
-    assert "opened as a repository" in answer["message"]
+    assert "restored as a repository" in answer["message"]
     (place.parent / "other").mkdir()
     (place.parent / "other" / "thesis.txt").write_text("not ours")
     (place.parent / "link").symlink_to(place)

@@ -44,6 +44,8 @@ async def test_a_node_serves_nothing_of_the_replica_that_it_has_replaced(tmp_pat
         async with nodes.client("n2") as client:
             for number in range(8):
                 await client.append("s", NewEvent.json("T", number))
+        kept = nodes.running["n2"].parts.storage  # a node protects only what it knows to be committed
+        await until(lambda: (head := kept.head(0, "s")) and head.index <= kept.load(0).hard.commit)
         await nodes.stop()
 
         await recover("n1")

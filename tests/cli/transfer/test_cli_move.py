@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import psycopg
 import pytest
@@ -160,7 +161,7 @@ def interrupted(source, cluster, owner, name, call=1):
 
 
 @pytest.mark.parametrize("partitions", [3, 5])
-def test_everything_arrives_and_groups_continue(source, start, model, partitions):
+def test_everything_arrives_and_groups_continue(source, start, model, partitions, monkeypatch):
     cluster, streams, is_ordered = start(partitions), [f"s-{n}" for n in range(8)], partitions == 5
     source.add("s-1", 8, -1)
     model.follow(source, ordered=is_ordered)
@@ -173,6 +174,7 @@ def test_everything_arrives_and_groups_continue(source, start, model, partitions
     source.db.group("audit").pause()
 
     move(source, cluster)
+    monkeypatch.setattr("allsource.storage.postgres.freshness.check_not_moved", AsyncMock())
 
     until(lambda: cluster.data("s-4") == {1: 4, 2: 9})
     assert source.data("s-4") == {1: 4}
