@@ -433,7 +433,8 @@ class PartitionWorker:
 
         prefix = options.selection.prefix
         take = partial(claim, self._store, options.group, partition, position.table, begin_again, prefix)
-        take = partial(take, lineage=self.lineage, begin_new=begin_new)
+        behind = partial(position.check_behind, self._access, self.source)
+        take = partial(take, lineage=self.lineage, begin_new=begin_new, check_behind=behind)
         try:
             claimed = await persist(
                 lambda: take(above=self.fenced_by, check_new=self._check_new, only_new=only_new),

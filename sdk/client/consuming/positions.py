@@ -22,6 +22,7 @@ from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import Lineage
+from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.model.stream_names.group_filter import GroupFilter
 from allsource.storage.subscriptions.subscription import OnDeleted, check_on_deleted
 
@@ -108,6 +109,9 @@ class ClaimPosition:
 
     async def check_start(self, access: Access, partition: int) -> None:
         """As `Positions.check_new_group`, before the start of a partition is stored."""
+
+    async def check_behind(self, access: Access, source: EventSource, known: int, marked: int) -> None:
+        """Raise `EventsDeleted` if the table has gone back to `known`, and needs deleted events again."""
 
     async def check_claimed(self, claim: Claim, newest: Callable[[], Awaitable[int]]) -> None:
         """Refuse a position that would skip events. `newest` reads the partition's last position."""

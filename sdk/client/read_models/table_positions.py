@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, cast
 from weakref import WeakKeyDictionary
 
@@ -17,6 +18,7 @@ from allsource.client.consuming.positions import ClaimPosition, EventCalls, Posi
 from allsource.client.consuming.release import Release
 from allsource.client.consuming.retry_reports import RetryReports
 from allsource.client.consuming.store import Access, ConsumerStore
+from allsource.client.errors import PartitionLost
 from allsource.client.read_models.advance_check import AdvanceCheck
 from allsource.client.read_models.held_positions import HeldPositions
 from allsource.client.read_models.last_commit import LastCommit
@@ -36,13 +38,16 @@ from allsource.client.read_models.tables import (
 from allsource.storage.groups.group_records import read_definition
 from allsource.storage.groups.origin import read_origin
 from allsource.storage.model.entry import Mark
-from allsource.storage.model.errors import EventsDeleted, MarkRefused
+from allsource.storage.model.errors import EventsDeleted, HistoryChanged, MarkRefused
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import Lineage, current_history
+from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.model.stream_names.group_filter import GroupFilter
 from allsource.storage.model.stream_names.groups import committed_mark, own_table_mark
 from allsource.storage.model.stream_names.prefixes import Prefix
 from allsource.storage.subscriptions.subscription import OnDeleted
+
+_PAGE = 1000
 
 
 def positions_of(options: Options, probed: ProbedConnections | None = None) -> Positions:
@@ -208,6 +213,24 @@ class _TablePosition(ClaimPosition):
 
     async def check_start(self, access: Access, partition: int) -> None:
         await self._member.check_history(access, partition)
+
+    async def check_behind(self, access: Access, source: EventSource, known: int, marked: int) -> None:
+        """A read model's table is at its last selected event, so a later one shows that it went back."""
+        options, first = self._member.options, known + 1
+        if not (options.is_read_model and options.needs_whole_history):
+            return
+        follow = partial(access.feed.follow, source, waits=False, history=self._history)
+        went_back = has_gap = False
+        while first <= marked and not (went_back and has_gap):
+            try:
+                span = await follow(first, options.selection, min(_PAGE, marked + 1 - first))
+            except HistoryChanged as error:
+                raise PartitionLost(error.message) from error
+            went_back |= any(event.position <= marked for event in options.wanted(span.events))
+            has_gap |= span.deleted > 0
+            first = span.next if span.next <= span.newest else marked + 1
+        if went_back and has_gap:
+            await self._member.check_history(access, source.partition)
 
     async def check_claimed(self, claim: Claim, newest: Callable[[], Awaitable[int]]) -> None:
         if claim.position > (end := await newest()):

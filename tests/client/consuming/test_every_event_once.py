@@ -232,6 +232,21 @@ async def test_a_wider_prefix_needs_consent_to_lack_deleted_events(client, view)
     await work(client, view.read_model(client, prefix=["order-", "invoice-", "cart-"], on_deleted="skip"))
 
 
+@pytest.mark.parametrize("before", [2, 3])
+async def test_a_restored_read_model_needs_consent_to_lack_what_was_truncated_since(client, view, before):
+    with closing(View()) as restored:
+        await write(client, "Paid")
+        await work(client, view.read_model(client))
+        view.db.backup(restored.db)
+        await write(client, "Paid", "Paid")
+        await work(client, view.read_model(client))
+        await client.truncate(STREAMS[0], before=before)
+        for _ in range(2 * (before == 3)):
+            await refusal(restored.read_model(client), EventsDeleted)
+        async with running(restored.read_model(client, on_deleted="skip" if before == 3 else None)):
+            await until(lambda: restored.counts == {"Paid": 20 - before})
+
+
 # -- a rebuild
 
 
