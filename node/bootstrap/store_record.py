@@ -39,10 +39,11 @@ class StoreRecord:
         return cls(Path(state, "allsource"), data_dir) if os.path.isabs(state) else None
 
     def update(self, *, is_alone: bool) -> None:
-        """Create or remove the file, according to whether this machine is the cluster's only one."""
-        with suppress(OSError):
-            if not is_alone:
+        """Create or remove the file, according to whether this machine is the cluster's only one. Raises
+        `OSError` if it cannot be created."""
+        if not is_alone:
+            with suppress(OSError):
                 self.path.unlink()
-            elif not self.path.exists():
-                self.path.parent.mkdir(parents=True, exist_ok=True)
-                write_durably(self.path, b"allsource has a store in %b\n" % os.fsencode(self.data_dir))
+        elif not self.path.exists():
+            self.path.parent.mkdir(parents=True, exist_ok=True)
+            write_durably(self.path, b"allsource has a store in %b\n" % os.fsencode(self.data_dir))

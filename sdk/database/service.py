@@ -141,7 +141,10 @@ class Service:
             except AllsourceError as error:
                 call.sent_at = 0.0
                 action = judge(call, error, "")
-                if action is RetryAction.SETTLE:
+                # A subscription decides itself whether to wait for a promotion.
+                if action is RetryAction.SETTLE or (
+                    call.waits and error.details.get("reason") == "standby"
+                ):
                     return error
                 if action is RetryAction.UNKNOWN:
                     return unknown_because(error, call.request)

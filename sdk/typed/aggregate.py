@@ -58,9 +58,9 @@ class Aggregate(Generic[S, V]):
         remaining events.
 
         `schema_version` turns snapshots on, and names the code that they were taken with. Raise it when
-        `evolve` or `initial` changes. A snapshot of other fields, or of an `evolve` with another name, is
-        ignored. `every`: take a snapshot when this many events (100) follow the newest one; 0 leaves it to
-        `take`. `codec`: as for an event class. Both need a `schema_version`."""
+        `evolve` or `initial` changes, and give each aggregate of one class its own. A change of the class's
+        fields needs nothing. `every`: take a snapshot when this many events (100) follow the newest one; 0
+        leaves it to `take`. `codec`: as for an event class. Both need a `schema_version`."""
         check_on_deleted(on_deleted)
         self._events, initial = events, initial or state
         self._class_name, self._schema_version = class_name(state), schema_version

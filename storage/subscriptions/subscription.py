@@ -338,9 +338,12 @@ class Subscription:
         the next one was requested, it is the position before that event or batch."""
         if not self._cursor:
             raise InvalidRequest("this subscription is not open: use it in `async with`")
-        if self._loop and self._loop() is None and sys.exception() not in (None, self._outer_error):
-            self.take_back()  # an `except` or `finally` around the loop is asking
-        return write_cursor(self._cursor, self._named_lineages())
+        has_failed = (
+            self._loop and self._loop() is None and sys.exception() not in (None, self._outer_error)
+        )
+        return write_cursor(
+            self._before_unfinished() if has_failed else self._cursor, self._named_lineages()
+        )
 
     def _named_lineages(self) -> dict[EventSource, Lineage] | None:
         return None if len(self._unnamed) == len(self._cursor) else self._lineages
@@ -407,13 +410,18 @@ class Subscription:
 
     def take_back(self) -> None:
         """Move the cursor before the last event or batch that was handed out, because its reader failed."""
-        (events, is_batch), self._handed_out = self._handed_out, ((), False)
+        self._cursor.update(self._before_unfinished())
+        self._handed_out = (), False
+
+    def _before_unfinished(self) -> Cursor:
+        cursor, (events, is_batch) = dict(self._cursor), self._handed_out
         for event in reversed(events):
-            source = self._sources.get(event.partition) or next(iter(self._cursor))
-            if source.number_of(event) < self._cursor[source]:
-                self._cursor[source] = source.number_of(event)
+            source = self._sources.get(event.partition) or next(iter(cursor))
+            if source.number_of(event) < cursor[source]:
+                cursor[source] = source.number_of(event)
                 if not is_batch:
                     break
+        return cursor
 
     def passed_event(self, event: Event) -> None:
         """Record that the next event of the current delivery was delivered."""

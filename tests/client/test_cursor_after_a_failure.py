@@ -109,5 +109,6 @@ def test_a_blocking_loop_inside_an_except_clause(allsource_node):
                         raise KeyError from None
                 except KeyError:
                     assert events.cursor == finished
+                assert next(iter(events)).version == 3  # reading the cursor has changed nothing
         with client.subscribe(stream="s", after=finished) as rest:
             assert next(iter(rest)).version == 2

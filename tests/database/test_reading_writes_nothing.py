@@ -215,12 +215,12 @@ async def test_a_client_reads_a_physical_standby(server, caplog):
             assert "standby" in await store.why_read_only()
 
 
-def test_a_command_reads_a_standby_only_if_it_may_be_stale(server, capsys, monkeypatch):
+def test_a_command_reads_a_standby_only_if_it_may_be_stale(server, capsys, monkeypatch, tmp_path):
     monkeypatch.setattr("allsource.database.service.judge", lambda *_: RetryAction.SETTLE)
     with server.standby() as standby:
         for line in ("status", f"read {STREAM} --local"):
             assert run([*line.split(), "--node", standby.dsn, "--timeout", "60s"]) == 0
-        for line in ("export -", "read --prefix o"):
+        for line in ("export -", f"export {tmp_path}/out --format parquet", "read --prefix o"):
             assert run([*line.split(), "--node", standby.dsn, "--timeout", "60s"]) != 0
             assert "is on a standby" in capsys.readouterr().err
             assert run([*line.split(), "--node", standby.dsn + ANY_SERVER, "--timeout", "60s"]) == 0

@@ -401,7 +401,7 @@ def test_a_read_model_reads_another_database_and_does_not_write_it(
     sqlite.sql("CREATE TABLE seen (type text)")
     Project(tmp_path, node, default=sqlite, reports=sqlite).run(
         """
-        from django.db import connections
+        from django.db import connections, transaction
         from allsource import Backoff, HandlerFailed
         from allsource.django import DjangoTable, new_client
 
@@ -415,10 +415,17 @@ def test_a_read_model_reads_another_database_and_does_not_write_it(
                 read.append(cursor.execute("SELECT 1").fetchone())
                 cursor.execute("INSERT INTO seen VALUES (%s)", [event.type])
 
-        try:
-            see.run()
-        except HandlerFailed as error:
-            assert read and "DjangoTable(using='reports')" in str(error), error
+        @client.consumer("own", table=DjangoTable(), poison="stop", retry=Backoff(attempts=1))
+        def own(event, context):
+            with transaction.atomic(), connections["reports"].cursor() as cursor:
+                DjangoTable().advance(context)
+                cursor.execute("/* traced */ INSERT INTO seen VALUES (%s)", [event.type])
+
+        for member in (see, own):
+            try:
+                member.run()
+            except HandlerFailed as error:
+                assert read and "DjangoTable(using='reports')" in str(error), error
         """
     )
     assert sqlite.sql("SELECT * FROM seen") == []

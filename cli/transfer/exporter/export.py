@@ -286,9 +286,7 @@ class Export:
         """Create or continue a Parquet export in a directory."""
         from allsource.cli.transfer.export_format.parquet import Dataset
 
-        client = target.connect()
-        client._database_use = "inspect"
-        async with client:
+        async with target.connect() as client:
             until = await EndPositions.of(client, self._selection)
             header = await self._header(client)
             with _locked_directory(path):

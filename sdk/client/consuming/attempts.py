@@ -540,6 +540,7 @@ class Attempts:
 
     async def _call(self, events: list[Event], context: Context) -> BaseException | None:
         """Call the handler once, and return its error."""
+        await self._position.before_call(context)
         error = await self._error_of(events, context)
         try:
             await self._position.check_call(context)

@@ -67,7 +67,7 @@ class FilterGap:
         return InvalidRequest(
             f"group {group!r} is past events that its filter ({former}) does not select and this"
             f" member's ({self._options.filter}) does, such as version {event.version} of stream"
-            f" {event.stream!r}. To handle them, {repair}. If it has handled them, or needs none, pass"
+            f" {event.stream!r}. To handle them, {repair}. To continue without any that it lacks, pass"
             f' start="end", or stop the members and run `allsource groups reset-filter {group}`',
             reason="filter_gap",
             stream=event.stream,

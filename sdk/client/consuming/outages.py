@@ -243,8 +243,6 @@ class Database:
         self.epoch = 0
         """Rises whenever the database may have lost commits."""
         self._troubled = asyncio.Event()
-        self.checks_left = 1
-        """For this many calls, a handler's return does not prove its commit (`last_commit`)."""
 
     async def watch(self) -> None:
         """Probe periodically until cancelled."""

@@ -139,6 +139,9 @@ class ClaimPosition:
         """Give up the claim if its position may have been lost, and return whether that is so."""
         return False
 
+    async def before_call(self, context: Context) -> None:
+        """Note that the handler is about to be called."""
+
     async def check_call(self, context: Context) -> None:
         """After any call, raise if it was not allowed to move the position."""
 

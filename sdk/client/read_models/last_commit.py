@@ -3,10 +3,6 @@
 No error need show that: a pool can reconnect by itself. A database loses only the end of its log, so it has
 all commits of a claim if it has the last one. Each statement that moves a position therefore requires that
 commit. The loss of the claim itself shows in the row's generation.
-
-A handler that has called `advance` and returned is taken to have committed. If it has swallowed a rollback
-instead, that looks like a loss, and the events are delivered again. So after a loss, the member reads the
-position after each call for a while (`Database.checks_left`), and a missing commit fails the attempt.
 """
 
 from __future__ import annotations
@@ -25,6 +21,8 @@ class LastCommit:
         """The last position that was stored in each partition."""
         self.advanced: Context | None = None
         """The last call that has moved a position, and may not have committed. Never a replay."""
+        self.replayed: Context | None = None
+        """The same for the last replay."""
         self.is_refused = False
         """Whether an `advance` has raised `PartitionLost`, which a handler may have caught."""
 
@@ -34,6 +32,8 @@ class LastCommit:
             self.is_refused = True
         elif context.row == context.group:
             self.advanced = context
+        else:
+            self.replayed = context
 
     def note_position(self, name: str, partition: int, position: int) -> None:
         """Note the committed position of a row."""

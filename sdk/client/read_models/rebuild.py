@@ -164,6 +164,8 @@ async def first_loss(access: Access, options: Options, partition: int, known: Pr
     with suppress(NotFound):
         async with aclosing(records):
             async for record in records:
+                if isinstance(options.start, datetime) and record.timestamp < options.start:
+                    break
                 notice = loss_in(record, options.selection.prefix)  # deleted events have no known types
                 if notice and not any(map(notice.stream.startswith, (SYSTEM_PREFIX, known))):
                     return notice

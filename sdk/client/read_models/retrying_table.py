@@ -35,8 +35,6 @@ from allsource.storage.model.history import Lineage, common_end, founding_of, li
 
 WATCH_S = 1.0
 """How often a claim looks at what its member knows of a database with an outage."""
-CHECKED_CALLS = 1000
-"""See `Database.checks_left`."""
 _T = TypeVar("_T")
 
 
@@ -215,36 +213,32 @@ class RetryingTable:
         if (stored := await self.position(group, partition)) < position:
             LOG.get().warning(
                 "group %s: the table has position %d in partition %d, and the handler had moved it to %d."
-                " The database has lost commits, or the handler has rolled back and returned, or the group"
-                " is being rebuilt. The member continues from the table's position",
+                " The database has lost commits, or the group is being rebuilt. The member continues from"
+                " the table's position",
                 *(group, stored, partition, position),
             )
-            self._database.checks_left = CHECKED_CALLS
             self._database.begin_epoch()
             self._release.begin(Reason.POSITION_IN_DOUBT)
             raise RetryAbandoned
 
-    async def returned(self, context: Context) -> InvalidRequest | None:
-        """See `ClaimPosition.returned`. Raises `RetryAbandoned`."""
-        database = self._database
-        if self._last.advanced != context:
+    async def returned(self, context: Context, *, is_committed: bool) -> InvalidRequest | None:
+        """See `ClaimPosition.returned`. `is_committed`: by the member itself. Raises `RetryAbandoned`."""
+        if context not in (self._last.advanced, self._last.replayed):
             return None
-        database.note_commit()
-        if database.checks_left <= 0 or not isinstance(self._table, ParkingTable):
+        self._database.note_commit()
+        if is_committed or not isinstance(self._table, ParkingTable):
             self._last.note_position(context.row, context.partition, context.position)
-        elif await self.has_committed(context):
-            database.checks_left -= 1
-        else:  # the handler has rolled back, unless a probe finds another server
-            database.checks_left = CHECKED_CALLS
-            with self._reports.retrying() as report, suppress(InvalidRequest):
-                await database.wait(report, self._given_up)
-            if self.release_if_doubtful():
-                raise RetryAbandoned
-            return InvalidRequest(
-                "the handler has called `advance` and returned, but its transaction has not committed."
-                " Commit it, and catch a database's error only around a savepoint"
-            )
-        return None
+            return None
+        if await self.has_committed(context):
+            return None
+        with self._reports.retrying() as report, suppress(InvalidRequest):
+            await self._database.wait(report, self._given_up)  # a probe may find another server
+        if self.release_if_doubtful():
+            raise RetryAbandoned
+        return InvalidRequest(
+            "the handler has called `advance` and returned, but its transaction has not committed. Commit"
+            " it, and catch a database's error only around a savepoint"
+        )
 
     async def has_committed(self, context: Context) -> bool:
         """Whether a handler that has lost its connection is known to have committed. If the table cannot

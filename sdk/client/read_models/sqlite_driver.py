@@ -10,7 +10,7 @@ from weakref import WeakValueDictionary
 
 from allsource.client.read_models.driver import Driver, Outcome, Statement, with_placeholders
 from allsource.client.read_models.open_transaction import OpenTransaction
-from allsource.client.read_models.sqlite_turns import Turns
+from allsource.client.read_models.sqlite_turns import HandlerLock, Turns
 from allsource.client.read_models.threads import Threads
 from allsource.storage.concurrency.threads import start_thread
 from allsource.storage.model.errors import InvalidRequest
@@ -50,7 +50,7 @@ class SqliteDriver(Driver):
                 f" check_same_thread=False ({errors[0]})"
             )
         self.threads = self.threads or Threads(threads_max=1)
-        return self._lock
+        return HandlerLock(self._connection, self._lock)
 
     async def transact(
         self, statements: Sequence[Statement], then: Callable[[Any], Any] | None = None

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
+import threading
 import types
 from collections.abc import Coroutine, Generator
 from contextlib import closing, suppress
@@ -172,6 +173,8 @@ class _Database:
             has_expired = call.timeout.expired() or (timer is not None and timer.limit.expired())
             if was_inside and (has_expired or isinstance(end, asyncio.CancelledError)):
                 _roll_back(connection)  # a handler's `except Exception` misses a cancellation
+            elif isinstance(end, StopIteration) and _is_inside(connection, before, was_inside=was_inside):
+                _roll_back(connection)  # or its position would look committed
             raise
         if _is_inside(connection, before, was_inside=was_inside):
             if not was_inside:
@@ -242,6 +245,24 @@ def _begin(connection: sqlite3.Connection, waited_s: float) -> bool:
     finally:
         _pragma(connection, f"busy_timeout = {timeout_ms}")
     return True
+
+
+class HandlerLock:
+    """The lock of a blocking handler, which rolls back a transaction that the handler has left open."""
+
+    def __init__(self, connection: sqlite3.Connection, lock: threading.RLock) -> None:
+        self._connection, self._lock, self._before = connection, lock, (False, 0)
+
+    def __enter__(self) -> None:
+        self._lock.acquire()
+        self._before = _state_of(self._connection)
+
+    def __exit__(self, *_: object) -> None:
+        try:
+            if _is_inside(self._connection, self._before, was_inside=False):
+                _roll_back(self._connection)
+        finally:
+            self._lock.release()
 
 
 def _roll_back(connection: sqlite3.Connection) -> None:

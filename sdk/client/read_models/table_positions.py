@@ -246,11 +246,15 @@ class _TablePosition(ClaimPosition):
     def release_if_doubtful(self) -> bool:
         return self.table.release_if_doubtful()
 
+    async def before_call(self, context: Context) -> None:
+        if (advances := self._member.advances).is_needed:
+            await advances.before_call(self.table, context)
+
     async def check_call(self, context: Context) -> None:
         await self.table.check_advance(context.group)
 
     async def returned(self, context: Context) -> Exception | None:
-        failure = await self.table.returned(context)
+        failure = await self.table.returned(context, is_committed=self._member.options.is_read_model)
         if failure is None and (advances := self._member.advances).is_needed:
             await advances.returned(self.table, context, has_advanced=self._last.advanced == context)
         return failure

@@ -269,7 +269,8 @@ async def test_a_rebuild_changes_nothing_beside_members_that_would_refuse_it(cli
 
 
 async def test_a_rebuild_begins_at_the_time_in_start(client, view):
-    early = await client.append("order-0", NewEvent.json("Refunded"))
+    await client.append("order-0", [NewEvent.json("Refunded") for _ in "ab"])
+    early = await client.truncate("order-0", before=2)
     start = datetime.fromtimestamp(early.timestamp_us / 1e6, UTC) + timedelta(milliseconds=1)
     await until(lambda: datetime.now(UTC) > start)
     await write(client, "Paid")
@@ -283,11 +284,12 @@ async def test_a_rebuild_begins_at_the_time_in_start(client, view):
 # -- a handler without `advance`
 
 
-async def test_a_handler_that_does_not_commit_fails(client, view):
+@pytest.mark.parametrize("rolls_back", [True, False])
+async def test_a_handler_that_does_not_commit_fails(client, view, rolls_back):
     @client.consumer("g", table=view.table, poison="stop", retry=Backoff(attempts=1))
     async def forgetful(event, context):
-        with view.db:
-            view.table.advance(context)
+        view.table.advance(context)
+        if rolls_back:
             view.db.rollback()
 
     await write(client, "Paid")
@@ -319,12 +321,21 @@ async def crash(client, member, monkeypatch):
         await asyncio.wait([task])
 
 
-async def test_a_crash_stops_a_handler_that_never_advances(client, view, monkeypatch):
-    member = view.consumer(client, advances=False)
+async def test_a_crash_during_a_call_stops_a_handler_that_never_advances(client, view, monkeypatch):
+    member, move = view.consumer(client, advances=False), view.table._sql_rows.move_past
+
+    async def only_first(group, partition, generation, position):
+        if not await view.table.position(group, partition):
+            await move(group, partition, generation, position)
+
+    for _ in range(2):  # the member is idle at these crashes
+        await write(client, "Paid")
+        await crash(client, member, monkeypatch)
     await write(client, "Paid", "Paid")
+    monkeypatch.setattr(view.table._sql_rows, "move_past", only_first)
     await crash(client, member, monkeypatch)
     assert await refusal(member) == "never_advanced"
-    assert view.counts == {"Paid": 12}
+    assert view.counts == {"Paid": 24}
 
 
 async def test_a_handler_may_omit_advance_for_events_without_an_effect(client, view, monkeypatch):

@@ -16,6 +16,7 @@ from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker
 from allsource.client import (
     Backoff,
     Context,
+    EventNotHandled,
     HandlerFailed,
     InvalidRequest,
     NewEvent,
@@ -368,17 +369,21 @@ async def test_nothing_hides_lost_commits(view, clients, step):
 
 
 @on_sqlite3
-async def test_a_handler_may_swallow_its_rollback(view, clients, caplog):
-    @clients[1].consumer("g", table=view.table)
+async def test_a_swallowed_rollback_is_a_failure_also_in_a_replay(view, clients):
+    @clients[1].consumer("g", table=view.table, poison="park", retry=Backoff(attempts=1))
     def handle(event, context):
         with suppress(ConnectionError):
-            view.inside = failing_at(event.json()) if event.json() % 2 else does_nothing
+            view.inside = failing_at(2)
             view.handle(event, context)
 
-    await append(clients, range(9), "s")
+    await append(clients, range(3), "s")
+    group = clients[0].group("g")
     async with running(InThread(handle)) as task:
-        await until_applied(view, task, range(0, 9, 2))
-    assert caplog.text.count("has lost commits") == 1
+        await until_applied(view, task, range(2))
+        for _ in range(2):
+            with pytest.raises(EventNotHandled):
+                await group.caught_up(timeout_s=DEADLINE_S)
+            await group.replay()
 
 
 @on_sqlite3
