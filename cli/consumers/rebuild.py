@@ -25,6 +25,7 @@ from allsource.client.client import without_maintenance
 from allsource.client.consuming.consumer import access_of, attended, options_of
 from allsource.client.read_models.rebuild import check_nothing_deleted, store_progress, table_and_clear
 from allsource.storage.concurrency.threads import in_own_thread
+from allsource.storage.groups.group_records import read_definition
 from allsource.storage.model.arguments import is_async
 from allsource.storage.model.printable import printable
 from allsource.storage.model.stream_names.group_filter import GroupFilter
@@ -105,7 +106,12 @@ async def _rebuild(
                     say(line)
             say(NOTHING_CHANGED)
             return
+        stored = await _in_loop_of(job.value, read_definition(access.store, job.name))
         await _call(job.value.rebuild, clear, on_deleted="skip" if skip_deleted else "raise")
+        if stored.filter is not None and not stored.filter.covers(options_of(job.consumer).filter):
+            note(
+                f"workers with the former filter ({stored.filter}) handle nothing from now on; replace them"
+            )
         advice = f"its workers continue; wait for them with `{to_type('groups', 'wait', job.name)}`"
         if skip_deleted and is_strict:
             advice = "run it again, because the group's workers stop at deleted events"

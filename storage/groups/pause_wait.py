@@ -9,10 +9,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from itertools import count
+from math import inf
 from typing import Protocol
 
 from allsource.storage.model.backoff import backoff_s
+from allsource.storage.model.errors import OutcomeUnknown
 
+WAIT_S_MAX = 60.0
 _POLL_FIRST_S, _POLL_MOST_S = 0.01, 0.1
 
 
@@ -57,12 +60,19 @@ class PauseWait:
         return self._knows_members and not self._deadlines
 
     async def run(self, ask: Callable[[], Awaitable[Assignment]]) -> None:
-        """Ask the coordinator until the wait is over. After an error, the properties are still valid."""
+        """Ask the coordinator until the wait is over. After an error, the properties are still valid.
+        Raises `OutcomeUnknown` if a member that responds has not confirmed within `WAIT_S_MAX`."""
         now = asyncio.get_running_loop().time
+        end = inf
         for polls in count(1):
             asked_at = now()
             if self.update(await ask(), asked_at, now()):
                 return
+            if asked_at > (end := min(end, now() + WAIT_S_MAX)) and self._deadlines:
+                raise OutcomeUnknown(
+                    f"the group is paused, but {', '.join(self.unconfirmed)} may still start the events of"
+                    f" a batch after {WAIT_S_MAX:g} s; pause it again, or stop that worker"
+                )
             await asyncio.sleep(backoff_s(polls, _POLL_FIRST_S, _POLL_MOST_S))
 
     def update(self, share: Assignment, asked_at: float, now: float) -> bool:

@@ -122,7 +122,8 @@ def test_erased_events_are_not_read_and_fail_no_condition(recorder: AllsourceDCB
 
 def test_a_position_that_a_restore_has_lost_is_rejected(tmp_path: Path) -> None:
     original, copy = (
-        AllsourceDCBRecorder(Lease(f"rocksdb://{tmp_path}/{name}?restore=true"), "School") for name in "ab"
+        AllsourceDCBRecorder(Lease(f"rocksdb://{tmp_path}/{name}"), "School")
+        for name in ("a", "b?restore=true")
     )
     with closing(original.repository), closing(copy.repository):
         kept = original.append([event("Kept")])

@@ -56,7 +56,8 @@ class ConsumerGroup(GroupControl):
         progress continue, and their members stay in `state().members` until they have ended.
 
         It waits for a member that does not respond for 10 seconds at most. It returns the names of such
-        members, and logs a warning. In a handler of this group, it returns without waiting.
+        members, and logs a warning. In a handler of this group, it returns without waiting. It raises
+        `OutcomeUnknown` if an HTTP worker's batch takes over a minute.
         """
         await self._begin_pause()
         if (call := current_call()) is not None and call.is_running and call.group == self.name:

@@ -1,5 +1,7 @@
 """What a pause concludes from the responses of the group's coordinators."""
 
+import pytest
+
 from allsource.cluster.consumer_groups.coordinator import (
     OUTAGE_US,
     SESSION_US,
@@ -8,6 +10,7 @@ from allsource.cluster.consumer_groups.coordinator import (
     observed,
 )
 from allsource.storage.groups.pause_wait import PauseWait
+from allsource.storage.model.errors import OutcomeUnknown
 
 
 class Pause:
@@ -60,6 +63,17 @@ def test_a_member_that_responds_during_a_long_batch_prolongs_the_wait() -> None:
     pause.group.beat("a", (), 3 * SESSION_US, leaves=True, is_paused=True)
     assert pause.is_over(3 * SESSION_US)
     assert pause.wait.is_confirmed
+
+
+async def test_a_batch_that_never_ends_fails_the_wait(monkeypatch) -> None:
+    monkeypatch.setattr("allsource.storage.groups.pause_wait.WAIT_S_MAX", 0)
+    pause = Pause()
+
+    async def ask():
+        return observed("g", pause.group, 2, 0, is_paused=True)
+
+    with pytest.raises(OutcomeUnknown, match="paused, but a may"):
+        await pause.wait.run(ask)
 
 
 def test_a_member_that_the_next_coordinator_does_not_hear_is_named() -> None:
