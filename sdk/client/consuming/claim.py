@@ -74,6 +74,10 @@ class Claim(NamedTuple):
     """Whether the last member that made an attempt has ended without a release."""
 
 
+async def _accept(known: int, marked: int) -> None:
+    pass
+
+
 async def claim(  # noqa: C901
     marks: Marks,
     group: str,
@@ -87,7 +91,7 @@ async def claim(  # noqa: C901
     only_new: bool = False,
     lineage: Lineage = (),
     begin_new: Callable[[], Awaitable[int]] | None = None,
-    check_behind: Callable[[int, int], Awaitable[None]],
+    check_behind: Callable[[int, int], Awaitable[None]] = _accept,
 ) -> Claim:
     """Claim the partition. `begin` finds the position after which a new group starts. Raises `MarkRefused`
     if another member was first, and the errors of the client's calls. `prefix` selects the streams that the
