@@ -413,6 +413,7 @@ class Attempts:
             async with self._shared.overload.turn(allowance.refusals), self._places, self._member_slots:
                 call = await self._isolation.acquire(self._given_up, is_alone=is_alone)
                 try:
+                    await self._position.before_call(context)
                     self._check_held()
                     if is_replay and not await self._may_replay(events[0], is_first=is_first):
                         return _Discarded()
@@ -540,7 +541,6 @@ class Attempts:
 
     async def _call(self, events: list[Event], context: Context) -> BaseException | None:
         """Call the handler once, and return its error."""
-        await self._position.before_call(context)
         error = await self._error_of(events, context)
         try:
             await self._position.check_call(context)

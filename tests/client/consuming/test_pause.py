@@ -96,6 +96,8 @@ async def test_a_blocking_call_that_waits_for_its_table_does_not_start(store, cl
     submitted, started, outcomes, may_end = [], [], [], threading.Event()
 
     def handle(event, context):
+        with table._sql_driver._connection:
+            table.advance(context)
         if event.version > 1:
             started.append(event.stream)
             assert may_end.wait(DEADLINE_S)
