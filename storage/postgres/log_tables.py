@@ -28,6 +28,7 @@ from allsource.storage.model.partition import tag_of
 from allsource.storage.model.recovery.copies import Site
 from allsource.storage.postgres.erasing import partition_of
 from allsource.storage.postgres.overlay import Layer
+from allsource.storage.postgres.restores import STARTED
 
 WRITE = f"SELECT write_log({', '.join(f'${n}' for n in range(1, 33))})"
 ROWS_MAX = 1024
@@ -305,8 +306,7 @@ async def site(connection: Any) -> Site:
         "SELECT 'meta'::regclass::oid::text,"
         " has_function_privilege('pg_postmaster_start_time()', 'EXECUTE')"
     )
-    started = "SELECT extract(epoch FROM pg_postmaster_start_time())::text"
-    return Site(tables, await connection.fetchval(started) if may_ask else "")
+    return Site(tables, await connection.fetchval(f"SELECT {STARTED}") if may_ask else "")
 
 
 async def meta(connection: Any, name: str) -> bytes | None:

@@ -158,7 +158,7 @@ class Pool:
         connection, histories = await self._dial(), self.histories
         try:
             if not await holds(connection, histories.condition):
-                histories = await self._load_histories(connection, self._intent)
+                histories = await self._load_histories(connection)
             settings = self._settings
             if histories.is_replica or self._intent == "read":
                 settings = {**settings, "transaction_read_only": "on"}
@@ -174,9 +174,9 @@ class Pool:
         connection.begin = cache(partial(_begin, settings, histories if connection.is_checked else None))
         return connection
 
-    async def _load_histories(self, connection: Any, intent: Intent) -> Histories:
+    async def _load_histories(self, connection: Any) -> Histories:
         await connection.execute(begin_statement({**self._settings, "lock_timeout": "0"}))
-        histories = await load_histories(connection, self._target, self.witness, intent)
+        histories = await load_histories(connection, self._target, self.witness, self._intent)
         await connection.execute("COMMIT")
         self._adopt(histories)
         return histories
