@@ -246,7 +246,7 @@ class Typed(Generic[V]):
         if isinstance(fail_if, Condition):  # the store rejects anything else
             self.types._renames.check_query(fail_if.query, "fail_if")
             fail_if = fail_if._replace(query=self.types._renames.widened(fail_if.query))
-        with context(metadata=self._metadata()) if self._metadata else nullcontext():
+        with context(metadata=self._metadata(), inherit=True) if self._metadata else nullcontext():
             marks = list(marks) if isinstance(marks, Iterator) else marks
             try:
                 return await append(self.base, parts, expected_tag, marks, fail_if)

@@ -3,6 +3,9 @@
 Blocks do not always end in the reverse order of their start, or where they started. A web framework can
 leave one in another task, and the garbage collector closes a generator in whatever code is running. So a
 context lists its blocks, and the end of a block changes only a context that lists it.
+
+A context also outlives its block, in the tasks and callbacks that have copied it. uvicorn starts a
+connection's next request from such a callback, so a new block inherits only from blocks that are open.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ _F = TypeVar("_F", bound=Callable[..., Any])
 
 
 def context(
-    *, metadata: Mapping[str, Any] | None = None, labels: Iterable[str] = (), inherit: bool = True
+    *, metadata: Mapping[str, Any] | None = None, labels: Iterable[str] = (), inherit: bool | None = None
 ) -> ContextBlock:
     """Give every append, timer and outbox row in a `with` block this metadata and these labels::
 
@@ -36,8 +39,10 @@ def context(
             await client.append("order-1", NewEvent.json("OrderPlaced"))
 
     It also covers the tasks that the block starts, but a thread only through `contextvars.copy_context`.
-    An inner block adds to an outer one, or ignores it with `inherit=False`. An event's own keys take
-    precedence. Metadata that is not a JSON object stays as it is.
+    An event's own keys take precedence. Metadata that is not a JSON object stays as it is.
+
+    A block adds to the open blocks around it. With `inherit=False` it ignores them. With `inherit=True` it
+    also adds to an ended block that has started its task.
 
     As a decorator, it covers each call of a function or an `async def`.
 
@@ -47,7 +52,12 @@ def context(
         raise InvalidRequest(f"metadata must be a dict, not {describe_value(metadata)}")
     if metadata and "schema_version" in metadata:
         raise InvalidRequest("metadata must not hold 'schema_version': it belongs to each event's data")
-    return ContextBlock(context_of(metadata or {}, labels), flag("inherit", inherit))
+    own = context_of(metadata or {}, labels)
+    return ContextBlock(own, None if inherit is None else flag("inherit", inherit))
+
+
+_Layers = tuple[tuple["ContextBlock | None", AppendContext], ...]
+"""Blocks, the outermost first, each with the whole context inside it. A handler's context has no block."""
 
 
 class _Entered(AppendContext):
@@ -55,6 +65,14 @@ class _Entered(AppendContext):
 
     blocks: tuple[ContextBlock, ...] = ()
     """That block and those that were open around it, the outermost first."""
+    layers: _Layers = ()
+    """That block and the open ones from which it has inherited."""
+
+
+def _open_layers(current: AppendContext | None) -> _Layers:
+    if not isinstance(current, _Entered):
+        return () if current is None else ((None, current),)
+    return tuple(layer for layer in current.layers if layer[0] is None or layer[0]._is_open)
 
 
 def _blocks_of(current: AppendContext | None) -> tuple[ContextBlock, ...]:
@@ -64,7 +82,7 @@ def _blocks_of(current: AppendContext | None) -> tuple[ContextBlock, ...]:
 class ContextBlock:
     """The result of `context`: a context manager for one `with` block, and a decorator."""
 
-    def __init__(self, own: AppendContext, inherit: bool) -> None:
+    def __init__(self, own: AppendContext, inherit: bool | None) -> None:
         self._own, self._inherit = own, inherit
         self._was_entered = self._is_open = self._is_in_generator = False
         self._before: AppendContext | None = None
@@ -75,7 +93,11 @@ class ContextBlock:
         self._was_entered = self._is_open = True
         self._is_in_generator = bool(sys._getframe(1).f_code.co_flags & _GENERATOR_FLAGS)
         self._before = before = CONTEXT.get()
-        entered = _Entered(*(self._own.keeping_cause_of(before) if self._inherit else self._own))
+        layers = () if self._inherit is False else _open_layers(before)
+        inherited = layers[-1][1] if layers else None
+        inside = self._own.keeping_cause_of(before if self._inherit else inherited)
+        entered = _Entered(*inside)
+        entered.layers = (*layers, (self, inside))
         entered.blocks = (*(block for block in _blocks_of(before) if block._is_open), self)
         CONTEXT.set(entered)
 

@@ -80,11 +80,8 @@ async def test_all_code_of_a_request_has_its_context_and_not_the_callers():
     }
 
 
-@pytest.mark.parametrize(("is_known", "expected"), [(True, "bob"), (False, None)])
-async def test_uvicorn_passes_no_context_to_the_next_request_of_a_connection(is_known, expected):
-    seen = {}
-    app = shop(seen)
-    app.add_middleware(ContextMiddleware, context=of_customer)
+async def request_after_upload(app, target, status):
+    """Send Ada's upload and another request over one connection to uvicorn."""
     server = uvicorn.Server(uvicorn.Config(app, log_config=None, lifespan="off"))
     with socket.create_server(("127.0.0.1", 0)) as listener:
         serving = asyncio.create_task(server.serve([listener]))
@@ -94,14 +91,37 @@ async def test_uvicorn_passes_no_context_to_the_next_request_of_a_connection(is_
             writer.write(
                 b"POST /upload?ada HTTP/1.1\r\nHost: shop\r\nContent-Length: 200000\r\n\r\n"
                 + bytes(200_000)
-                + f"GET /fail/{is_known}?bob HTTP/1.1\r\nHost: shop\r\n\r\n".encode()
+                + f"GET {target} HTTP/1.1\r\nHost: shop\r\n\r\n".encode()
             )
-            await reader.readuntil(b" 409 ")
+            await reader.readuntil(b" %d " % status)
             writer.close()
         finally:
             server.should_exit = True
             await serving
+
+
+@pytest.mark.parametrize(("is_known", "expected"), [(True, "bob"), (False, None)])
+async def test_uvicorn_passes_no_context_to_the_next_request_of_a_connection(is_known, expected):
+    seen = {}
+    app = shop(seen)
+    app.add_middleware(ContextMiddleware, context=of_customer)
+    await request_after_upload(app, f"/fail/{is_known}?bob", 409)
     assert seen["KeyError" if is_known else "RuntimeError"] == expected
+
+
+async def test_without_the_middleware_a_requests_block_gets_no_labels_of_the_request_before():
+    seen = []
+
+    async def app(scope, receive, send):
+        with of_customer(scope):
+            seen.append(labels())
+            while (await receive()).get("more_body"):
+                pass
+            await send({"type": "http.response.start", "status": 200 + len(seen)})
+            await send({"type": "http.response.body"})
+
+    await request_after_upload(app, "/?bob", 202)
+    assert seen == ["ada", "bob"]
 
 
 @pytest.mark.parametrize(("kind", "expected"), [("http", None), ("websocket", None), ("lifespan", "outer")])

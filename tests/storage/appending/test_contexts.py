@@ -10,6 +10,7 @@ import pytest
 
 from allsource import BlockingRepository, InvalidRequest, NewEvent, context
 from allsource.storage.appending.contexts import CONTEXT, only
+from allsource.storage.model.appends.append_context import context_of
 
 
 def labels():
@@ -92,15 +93,31 @@ async def test_a_block_can_end_in_another_task():
     assert labels() is None
 
 
-async def test_a_task_keeps_the_context_after_the_block_has_ended():
+@pytest.mark.parametrize(("options", "expected"), [({}, "task"), ({"inherit": True}, "ada task")])
+async def test_a_task_keeps_an_ended_blocks_context_but_a_new_block_must_ask_for_it(options, expected):
     async def later():
-        with context(labels=["task"]):
+        with context(labels=["task"], **options):
             inside = labels()
         return inside, labels()
 
     with context(labels=["ada"]):
         task = asyncio.create_task(later())
-    assert await task == ("ada task", "ada")
+    assert await task == (expected, "ada")
+
+
+@pytest.mark.parametrize("outer", [lambda: context(labels=["app"]), lambda: only(context_of({}, ["app"]))])
+@pytest.mark.parametrize(("inherit", "expected"), [(None, "app bob"), (False, "bob")])
+def test_a_new_block_inherits_what_the_ended_one_had_inherited(outer, inherit, expected):
+    with outer():
+        with context(labels=["ada"], inherit=inherit):
+            copied = copy_context()
+        assert copied.run(context(labels=["bob"])(labels)) == expected
+
+
+def test_a_block_that_began_in_an_open_one_passes_its_context_on():
+    with context(labels=["ada"]):
+        (copied := copy_context()).run(context(labels=["task"]).__enter__)
+    assert copied.run(context(labels=["inner"])(labels)) == "ada task inner"
 
 
 def test_a_chain_of_tasks_does_not_keep_its_ended_blocks():
@@ -111,7 +128,7 @@ def test_a_chain_of_tasks_does_not_keep_its_ended_blocks():
     current = Context()
     for _ in range(5):
         current = current.run(start_next)
-    assert len(current[CONTEXT].blocks) == 1
+    assert len(current[CONTEXT].blocks) == len(current[CONTEXT].layers) == 1
 
 
 def test_a_second_entry_is_refused():
