@@ -109,7 +109,7 @@ from allsource.storage.postgres.searching import LAST_NUMBER, LAST_POSITION, sea
 from allsource.storage.postgres.server_clock import ServerClock
 from allsource.storage.postgres.stored_ids import ids_page
 from allsource.storage.postgres.tables import EVENT_COLUMNS, labelled_events_of, labels_column
-from allsource.storage.postgres.target import SCHEMA, ignored_search_path, parse_target
+from allsource.storage.postgres.target import parse_target
 from allsource.storage.reading.timers import NEVER, QueuePage
 from allsource.storage.subscriptions.ordered import Read
 from allsource.storage.subscriptions.searches import LabelErasure, record_erasure
@@ -145,10 +145,6 @@ _STATISTICS = f"""
     WHERE partition_id = $1 AND {IS_LIVE} AND {_IS_LISTED} GROUP BY partition_id
 """
 _NOW = "SELECT clock_timestamp()"
-_SHARED_STORE = (
-    "search_path=%s does not select a store: this address uses %s, whatever its search_path. Add"
-    " ?schema=NAME for a separate, empty store, or ?schema=%s to keep this one"
-)
 _SUSPENDED = "%s was restored, or has had an outage that cannot be told from a restore: %s"
 _log = logging.getLogger("allsource.storage")
 
@@ -171,7 +167,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
         self,
         url: str,
         *,
-        schema: str = SCHEMA,
+        schema: str | None = None,
         pool_size: int = 10,
         acquire_timeout_s: float = 5.0,
         statement_timeout_s: float = 30.0,
@@ -181,7 +177,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
         deduplication_window_s: float = DEDUPLICATION_WINDOW_S,
     ) -> None:
         """`url` is `postgresql://user:password@host/database`. Its parameters `schema` and `pool_size`
-        override the arguments.
+        override the arguments. The default schema is `allsource`.
 
         `pool_size` is the maximum number of connections. With `durability="os"`, an append returns before
         the server has synced it. A retried append is recognized for at least `deduplication_window_s` after
@@ -200,7 +196,6 @@ class PostgresEventStreamRepository(EventStreamRepository):
             )
         url = given
         self.target = parse_target(url, schema)
-        self._ignored_path = ignored_search_path(url) if schema == SCHEMA else ""
         self._pool = self._pool_class(
             self.target,
             size=int(self.target.parameters.get("pool_size", pool_size)),
@@ -245,8 +240,6 @@ class PostgresEventStreamRepository(EventStreamRepository):
             self._wal_end = WAL_END if await if_revealed(connection, CAN_WITNESS) else "''"
             self._server_clock.set(as_microseconds(await connection.fetchval(_NOW)))
 
-        if self._ignored_path:
-            _log.warning(_SHARED_STORE, self._ignored_path, self.target.description, SCHEMA)
         await self._pool.open(open_schema)
         self._may_lag |= self._pool.histories.is_replica
         try:

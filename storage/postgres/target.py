@@ -58,6 +58,7 @@ _RESTRICTED = {
     ),
 }
 """Parameter -> the values that can be honoured, and the reason for refusing any other."""
+_SEARCH_PATH_OPTION = re.compile(r"search[_-]path=((?:\\.|\S)*)", re.IGNORECASE)
 _SSL_FLAGS = {"1": "require", "true": "require", "0": "prefer", "false": "prefer"}
 
 
@@ -116,14 +117,18 @@ class Target:
         return {name: value for name, value in passed.items() if value}
 
 
-def parse_target(url: str, schema: str = SCHEMA) -> Target:
-    """Parse a connection string, whose parameter `schema` overrides the argument.
+def parse_target(url: str, schema: str | None = None) -> Target:
+    """Parse a connection string, whose parameter `schema` overrides the argument. Without either, the
+    schema is `SCHEMA`.
 
     Raises `StorageFault`, whose message omits the password.
     """
     try:
         address, _, query = as_url(url).partition("?")
-        parameters_of(url)
+        given = parameters_of(url)
+        if schema is None:
+            _check_search_path(given)
+            schema = SCHEMA
         pairs = parse_qsl(query, keep_blank_values=True)
         rest = urlencode([(name, value) for name, value in pairs if name != "schema"])
         target = Target(f"{address}?{rest}" if rest else address, dict(pairs).get("schema", schema))
@@ -133,17 +138,9 @@ def parse_target(url: str, schema: str = SCHEMA) -> Target:
     return target
 
 
-def ignored_search_path(url: str) -> str:
-    """The `search_path` of a valid connection string, if it seems to select a store, which it does not."""
-    given = parameters_of(url)
-    paths = re.findall(r"search[_-]path=(\S+)", given.get("options", ""), re.IGNORECASE)
-    path = given.get("search_path", paths[-1] if paths else "")
-    return "" if "schema" in given or path.split(",")[0].strip('"') in ("public", SCHEMA) else path
-
-
 def with_schema(url: str, schema: str) -> str:
     """The same connection string, as a URL, with another schema."""
-    dsn = parse_target(url).dsn
+    dsn = parse_target(url, schema).dsn
     return f"{dsn}{'&' if '?' in dsn else '?'}{urlencode({'schema': schema})}"
 
 
@@ -158,6 +155,19 @@ def _check_schema(schema: str) -> None:
     if not schema or "\0" in schema or len(schema.encode()) > SCHEMA_BYTES_MAX or schema.startswith("pg_"):
         raise StorageFault(
             f"{schema!r} cannot be a schema: 1 to {SCHEMA_BYTES_MAX} bytes, not beginning with pg_"
+        )
+
+
+def _check_search_path(given: dict[str, str]) -> None:
+    """Refuse a `search_path` that seems to select a store. Its tenants would all share the default one."""
+    paths = _SEARCH_PATH_OPTION.findall(given.get("options", ""))
+    paths += [value for name, value in given.items() if name.lower() == "search_path"]
+    names = (name.strip("\"' \\") for name in (paths[-1] if paths else "").split(","))
+    first = next((name for name in names if name not in ("", "$user")), SCHEMA)
+    if "schema" not in given and first not in ("public", SCHEMA):
+        raise ValueError(
+            f"search_path={first} does not select a store, so all such addresses would share one. Add the"
+            f" parameter schema=NAME for a separate store, or schema={SCHEMA} for the shared one"
         )
 
 

@@ -8,9 +8,10 @@ from allsource import Client, ConnectionRefused, InvalidRequest, PsycopgTable, S
 from allsource.client.arguments import database_of
 from allsource.database.store import Store
 from allsource.outbox import databases
-from allsource.storage.postgres.target import ignored_search_path
+from allsource.storage.model.errors import StorageFault
+from allsource.storage.postgres.repository import PostgresEventStreamRepository
+from allsource.storage.postgres.target import node_target, with_schema
 from allsource.storage.repository import open_repository
-from tests.storage.postgres_server import PostgresServer
 from tests.support.postgres import sql
 
 URL = "postgresql://ada:hunter2@127.0.0.1/shop"
@@ -43,23 +44,25 @@ def test_no_error_shows_a_password(opener, address):
 
 
 @pytest.mark.parametrize(
-    ("query", "ignored"),
+    "address",
     [
-        ("options=-csearch_path%3Dnorth,public", "north,public"),
-        ("options=--search-path%3Dnorth%20-cjit%3Doff", "north"),
-        ("search_path=public", ""),
-        ("search_path=north&schema=allsource", ""),
+        f"{URL}?options=-csearch_path%3Dnorth,public",
+        f"{URL}?options=--search-path%3Dnorth%20-cjit%3Doff",
+        f"{URL}?SEARCH_PATH=$user,north",
+        r"host=db options='-c search_path=$user,\\ north'",
     ],
 )
-def test_a_search_path_that_seems_to_select_a_store_is_recognized(query, ignored):
-    assert ignored_search_path(f"{URL}?{query}") == ignored
+def test_a_search_path_that_seems_to_select_a_store_is_refused(address):
+    for opener in (Client, open_repository, lambda url: node_target(url, "n1")):
+        with pytest.raises((InvalidRequest, StorageFault), match="schema=NAME"):
+            opener(address)
+    assert PostgresEventStreamRepository(address, schema="allsource").target.schema == "allsource"
+    assert Store(with_schema(address, "north")).target.schema == "north"
 
 
-@pytest.mark.postgres
-async def test_a_client_warns_once_of_such_a_search_path(caplog):
-    with PostgresServer() as server:
-        async with Client(f"{server.dsn}&search_path=north", timeout_s=60):
-            assert caplog.text.count("?schema=NAME") == 1
+@pytest.mark.parametrize("path", ["public", '"$user",%20public', "public,extensions", "allsource", ""])
+def test_a_search_path_that_names_no_tenant_is_accepted(path):
+    assert Store(f"{URL}?search_path={path}").target.schema == "allsource"
 
 
 @pytest.mark.parametrize("emptied", ["store", "store, allsource_migrations"])
