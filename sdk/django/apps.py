@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import django
 from django.apps import AppConfig, apps
 from django.core import checks
 from django.db import connections, router
+from django.views.debug import SafeExceptionReporterFilter, get_default_exception_reporter_filter
 
 from allsource.django.isolation import real_names
 
@@ -22,6 +24,17 @@ class AllsourceConfig(AppConfig):
         """Register the system check, and record the databases before a test runner renames them."""
         real_names()
         checks.register(_check_sqlite)
+        _hide_addresses()
+
+
+def _hide_addresses() -> None:
+    """Error mails and debug pages list the settings and the environment. Django masks a value by its key,
+    and does not expect a password in an address. A project's filter can have a pattern of its own."""
+    holder: Any
+    for holder in (SafeExceptionReporterFilter, get_default_exception_reporter_filter()):
+        if (hidden := getattr(holder, "hidden_settings", None)) and not hidden.search("ADDRESSES"):
+            pattern = f"{hidden.pattern}|^ADDRESSES$|^ALLSOURCE_NODES?$"
+            holder.hidden_settings = re.compile(pattern, hidden.flags)
 
 
 def _check_sqlite(**_: Any) -> list[checks.CheckMessage]:

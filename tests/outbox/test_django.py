@@ -664,3 +664,24 @@ def test_a_database_serves_as_the_store_without_a_secret(postgres: Shop, tmp_pat
         assert seen == ["Placed", "Paid", "Sent"]
         """
     )
+
+
+@pytest.mark.parametrize("has_own_filter", [False, True])
+def test_an_error_mail_lacks_the_password_of_the_store(
+    sqlite: Shop, node: MemoryNode, tmp_path: Path, has_own_filter: bool
+) -> None:
+    project = Project(tmp_path, node, default=sqlite).configure(
+        """
+        ALLSOURCE = {"ADDRESSES": "postgresql://shop:hunter2@/shop".split(",")}
+        ADMINS, SECRET_KEY, MAIL_ADDRESSES = [("Ada", "ada@example.com")], "key", "visible"
+        EMAIL_BACKEND = "django.core.mail.backends.console.EmailBackend"
+        """
+    )
+    if has_own_filter:
+        project.configure('DEFAULT_EXCEPTION_REPORTER_FILTER = "hiding.Filter"')
+        (tmp_path / "hiding.py").write_text(
+            "import re\nfrom django.views.debug import SafeExceptionReporterFilter\n"
+            "class Filter(SafeExceptionReporterFilter): hidden_settings = re.compile('KEY')"
+        )
+    mail = project.run('import logging; logging.getLogger("django.request").error("a view has failed")')
+    assert "visible" in mail and "hunter2" not in mail
