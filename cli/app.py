@@ -10,10 +10,11 @@ from __future__ import annotations
 import contextlib
 import importlib
 import os
+import re
 import sys
 from collections.abc import Sequence
 from functools import partial
-from itertools import takewhile
+from itertools import pairwise, takewhile
 from typing import Any
 
 import click
@@ -104,6 +105,10 @@ _SECTIONS = {
 """The headings of `--help`, each with its commands: the place below `allsource.cli`, and the first sentence
 of the command's own help. Reading those sentences from the commands would import all of them."""
 
+_KEEP_THE_UMASK = frozenset({"worker", "rebuild", "compile", "init", "certs", "users"})
+"""The first two run an application's code. The others prepare directories for a node's user, and set the
+mode of each secret. What any other command writes can contain events, and is private to its user."""
+
 _COMMANDS = {name: place for section in _SECTIONS.values() for name, (place, _) in section.items()}
 
 
@@ -120,6 +125,7 @@ class _LazyGroup(click.Group):
         if args[:1] == ["help"]:
             args = [*takewhile(lambda word: not word.startswith("-"), args[1:]), "--help"]
         if args:
+            _refuse_empty(args)
             check_command(args[0], args[1:])
         return super().parse_args(ctx, args)
 
@@ -128,6 +134,17 @@ class _LazyGroup(click.Group):
         for heading, commands in _SECTIONS.items():
             with formatter.section(heading):
                 formatter.write_dl([(name.ljust(width), text) for name, (_, text) in commands.items()])
+
+
+def _refuse_empty(arguments: Sequence[str]) -> None:
+    """An unset shell variable must not select every stream, the newest backup or the current directory.
+    Only a loop over pages needs an empty value, for its first `--after`."""
+    for before, word in pairwise(arguments):
+        is_option = re.fullmatch(r"--[\w-]+=", word)
+        name = word.removesuffix("=") if is_option else before
+        if (is_option or not word) and name != "--after":
+            which = f"the argument after {name}" if re.fullmatch(r"--[\w-]+", name) else "an argument"
+            raise click.UsageError(f"{which} is empty, perhaps from an unset variable; give it a value")
 
 
 def _load(name: str) -> click.Command:
@@ -158,12 +175,15 @@ def _show_version(context: click.Context, _: click.Parameter, is_asked: bool) ->
     callback=_show_version,
     help="Show the version and exit.",
 )
-def cli() -> None:
+@click.pass_context
+def cli(context: click.Context) -> None:
     """Run and operate allsource, a partitioned event store replicated with Raft.
 
     To try it, run `allsource launch` in an empty directory. Without --config, commands use the
     config file in $ALLSOURCE_CONFIG, then ./allsource.yaml, then config/three-nodes.yaml.
     """
+    if context.invoked_subcommand not in _KEEP_THE_UMASK:
+        context.call_on_close(partial(os.umask, os.umask(0o077)))
 
 
 def run(arguments: Sequence[str] | None = None) -> int:

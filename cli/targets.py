@@ -13,7 +13,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import wraps
 from math import isnan
 from pathlib import Path
@@ -92,8 +92,8 @@ NO_TLS_FILES = TlsFiles()
 class Target:
     """A cluster to connect to, with credentials."""
 
-    addresses: tuple[str, ...]
-    secret: str
+    addresses: tuple[str, ...] = field(repr=False)
+    secret: str = field(repr=False)
     """An access token or the client secret; empty if a certificate authenticates the user."""
     cluster_id: str = ""
     """Empty: accept any cluster that knows the secret."""
@@ -104,7 +104,7 @@ class Target:
     """The HTTP ports of those nodes that a config file lists."""
     cluster_name: str = ""
     """Empty without a config file."""
-    previous_secret: str = ""
+    previous_secret: str = field(default="", repr=False)
     """During a rotation, the client secret of the nodes that have not restarted yet."""
 
     @property

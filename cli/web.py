@@ -32,6 +32,9 @@ class Web(NamedTuple):
     previous_secret: str = ""
     """During a rotation, it stands in for `secret` at the nodes that have not restarted yet."""
 
+    def __repr__(self) -> str:
+        return f"<Web {'with' if self.tls else 'without'} TLS>"
+
     def with_credential(self, given: str) -> Web:
         """A copy that uses the given credential. An access token takes precedence over the cluster secret,
         so that the audit log names the user."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from allsource.storage.interface import Storage
@@ -31,7 +31,7 @@ class StorageOptions:
     write_buffer_bytes: int
     block_cache_bytes: int
     background_jobs: int
-    dsn: str
+    dsn: str = field(repr=False)
 
 
 def open_storage(

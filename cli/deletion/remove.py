@@ -199,8 +199,6 @@ def _check(selection: StreamSelection, removal: RemovalCommand) -> None:
         raise click.UsageError("specify exactly one of STREAM, --prefix PREFIX and --tag TAG")
     if expected is not None and stream is None:
         raise click.UsageError("--expected-version needs one STREAM")
-    if prefix == "":  # an unset shell variable must not select every stream
-        raise click.UsageError("--prefix must not be empty")
     if prefix is not None:
         check_beginning(prefix, "--prefix")
     if tag is not None:

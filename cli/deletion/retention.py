@@ -67,6 +67,7 @@ def _change_options(command: Callable[..., Any]) -> Callable[..., Any]:
     for option in (
         _DRY_RUN,
         yes_option,
+        click.option("--all-streams", is_flag=True, help="Instead of a PREFIX: every stream."),
         # Not `options.PREFIX`, because `remove` must accept a stored prefix with `*`.
         click.option("--prefix", "named", metavar="PREFIX", help="The same as the argument."),
         click.argument("prefix", required=False),
@@ -115,6 +116,7 @@ def set_(  # noqa: PLR0917
     target: Target,
     prefix: str | None,
     named: str | None,
+    all_streams: bool,
     yes: bool,
     dry_run: bool,
     max_age: str | None,
@@ -124,10 +126,10 @@ def set_(  # noqa: PLR0917
 ) -> int:
     """Set the policy of the streams that begin with PREFIX.
 
-    It replaces an earlier policy for the same prefix. '' means all streams. If several prefixes match a
-    stream, the longest applies.
+    It replaces an earlier policy for the same prefix. If several prefixes match a stream, the longest
+    applies.
     """
-    prefix = _one_prefix(prefix, named)
+    prefix = _one_prefix(prefix, named, all_streams)
     if (max_age, max_count, max_bytes) == (None, None, None):
         raise click.UsageError("pass at least one of --max-age, --max-count and --max-bytes")
     try:
@@ -161,12 +163,14 @@ def set_(  # noqa: PLR0917
 
 @retention.command()
 @_change_options
-def remove(target: Target, prefix: str | None, named: str | None, yes: bool, dry_run: bool) -> int:
+def remove(
+    target: Target, *, prefix: str | None, named: str | None, all_streams: bool, yes: bool, dry_run: bool
+) -> int:
     """Remove the policy for PREFIX.
 
     Deleted events do not return. If a policy for a shorter prefix takes over, the command asks first.
     """
-    prefix = _one_prefix(prefix, named)
+    prefix = _one_prefix(prefix, named, all_streams)
     stored = run_loop(_read(target))
     new = [other for other in stored.policies if other.prefix != prefix]
     if new == stored.policies:
@@ -200,10 +204,10 @@ def resume(target: Target, yes: bool, dry_run: bool) -> int:
     return 0
 
 
-def _one_prefix(argument: str | None, option: str | None) -> str:
-    given = [prefix for prefix in (argument, option) if prefix is not None]
+def _one_prefix(argument: str | None, option: str | None, all_streams: bool) -> str:
+    given = [prefix for prefix in (argument, option, "" if all_streams else None) if prefix is not None]
     if len(given) != 1:
-        raise click.UsageError("name one PREFIX; '' means all streams")
+        raise click.UsageError("name one PREFIX, or pass --all-streams")
     return given[0]
 
 

@@ -51,6 +51,7 @@ from allsource.config.durability import losses_survived
 from allsource.config.load import load_settings
 from allsource.config.machines import process_count, reserved_nodes, with_nodes
 from allsource.config.schema import NODES_MAX, Settings
+from allsource.storage.files.durable import FILE_MODE
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.printable import pluralize
 
@@ -546,9 +547,7 @@ def require_writable(path: Path, config: Path) -> None:
 
 def write_page(path: Path, page: str) -> None:
     """Create or replace the file, or the target of a link. Raises `OSError`."""
-    umask = os.umask(0o077)
-    os.umask(umask)
-    put(NewFile(Path(os.path.realpath(path)), page.encode(), 0o666 & ~umask))
+    put(NewFile(Path(os.path.realpath(path)), page.encode(), FILE_MODE))
 
 
 def without_secrets(text: str, settings: Settings) -> str:

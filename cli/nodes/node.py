@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import socket
 from contextlib import ExitStack
 from itertools import chain
@@ -88,8 +87,6 @@ def node(
     if not (join or me.machine):
         reject_missing_store(settings, file, neighbours)
     record = None if me.machine else StoreRecord.of(settings, file)
-    # Files contain events, so only this user may read them. RocksDB has no option for the file mode.
-    os.umask(0o077)
     # A parent starts many nodes from one file and prints the exposures once itself.
     exposed = [] if is_child else list(exposures(file))
     if len(neighbours) > 1 and not (single or me.machine):

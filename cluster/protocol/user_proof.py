@@ -51,6 +51,9 @@ class AccessToken(NamedTuple):
     secret: bytes
     """SECRET_BYTES random bytes."""
 
+    def __repr__(self) -> str:
+        return f"<AccessToken of {self.user!r}>"
+
     @property
     def text(self) -> str:
         """The token as it is given to the user."""
@@ -127,6 +130,9 @@ class OpenedProof(NamedTuple):
     user: str = ""
     credential: str = ""
     """The user's credential: the digest of a token, or CERTIFICATE."""
+
+    def __repr__(self) -> str:
+        return f"<OpenedProof of {self.user!r}>"
 
 
 def open_proof(

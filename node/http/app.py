@@ -164,6 +164,9 @@ class Administration(NamedTuple):
     founding: PartialFounding | None = None
     """Founds the cluster without some nodes."""
 
+    def __repr__(self) -> str:
+        return "<Administration>"  # without the secrets
+
     def routes(self, partitions: int, audit: Audit) -> Iterator[object]:
         if self.checkpoints is not None:
             yield CheckpointRoutes(self.checkpoints, audit)

@@ -95,7 +95,7 @@ class BackupRoutes:
     """The handlers."""
 
     backups: BackupSource
-    secrets: Sequence[str]
+    secrets: Sequence[str] = field(repr=False)
     partitions: int
     audit: Audit
     readers: Throttle = field(default_factory=lambda: Throttle(AUDIT_INTERVAL_S, time.monotonic))

@@ -11,7 +11,7 @@ and lag need the role `ops` or `admin`, like the sizes and positions there.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Annotated, Any, TypeVar
 
@@ -194,7 +194,7 @@ class MembershipRoutes:
     """The handlers. `secrets` holds the cluster secret and, during a rotation, the previous one.
     `controller` returns None until this node has joined."""
 
-    secrets: Sequence[str]
+    secrets: Sequence[str] = field(repr=False)
     controller: Callable[[], Controller | None]
     audit: Audit
     founding: PartialFounding | None = None

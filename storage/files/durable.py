@@ -18,7 +18,7 @@ if IS_POSIX:
 
 DIRECTORY_MODE, FILE_MODE = 0o700, 0o600
 """Private to the user regardless of the umask, because events may be confidential. The backend's files
-follow the umask, but the directory's mode protects them. A node also sets its umask to 077."""
+follow the umask, but the directory's mode protects them. Commands also set their umask to 077."""
 
 _UNSUPPORTED = frozenset((errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY))
 

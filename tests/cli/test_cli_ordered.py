@@ -30,7 +30,7 @@ def numbers(cli, *arguments):
 
 
 def test_read_merges_the_streams_with_a_prefix(cli):
-    assert numbers(cli, "read", "--prefix", "") == list(range(30))
+    assert numbers(cli, "read", "--all-streams") == list(range(30))
     both = ("--prefix", "order-", "--prefix", "payment-")
     assert numbers(cli, "read", *both, "--limit", "5") == [0, 1, 3, 4, 6]
     assert numbers(cli, "read", "--prefix", "order-", "--type", "Odd") == [3, 9, 15, 21, 27]

@@ -40,7 +40,7 @@ def _directory(tmp_path, monkeypatch):
         ("--node 127.0.0.1:7101", "", "postgresql://"),
         (f"{UNUSED} --create --read-only", "", "cannot --create"),
         (f"{UNUSED} --host 0.0.0.0", "", "needs users"),
-        (f"{UNUSED} --host ''", "", "needs users"),
+        (f"{UNUSED} --host ''", "", "is empty"),
         (f"{UNUSED} --host ::", "auth: {users_file: u.yaml, anonymous: allow}", "needs users"),
         (f"{UNUSED} --host ::", USERS + "client_secret: change-me-please", "of your own"),
         (f"{UNUSED} --host ::", USERS + "nodes: []", "needs users"),

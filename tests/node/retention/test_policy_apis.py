@@ -250,7 +250,7 @@ def test_the_command_shows_asks_sets_and_removes(node, capsys, monkeypatch):
         assert command(line)[0] == 2, line
     assert command("remove metrics-")[0] == 1
     assert policies() == []
-    assert "every stream" in command("set --prefix= --max-age 9d --dry-run")[1]
+    assert "every stream" in command("set --all-streams --max-age 9d --dry-run")[1]
     assert command("resume")[0] == 0
     assert command("set metrics-1 --max-age 9d --max-bytes 5000 --yes")[0] == 0
     assert command("set --prefix metrics- --max-count 2 --ignore-groups --yes")[0] == 0
