@@ -56,6 +56,8 @@ def parameters_of(text: str) -> dict[str, str]:
     parts = _URL.fullmatch(as_url(text))
     assert parts is not None
     login, addresses, database, query = parts.groups("")
+    if re.search(":.*@|@.*/", database):  # messages name the database
+        raise ValueError("its login is misplaced; put // before it, and in a password write / as %2F")
     user, _, password = login.partition(":")
     hosts, ports = zip(*map(_host_and_port, addresses.split(",")), strict=True)
     parameters = {"user": user, "password": password, "dbname": database}

@@ -34,11 +34,13 @@ def test_a_url_object_is_an_address(kind):
         {"HOST": "db", "PASSWORD": "hunter2"},
         "a-scheme-that-messages-cut-short+driver://a-long-user-name:hunter2@db",
         "jdbc:postgresql://db?password=hunter2",
+        "postgresql:/a:hunter2@db/shop",
+        "postgresql://a:12/hunter2@db/shop",
         make_url("mysql://a:hunter2@db"),
     ],
 )
 def test_no_error_shows_a_password(opener, address):
-    with pytest.raises(InvalidRequest) as caught:
+    with pytest.raises((InvalidRequest, StorageFault)) as caught:
         opener(address)
     assert "hunter2" not in str(caught.value)
 
