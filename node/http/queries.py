@@ -91,7 +91,7 @@ PREFIX = Parameter(
 )
 PREFIXES = PREFIX._replace(
     about="Only events of streams whose ids have this prefix; may be given several times.",
-    schema={"type": "array", "items": PREFIX.schema, "maxItems": PREFIXES_MAX},
+    schema={"type": "array", "items": {**PREFIX.schema, "minLength": 1}, "maxItems": PREFIXES_MAX},
 )
 DIRECTION = Parameter("direction", "query", "The order of the page.", schemas.choice("forward", "backward"))
 TIMES = (
@@ -293,6 +293,8 @@ class Query:
     def prefix(self) -> Prefix | None:
         """`prefix`, which may be given several times; None if it is not given."""
         given = self._values.getall("prefix", ())
+        if "" in given:
+            raise InvalidRequest("query parameter 'prefix' is empty; omit it to select all streams")
         return given_prefix(given, "query parameter 'prefix'") if given else None
 
     def expected(self) -> str | int | None:

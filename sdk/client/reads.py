@@ -7,6 +7,8 @@ from datetime import datetime
 from functools import partial
 from typing import Literal
 
+from msgspec import UNSET, UnsetType
+
 from allsource.client import arguments, paging, unpacking
 from allsource.client.base import ClientBase
 from allsource.client.feed import ClientFeed
@@ -31,7 +33,7 @@ from allsource.storage.model.events import Event
 from allsource.storage.model.labels import Match
 from allsource.storage.model.partition import partition_of, partition_of_tag, partitions_of
 from allsource.storage.model.queries import Consistency
-from allsource.storage.model.reads.subscriptions import Types, selection_of
+from allsource.storage.model.reads.subscriptions import Types, selection_of, stated
 from allsource.storage.model.reads.whole import ALL, bound_of, read_whole
 from allsource.storage.model.stream_names.prefixes import Prefix, given_prefix
 from allsource.storage.model.timers import PendingTimer
@@ -66,7 +68,7 @@ class ClientReads(ClientBase):
         most so many events, and `next_from` is where the next page starts.
 
         The read starts at `from_version`, by default at the first event (the newest, if `backward`).
-        `types` selects event types and `not_types` excludes them; an empty list or None means no filter.
+        `types` selects event types and `not_types` excludes them; None means no filter.
         A filtered page may be short or empty and still have a next page. `as_of` leaves out later events.
         A `"linearizable"` read sees every append that was acknowledged before. A `"local"` read goes to any
         replica and may lag, but always sees the append that returned `token`. Raises `NotFound` if the
@@ -381,10 +383,10 @@ class ClientReads(ClientBase):
     def subscribe(
         self,
         *,
-        stream: str | None = None,
-        tag: str | None = None,
-        partition: int | None = None,
-        prefix: str | Iterable[str] | None = None,
+        stream: str | UnsetType = UNSET,
+        tag: str | UnsetType = UNSET,
+        partition: int | UnsetType = UNSET,
+        prefix: str | Iterable[str] | UnsetType = UNSET,
         types: Types = (),
         not_types: Types = (),
         after: str = "",
@@ -399,7 +401,7 @@ class ClientReads(ClientBase):
             async with client.subscribe(prefix="order-", types=["Paid"], after=cursor) as events:
                 async for event in events: ...
 
-        Choose one `stream`, `tag`, `partition` or stream `prefix`, or none for all events, and filter with
+        Choose one `stream`, `tag`, `partition` or stream `prefix`, or omit them for all events. Filter with
         `types` and `not_types`. The subscription starts after the cursor `after` (`Subscription.cursor`,
         `Batch.cursor`), or at `start`: `"beginning"`, `"end"` or a `datetime`. The events of a partition,
         and so of a stream, arrive in order. Any replica can serve them, so the subscription survives a node
@@ -414,10 +416,10 @@ class ClientReads(ClientBase):
         `prefetch_bytes` is the memory for events that are fetched and not delivered, by default 16 MiB.
         """
         selection = selection_of(
-            stream,
-            tag,
-            partition,
-            prefix,
+            stated("stream", stream),
+            stated("tag", tag),
+            stated("partition", partition),
+            stated("prefix", prefix),
             types,
             not_types,
             types_max=None,

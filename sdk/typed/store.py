@@ -8,6 +8,8 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Generic, Literal, NamedTuple, Self, TypeVar, overload
 
+from msgspec import UNSET, UnsetType
+
 from allsource.storage.appending.contexts import context
 from allsource.storage.model.answers import AppendResult, StreamAppend
 from allsource.storage.model.arguments import whole_number
@@ -421,10 +423,10 @@ class Typed(Generic[V]):
         cls: type[C],
         /,
         *,
-        stream: str | None = None,
-        tag: str | None = None,
-        partition: int | None = None,
-        prefix: str | Iterable[str] | None = None,
+        stream: str | UnsetType = UNSET,
+        tag: str | UnsetType = UNSET,
+        partition: int | UnsetType = UNSET,
+        prefix: str | Iterable[str] | UnsetType = UNSET,
         after: str = "",
         start: Start = "beginning",
         on_deleted: OnDeleted = "skip",
@@ -436,10 +438,10 @@ class Typed(Generic[V]):
     def subscribe(
         self,
         *classes: type[V],
-        stream: str | None = None,
-        tag: str | None = None,
-        partition: int | None = None,
-        prefix: str | Iterable[str] | None = None,
+        stream: str | UnsetType = UNSET,
+        tag: str | UnsetType = UNSET,
+        partition: int | UnsetType = UNSET,
+        prefix: str | Iterable[str] | UnsetType = UNSET,
         after: str = "",
         start: Start = "beginning",
         on_deleted: OnDeleted = "skip",
@@ -451,8 +453,8 @@ class Typed(Generic[V]):
     def subscribe(
         self,
         *classes: type[V],
-        partition: int | None = None,
-        prefix: str | Iterable[str] | None = None,
+        partition: int | UnsetType = UNSET,
+        prefix: str | Iterable[str] | UnsetType = UNSET,
         after: str = "",
         start: Start = "beginning",
         on_deleted: OnDeleted = "skip",
@@ -463,10 +465,10 @@ class Typed(Generic[V]):
     def subscribe(
         self,
         *classes: type[Any],
-        stream: str | None = None,
-        tag: str | None = None,
-        partition: int | None = None,
-        prefix: str | Iterable[str] | None = None,
+        stream: str | UnsetType = UNSET,
+        tag: str | UnsetType = UNSET,
+        partition: int | UnsetType = UNSET,
+        prefix: str | Iterable[str] | UnsetType = UNSET,
         after: str = "",
         start: Start = "beginning",
         on_deleted: OnDeleted = "skip",

@@ -292,9 +292,7 @@ WRONG = {
     "scan_pages partitions": Wrong(lambda c, v: c.scan_pages(v), "partition", [5, [-1], [32]]),
     "scan_pages consistency": Wrong(lambda c, v: c.scan_pages(consistency=v), "consistency", ["x", None]),
     "scan_pages page": Wrong(lambda c, v: c.scan_pages(page=v), "page", NO_NUMBER),
-    "subscribe stream": Wrong(
-        lambda c, v: c.subscribe(stream=v), "stream", [v for v in NO_NAME if v is not None]
-    ),
+    "subscribe stream": Wrong(lambda c, v: c.subscribe(stream=v), "stream", NO_NAME),
     "subscribe tag": Wrong(lambda c, v: c.subscribe(tag=v), "tag", ["{a}", "", 5, b"a"]),
     "subscribe partition": Wrong(
         lambda c, v: c.subscribe(partition=v), "partition", [-1, 32, True, "1", 1.0]

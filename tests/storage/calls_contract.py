@@ -39,7 +39,7 @@ from tests.waiting import DEADLINE_S
 
 TYPE_FILTERS = [
     {},
-    {"types": []},
+    {"types": ()},
     {"types": None},
     {"not_types": []},
     {"not_types": None},
@@ -246,7 +246,6 @@ class CallsContract(OrderingContract, TimerContract):
                 assert [await anext(events) for _ in wanted] == wanted, prefixes
 
     async def test_type_filters_select_the_same_events_in_every_read(self, api: Any, names: Names) -> None:
-        """An empty list means no filter: a reader would otherwise skip every event without an error."""
         stored, partition, prefix = await fill(api, names), names.partition, names.prefix
         for chosen in TYPE_FILTERS:
             wanted = matching(stored, **chosen)
@@ -262,6 +261,18 @@ class CallsContract(OrderingContract, TimerContract):
             async with api.subscribe(tag=names.tag, **chosen) as subscription:
                 events = aiter(subscription)
                 assert [await anext(events) for _ in wanted] == wanted, chosen
+
+    async def test_an_empty_or_missing_selector_does_not_select_all(self, api: Any, names: Names) -> None:
+        await fill(api, names)
+        for read, source in ((api.read_stream, names.a), (api.read_tag, names.tag), (api.scan, None)):
+            with pytest.raises(InvalidRequest):
+                await listed(read(source, types=[]))
+        for name, value in {
+            "types": set(),
+            **dict.fromkeys(["stream", "tag", "partition", "prefix"]),
+        }.items():
+            with pytest.raises(InvalidRequest, match=name):
+                api.subscribe(**{name: value})
 
     async def test_a_scan_selects_by_partition_prefix_and_time(self, api: Any, names: Names) -> None:
         stored, prefix = await fill(api, names), names.prefix

@@ -7,6 +7,7 @@ from functools import wraps
 from typing import Any
 
 import click
+from msgspec import UNSET
 
 from allsource.client import Client, Subscription
 from allsource.storage.model.history import pairs_of
@@ -26,10 +27,10 @@ def subscribed(
     """A subscription to the selected events. Each batch counts all deleted events that it passes over, so
     that an export knows when to fetch their ids (rule 134)."""
     events = client.subscribe(
-        stream=selection.stream or None,
-        tag=selection.tag or None,
-        partition=None if selection.partition < 0 else selection.partition,  # negative: none is selected
-        prefix=selection.prefix or None,
+        stream=selection.stream or UNSET,
+        tag=selection.tag or UNSET,
+        partition=UNSET if selection.partition < 0 else selection.partition,  # negative: none is selected
+        prefix=selection.prefix or UNSET,
         types=selection.types,
         not_types=selection.not_types,
         after=after,

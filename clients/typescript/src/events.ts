@@ -48,15 +48,15 @@ export type RecordedEvent<E extends EventType = EventType> = Envelope &
 export type Time = Date | string;
 
 export interface TypeFilter {
-  /** Only events of these types. An empty list means no filter. */
-  types?: readonly string[] | undefined;
+  /** Only events of these types. */
+  types?: readonly string[];
   /** No events of these types. */
   notTypes?: readonly string[] | undefined;
 }
 
 export interface EventFilter extends TypeFilter {
   /** Only events of streams whose ids have this prefix, or one of these. */
-  prefix?: string | readonly string[] | undefined;
+  prefix?: string | readonly string[];
 }
 
 /** An event matches a query if it matches any item: it has all of its `labels`, and one of its `types`. */
@@ -122,9 +122,7 @@ export function encodeTime(time: Time | undefined): string | undefined {
 
 /** An empty list is an error, because a node would take it for all streams. */
 export function prefixes({ prefix }: EventFilter): readonly string[] | undefined {
-  if (typeof prefix === "string") return [prefix];
-  if (prefix?.length === 0) throw invalid("prefix is an empty list; omit it to select all streams");
-  return prefix;
+  return typeof prefix === "string" ? [prefix] : prefix;
 }
 
 /** A misspelled option, such as an expected version, must not be ignored. */

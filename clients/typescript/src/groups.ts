@@ -23,7 +23,7 @@ import {
 import { kindOf } from "./json.js";
 import { handleInLanes, type Progress } from "./lanes.js";
 import { noticeOf } from "./notices.js";
-import { checkOptions } from "./options.js";
+import { checkSelection } from "./options.js";
 import { Overtakers } from "./overtakers.js";
 import type { Input, Schemas } from "./routes.js";
 import type { Transport } from "./transport.js";
@@ -134,7 +134,7 @@ export class Worker<E extends EventType> {
     const [handler] = Object.values(this.#handler);
     if (typeof handler !== "function") throw invalid("the handler must be a function");
     if (kindOf(handler).endsWith("GeneratorFunction")) throw invalid(GENERATOR);
-    checkOptions("a worker", this.#options);
+    checkSelection("a worker", this.#options);
     checkConcurrency(this.#options, "perBatch" in this.#handler);
     const { signal, timeoutMs } = this.#options;
     const running = { transport: this.#transport, group: this.#group, code: String(handler) };

@@ -21,3 +21,18 @@ export function checkOptions<T extends object>(call: string, options: T, known?:
   }
   return options;
 }
+
+const SELECTORS = ["stream", "tag", "partition", "prefix", "types", "query"];
+
+/** `checkOptions` for a reader. A selector without a value, as from a request, must not select every event. */
+export function checkSelection(call: string, options: object, known?: object): void {
+  checkOptions(call, options, known);
+  for (const name of SELECTORS) {
+    if (!(name in options)) continue;
+    const values = [(options as Record<string, unknown>)[name]].flat();
+    const isEmpty = values.length === 0 && name !== "query"; // a condition on a whole tag has an empty query
+    if (isEmpty || values.some((value) => (value ?? "") === "")) {
+      throw invalid(`${call}: ${name} is undefined or empty; give it a value, or omit the key to select all`);
+    }
+  }
+}

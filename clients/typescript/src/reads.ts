@@ -14,7 +14,7 @@ import {
   type TypeFilter,
 } from "./events.js";
 import { stringifyJson } from "./json.js";
-import { CALL, checkOptions, type Keys } from "./options.js";
+import { CALL, checkSelection, type Keys } from "./options.js";
 import type { QueryOf, Schemas } from "./routes.js";
 import { positive, type Transport } from "./transport.js";
 
@@ -47,14 +47,14 @@ export interface ReadStreamOptions extends PageOptions<number>, TypeFilter, Cons
 
 export interface ReadTagOptions extends PageOptions<number>, TypeFilter, ConsistencyOptions {
   /** Only events that match. It replaces `types` and `notTypes`. */
-  query?: Query | undefined;
+  query?: Query;
 }
 
 export interface ReadAllOptions extends PageOptions<string>, EventFilter, TimeRange {}
 
 export interface FindOptions extends PageOptions<string>, TypeFilter, TimeRange {
   /** Search only the streams with this tag. */
-  tag?: string | undefined;
+  tag?: string;
   consistency?: ConsistencyOptions["consistency"];
 }
 
@@ -197,7 +197,7 @@ export function readStream<E extends EventType>(
   stream: string,
   options: ReadStreamOptions,
 ) {
-  checkOptions("readStream", options, READ_STREAM);
+  checkSelection("readStream", options, READ_STREAM);
   const { consistency, token, asOf } = options;
   const step = stepOf(options);
   const overtaken = () => {
@@ -232,7 +232,7 @@ export function readStream<E extends EventType>(
 }
 
 export function readTag<E extends EventType>(transport: Transport, tag: string, options: ReadTagOptions) {
-  checkOptions("readTag", options, READ_TAG);
+  checkSelection("readTag", options, READ_TAG);
   const { consistency, token } = options;
   const step = stepOf(options);
   const query = options.query && stringifyJson(options.query);
@@ -261,7 +261,7 @@ export function readTag<E extends EventType>(transport: Transport, tag: string, 
 }
 
 export function readAll<E extends EventType>(transport: Transport, options: ReadAllOptions) {
-  checkOptions("readAll", options, READ_ALL);
+  checkSelection("readAll", options, READ_ALL);
   const [prefix, since, until] = [prefixes(options), encodeTime(options.since), encodeTime(options.until)];
   return new Reader<E, string>(
     options,
@@ -277,7 +277,7 @@ export function readAll<E extends EventType>(transport: Transport, options: Read
 }
 
 export function find<E extends EventType>(transport: Transport, label: string[], options: FindOptions) {
-  checkOptions("find", options, FIND);
+  checkSelection("find", options, FIND);
   const { tag, consistency } = options;
   const [since, until] = [encodeTime(options.since), encodeTime(options.until)];
   return new Reader<E, string>(

@@ -13,7 +13,7 @@ import {
 } from "./events.js";
 import { failureOfNetwork } from "./failures.js";
 import { parseJson } from "./json.js";
-import { CALL, checkOptions, type Keys } from "./options.js";
+import { CALL, checkSelection, type Keys } from "./options.js";
 import type { Schemas } from "./routes.js";
 import { EventStreamParser, type Message } from "./sse.js";
 import { positive, type Transport } from "./transport.js";
@@ -21,9 +21,9 @@ import { backoffMs, onAbort, within } from "./waiting.js";
 
 /** Pass one of `stream`, `tag`, `partition` and `prefix`, or none of them for all events. */
 export interface SubscribeOptions extends EventFilter, CallOptions {
-  stream?: string | undefined;
-  tag?: string | undefined;
-  partition?: number | undefined;
+  stream?: string;
+  tag?: string;
+  partition?: number;
   /** Where to start without `after`: `"start"`, which is the default, `"end"`, or a time. */
   from?: Time | undefined;
   /** Resume after this cursor. */
@@ -78,7 +78,7 @@ export class Subscription<E extends EventType = EventType> implements AsyncItera
   #left: Error | undefined;
 
   constructor(transport: Transport, options: SubscribeOptions) {
-    checkOptions("subscribe", options, KEYS);
+    checkSelection("subscribe", options, KEYS);
     this.#cursor = options.after;
     this.#transport = transport;
     this.#options = options;

@@ -389,10 +389,11 @@ class WorkerRoutes:
 
 
 def _options(group: str, body: shapes.JoinGroup) -> Options:
-    prefixes = body.prefixes or None
+    # Generated clients send an empty list for a filter that was not set.
+    prefixes, types = body.prefixes or None, body.types or None
     return Options(
         group,
-        selection_of(None, None, None, prefixes, body.types, body.not_types, notices=body.notices),
+        selection_of(None, None, None, prefixes, types, body.not_types, notices=body.notices),
         start_of(body.start, "the key"),
         concurrency=1,
         batch=body.batch,

@@ -309,8 +309,8 @@ def _effort(events: Sequence[Event]) -> int:
 
 
 def _selection_in(query: Query) -> Selection:
-    partition = query.text("partition")
-    if partition and not (partition.isascii() and partition.isdigit() and len(partition) <= 6):
+    partition = query.optional("partition")
+    if partition is not None and not (partition.isascii() and partition.isdigit() and len(partition) <= 6):
         raise InvalidRequest(f"query parameter 'partition' must be a partition's number, not {partition!r}")
     return selection_of(
         query.optional("stream"),

@@ -19,9 +19,10 @@ from binascii import b2a_base64
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import islice, pairwise
 from operator import attrgetter, lt
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Literal, NamedTuple, TypeAlias, TypeVar
 
 import msgpack
+from msgspec import UNSET, UnsetType
 
 from allsource.storage.model.arguments import NUMBER_MAX, describe_value, flag, whole_number
 from allsource.storage.model.errors import Corrupt, InvalidRequest, TooLarge
@@ -41,7 +42,8 @@ from allsource.storage.model.reads.pages import TYPES_MAX, PageRead, ReadPartiti
 from allsource.storage.model.stream_names.prefixes import Prefix, each_prefix, given_prefix
 
 Types: TypeAlias = Iterable[str] | None
-"""A filter by event type, as a caller gives it. None and an empty list both mean no filter."""
+"""A filter by event type, as a caller gives it. None and the default `()` mean no filter."""
+_T = TypeVar("_T")
 Kind = Literal["partition", "stream", "tag"]
 
 EVENT_BYTES = 400
@@ -134,6 +136,14 @@ class Selection(NamedTuple):
         )
 
 
+def stated(name: str, value: _T | UnsetType) -> _T | None:
+    """A subscription's source, or None if the argument was omitted. Raises `InvalidRequest` for None, which
+    may come from a missing parameter of a request, and must not select every stream."""
+    if value is None:
+        raise InvalidRequest(f"{name} is None: give it a value, or omit it to subscribe to all streams")
+    return None if value is UNSET else value
+
+
 def selection_of(
     stream: str | None,
     tag: str | None,
@@ -180,6 +190,8 @@ def types_of(name: str, types: Types, most: int | None = TYPES_MAX) -> tuple[str
     if isinstance(types, str | bytes) or not isinstance(types, Iterable):
         raise InvalidRequest(f"{name} must be a list of event types, not {describe_value(types)}")
     unique = tuple(dict.fromkeys(types))
+    if name == "types" and not unique and not isinstance(types, tuple):
+        raise InvalidRequest("types is empty: name at least one event type, or pass None for all")
     for type_ in unique:
         check_event_type(type_)
     if most is not None and len(unique) > most:

@@ -207,3 +207,19 @@ async def test_a_page_ends_after_a_round_that_took_most_of_its_timeout(
         page = await answer.json()
     assert 0 < len(page["events"]) < 50
     assert page["next_from"]
+
+
+@pytest.mark.parametrize(
+    "target",
+    [
+        "log?prefix=",
+        "log?prefix=a&prefix=",
+        "partitions/0/events?prefix=",
+        "events?label=",
+        "events?label=a&tag=",
+        *(f"subscribe?{name}=" for name in ("stream", "tag", "partition", "prefix", "type", "steam")),
+    ],
+)
+async def test_an_empty_selector_is_rejected(http: aiohttp.ClientSession, target: str) -> None:
+    async with http.get(f"/v1/{target}") as answer:
+        assert answer.status == 400

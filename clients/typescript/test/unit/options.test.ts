@@ -74,3 +74,26 @@ test("options may be absent, undefined, or the instance of a class", async () =>
     [undefined, 0],
   );
 });
+
+test("a selector without a value is rejected", async () => {
+  const selectors = {
+    readStream: ["types"],
+    readTag: ["types", "query"],
+    readAll: ["types", "prefix"],
+    find: ["types", "tag"],
+    subscribe: ["types", "prefix", "stream", "tag", "partition"],
+    consume: ["types", "prefix"],
+    consumeBatches: ["types", "prefix"],
+  };
+  for (const [name, keys] of Object.entries(selectors)) {
+    for (const key of keys) {
+      for (const value of [undefined, null, "", ["a", ""], ...(key === "query" ? [] : [[]])]) {
+        const call = async () => CALLS[name]?.({ [key]: value } as never);
+        await assert.rejects(call, InvalidRequestError, `${name} with ${key}: ${value}`);
+      }
+    }
+  }
+  client.subscribe({ partition: 0, notTypes: [], after: undefined });
+  client.readTag("t", { query: [] });
+  assert.equal(sent.length, 0);
+});
