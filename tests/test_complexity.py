@@ -19,12 +19,10 @@ from tests.support.checkout import ROOT
 pytestmark = pytest.mark.smoke
 
 EXCEPTIONS = {
-    "cli/events/basic.py read PLR0917": 12,
     "cli/bench/command.py bench C901": 14,
     "cli/bench/command.py bench PLR0913": 13,
     "cli/bench/command.py bench PLR0917": 13,
     "cli/events/find.py find PLR0917": 12,
-    "cli/deletion/retention.py set_ PLR0917": 9,
     "cli/nodes/status.py _show_status C901": 14,
     "cli/transfer/exporter/tail.py tail PLR0913": 13,
     "cli/transfer/exporter/tail.py tail PLR0917": 13,

@@ -112,8 +112,9 @@ def _row(policy: RetentionPolicy) -> list[str]:
 @click.option("--max-count", type=click.IntRange(1), help="Keep this many events in each stream.")
 @click.option("--max-bytes", metavar="SIZE", help="Keep this much in all the streams, such as 10GiB.")
 @click.option("--ignore-groups", is_flag=True, help="Also delete what consumer groups have not handled.")
-def set_(  # noqa: PLR0917
+def set_(
     target: Target,
+    *,
     prefix: str | None,
     named: str | None,
     all_streams: bool,

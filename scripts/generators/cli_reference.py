@@ -68,6 +68,7 @@ Where a command takes them, `--json` prints JSON instead of text, and `--yes` sk
 
 `backup`, `checkpoint`, `export` and `init` do not take a word that looks like a subcommand, such as `list`,
 as a name. Write `checkpoint create NAME`, or `./NAME` for a path.
+An empty argument is an error, except for `--after`.
 
 ## Connection options
 

@@ -684,4 +684,5 @@ def test_an_error_mail_lacks_the_password_of_the_store(
             "class Filter(SafeExceptionReporterFilter): hidden_settings = re.compile('KEY')"
         )
     mail = project.run('import logging; logging.getLogger("django.request").error("a view has failed")')
-    assert "visible" in mail and "hunter2" not in mail
+    assert "visible" in mail
+    assert "hunter2" not in mail
