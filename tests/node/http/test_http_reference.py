@@ -154,7 +154,7 @@ def tries() -> Iterator[tuple[str, str, str, bool]]:  # noqa: C901
                 times = ("2026-01-31T12:00:00Z", "2026-01-31T12:00:00", "2026-01-31")
                 yield from ((route, name, value, True) for value in times)
                 yield from ((route, name, value, False) for value in ("", "01/02/2026", "now"))
-            elif allowed == "a name":
+            elif allowed in ("a name", "a non-empty prefix"):
                 yield from ((route, name, value, True) for value in ("..", "a/b"))
                 yield from ((route, name, value, False) for value in ("", "x" * 129))
             elif allowed == "a group's name":
