@@ -41,6 +41,7 @@ from rocksdict import (
 
 from allsource.storage.files.checkpoint import NO_LINKS
 from allsource.storage.files.disk_full import disk_full, means_full
+from allsource.storage.files.durable import DIRECTORY_MODE
 from allsource.storage.files.synced import SyncedMark
 from allsource.storage.model.errors import (
     STORE_ADVICE,
@@ -364,7 +365,7 @@ def _back_up_logs(path: Path, aside: Path) -> None:
     logs = [log for log in path.glob("*.log") if log.stat().st_size] if path.is_dir() else []
     if not logs:
         return
-    aside.mkdir(exist_ok=True)
+    aside.mkdir(DIRECTORY_MODE, exist_ok=True)
     for log in logs:
         if not (kept := aside / log.name).exists():
             try:

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from allsource.storage.files.checkpoint import sweep
 from allsource.storage.files.directory import CHECKPOINTS, INCOMING, DataDirectory
-from allsource.storage.files.durable import flush_drive_cache
+from allsource.storage.files.durable import DIRECTORY_MODE, flush_drive_cache
 from allsource.storage.files.synced import SyncedMark
 from allsource.storage.model.errors import STORE_ADVICE, Corrupt, DiskFull
 from allsource.storage.model.identity import Identity
@@ -69,6 +69,7 @@ def open_database(directory: DataDirectory, options: RocksOptions, *, read_only:
         # Remove what a crash left of an earlier attempt. It was never used.
         shutil.rmtree(directory.database, ignore_errors=True)
         directory.synced.unlink(missing_ok=True)
+        directory.database.mkdir(DIRECTORY_MODE)  # its parent may have existed, open to other users
     elif not (directory.database / "CURRENT").exists():
         raise Corrupt(
             f"{directory.database} is missing or empty, but {directory.path} was in use before;"

@@ -37,3 +37,10 @@ async def test_other_users_cannot_access_a_repository_or_its_checkpoint(tmp_path
     assert open_to_others(tmp_path / "monday") == []
     for name in ("LOCK", "FORMAT", "SYNCED"):
         assert stat.S_IMODE((tmp_path / "shop" / name).stat().st_mode) == 0o600
+
+
+async def test_a_repository_is_private_in_an_existing_public_directory(tmp_path: Path) -> None:
+    (public := tmp_path / "shop").mkdir(0o755)
+    async with open_repository(f"rocksdb://{public}") as events:
+        await events.append_to_stream("s", [NewEvent.json("T", 1)])
+    assert [path for child in public.iterdir() for path in open_to_others(child)] == []
