@@ -11,7 +11,8 @@ A file may be missing because a user removed old days, or because a run was kill
 - No file is ever removed, because the cluster may have deleted its events. An incomplete section is read
   from the cluster again, and the events that its files have are left out.
 
-Events that are deleted later stay in the files. A file beside the directory says which those are.
+Events that are deleted later stay in the files. A file beside the directory says which those are. A file
+with events that are erased later is rewritten without their data (rule 144).
 
 This module needs pyarrow, so it is imported only for `--format parquet`.
 """
@@ -23,15 +24,18 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
+from hashlib import sha256
 from operator import attrgetter
 from pathlib import Path
 from typing import BinaryIO
 
 import msgspec
 import pyarrow as pa
+import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from allsource.cli.event_text.schema_versions import version_in
+from allsource.cli.transfer.export_format.blanking import Erased
 from allsource.cli.transfer.export_format.lines import Header, uuid_texts
 from allsource.client import Event, InvalidRequest, StoredBatch
 from allsource.storage.files.durable import fsync, fsync_directory
@@ -230,6 +234,20 @@ class Dataset:
             return
         _write_renamed(table, inside, path)
 
+    def blank(self, erased: Erased) -> int:
+        """Rewrite the files that have the data of erased events, and return their number."""
+        files = list(files_with_erased(self._directory, erased))
+        for path, rows in files:
+            with _opened(path) as file:
+                table = _blanked(file.read(), rows)
+            mode, (beside, inside) = path.stat().st_mode, self._drafts()
+            try:
+                _write_renamed(table, beside, path)
+            except OSError:  # as in `_write`
+                _write_renamed(table, inside, path)
+            path.chmod(mode)
+        return len(files)
+
     def _drafts(self) -> tuple[Path, Path]:
         """The names for an unfinished file: beside the directory, and inside it."""
         directory = self._directory.resolve()
@@ -279,11 +297,51 @@ def _keys_in(path: Path) -> Iterator[tuple[str, int, str]]:
         return zip(columns["stream"], columns["version"], columns["id"], strict=True)
 
 
-def write_deletions(path: Path, states: Mapping[str, DeletionState]) -> None:
+def files_with_erased(directory: Path, erased: Erased) -> Iterator[tuple[Path, list[int]]]:
+    """Each file that has the data of erased events, with their rows."""
+    streams = pa.array(list(erased), pa.string())
+    for path in (path for paths in _files_by_section(directory).values() for path in paths):
+        with _opened(path) as file:
+            table = file.read(["stream", "version", "erased"] if "erased" in file.schema.names else None)
+        table = table.append_column("row", pa.array(range(len(table)), pa.int64()))
+        candidates = table.filter(pc.is_in(table["stream"], streams)).to_pylist()
+        if rows := [
+            each["row"]
+            for each in candidates
+            if not each.get("erased") and erased[each["stream"]].blanks(each["version"], each["version"])
+        ]:
+            yield path, rows
+
+
+def _blanked(table: pa.Table, rows: Sequence[int]) -> pa.Table:
+    """The table with these rows as `table_of` writes an erased event."""
+    is_erased = pc.is_in(pa.array(range(len(table)), pa.int64()), pa.array(rows, pa.int64()))
+    values: dict[str, object] = dict.fromkeys(("data", "metadata", "data_binary", "metadata_binary"))
+    values |= {"labels": [], "erased": True, "schema_version": version_in(b"")}
+    for name, value in values.items():
+        if (at := table.schema.get_field_index(name)) >= 0:
+            field = table.schema.field(at)
+            column = pc.if_else(is_erased, pa.scalar(value, field.type), table[name])
+            table = table.set_column(at, field, column)
+    return table
+
+
+def _digest(erased: Erased) -> bytes:
+    return sha256(msgspec.json.encode(erased, order="sorted")).hexdigest().encode()
+
+
+def has_applied(path: Path, erased: Erased) -> bool:
+    """Whether the run that wrote this file of deletions had removed the data of exactly these erasures."""
+    with suppress(ValueError, OSError):
+        return bool((pq.read_schema(path).metadata or {}).get(_KEY) == _digest(erased))
+    return False
+
+
+def write_deletions(path: Path, states: Mapping[str, DeletionState], erased: Erased) -> None:
     """Replace the file with one row for each stream. It is written even without rows, because a query
     fails on a missing file."""
     rows = [{"stream": stream, **msgspec.structs.asdict(states[stream])} for stream in sorted(states)]
-    table = pa.Table.from_pylist(rows, schema=DELETIONS_SCHEMA)
+    table = pa.Table.from_pylist(rows, schema=DELETIONS_SCHEMA.with_metadata({_KEY: _digest(erased)}))
     _write_renamed(table, path.with_name(f".{path.name}{_UNFINISHED}"), path)
 
 

@@ -60,6 +60,10 @@ class Sink(Protocol):
         """End the section, which makes its lines valid."""
         ...
 
+    def copy_section_end(self, line: bytes) -> None:
+        """End the section with the line of another file. The caller syncs the file."""
+        ...
+
 
 class PlainSink:
     """Writes uncompressed lines to a file or a pipe."""
@@ -75,6 +79,9 @@ class PlainSink:
         self._file.write(other_bytes(section_end))
         self._file.flush()
 
+    def copy_section_end(self, line: bytes) -> None:
+        self._file.write(line)
+
 
 class PackedSink:
     """Writes zstd frames. Each has a checksum, which detects a torn write."""
@@ -88,8 +95,11 @@ class PackedSink:
         self._file.write(self._frame.compress(lines))
 
     def end_section(self, section_end: SectionEnd) -> None:
-        self._file.write(self._frame.compress(other_bytes(section_end)) + self._frame.flush())
+        self.copy_section_end(other_bytes(section_end))
         sync(self._file)
+
+    def copy_section_end(self, line: bytes) -> None:
+        self._file.write(self._frame.compress(line) + self._frame.flush())
         self._frame = self._compressor.compressobj()
 
 
@@ -113,6 +123,9 @@ class ResumedSink:
 
     def end_section(self, section_end: SectionEnd) -> None:
         self._sink.end_section(section_end)
+
+    def copy_section_end(self, line: bytes) -> None:
+        self._sink.copy_section_end(line)
 
 
 def sync(file: BinaryIO) -> None:

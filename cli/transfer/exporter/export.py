@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import TYPE_CHECKING, Any, BinaryIO
 
 import click
 import msgspec
@@ -26,6 +26,7 @@ from allsource.cli.loop import run_loop
 from allsource.cli.options import PREFIX, TAG, NewPath, start_of
 from allsource.cli.output import note
 from allsource.cli.targets import Target, target_options
+from allsource.cli.transfer.export_format.blanking import blank, draft_of, require_blanking
 from allsource.cli.transfer.export_format.lines import (
     Barrier,
     DeletedEventsLine,
@@ -50,6 +51,7 @@ from allsource.cli.transfer.export_format.sections import (
     what_is_in,
 )
 from allsource.cli.transfer.exporter.deleted_ids import DeletedIds
+from allsource.cli.transfer.exporter.erasing import erased_by, options_of
 from allsource.cli.transfer.exporter.selection import EndPositions, subscribed, type_options
 from allsource.cli.transfer.progress import ProgressLine, reporting_outages
 from allsource.cli.transfer.records import (
@@ -75,6 +77,9 @@ from allsource.storage.model.printable import pluralize
 from allsource.storage.model.reads.subscriptions import Selection, selection_of
 from allsource.storage.model.stream_names.groups import is_group_event
 from allsource.storage.subscriptions.subscription import Start
+
+if TYPE_CHECKING:  # it needs pyarrow
+    from allsource.cli.transfer.export_format.parquet import Dataset
 
 SECTION_BYTES = 8 << 20
 """A section is ended and synced after this many bytes."""
@@ -124,7 +129,7 @@ def export(
 
     If FILE already contains an export, the command resumes where that export ended or was interrupted. Run
     it again with the same options to add new events and new deletions. Each run ends with the timers that
-    are pending then.
+    are pending then. After an erasure, it rewrites FILE without the erased data.
 
     --format parquet writes one directory for each day, for DuckDB, Polars or Spark. It needs the extra
     `parquet`. The deletions are in FILE.deletions.parquet. Timers are left out.
@@ -153,6 +158,8 @@ def export(
             note(f"{output_name} is intact up to that point; run the same command to resume")
         raise
     note(f"{pluralize(command.written, 'event')} exported to {output_name}")
+    if command.blanked:
+        note(f"erased data removed from {output_name}")
     if command.timers:
         what_happened = "exported" if form == "jsonl" else "left out; only JSON lines can hold them"
         note(f"{pluralize(command.timers, 'pending timer')} {what_happened}")
@@ -237,6 +244,10 @@ class Export:
         """The streams whose deletions this run has written."""
         self.timers = 0
         """How many of the selected timers are pending."""
+        self.blanked = 0
+        """From how many lines or files this run has removed erased data."""
+        self._path: Path | None = None
+        """The file of JSON lines, unless the run writes to a pipe."""
         self._timers_digest = ""
         """The digest of the timer lines with which the file ends."""
         self._ended_cursor: dict[int, int] = {}
@@ -261,21 +272,29 @@ class Export:
             until = await EndPositions.of(client, self._selection)
             header = await self._header(client)
             with self._opened(path) as file:
-                existing = what_is_in(path, file)
+                self._path, existing = path, what_is_in(path, file)
                 if existing is None:
                     await self._start_new(client, until, header, sink_for(path, file))
-                    return
-                self._check_same(path, existing.header, header)
-                saved = existing.last_line
-                await until.check_history(client, self._selection, saved.after)
-                async with subscribed(client, self._selection, after=saved.after) as events:
-                    self._events_in_file, self._deletions_in_file = saved.count, saved.deletions
-                    self._deletion_cursor = dict(saved.deletion_cursor)
-                    self._timers_digest = saved.timers_digest
-                    self._ended_cursor = saved.ended_timers_cursor
-                    self._barriers = saved.timer_barriers
+                else:
+                    self._check_same(path, existing.header, header)
                     sink = ResumedSink(path, file, existing.size)
-                    await self._write(client, header, events, until, sink, is_open=saved.continues)
+                    await self._resume(client, until, header, sink, existing.last_line)
+                if draft_of(path).exists():
+                    self.blanked = await asyncio.to_thread(blank, path)
+
+    async def _resume(
+        self, client: Client, until: EndPositions, header: Header, sink: Sink, saved: SectionEnd
+    ) -> None:
+        await until.check_history(client, self._selection, saved.after)
+        async with subscribed(client, self._selection, after=saved.after) as events:
+            self._events_in_file, self._deletions_in_file = saved.count, saved.deletions
+            self._deletion_cursor = dict(saved.deletion_cursor)
+            self._timers_digest = saved.timers_digest
+            self._ended_cursor = saved.ended_timers_cursor
+            self._barriers = saved.timer_barriers
+            # An interrupted run may have left an unfinished section, which `blank` must not copy.
+            is_open = saved.continues or (self._path is not None and draft_of(self._path).exists())
+            await self._write(client, header, events, until, sink, is_open=is_open)
 
     async def write_to(self, client: Client, file: BinaryIO) -> None:
         """Write a new, uncompressed export."""
@@ -310,21 +329,22 @@ class Export:
                     finally:
                         self.progress.end()
                     self.written += await asyncio.to_thread(dataset.end_run, cursor, time.time_ns() // 1000)
-                await self._replace_deletions(client, header.partitions, deletions_path(path))
+                await self._replace_deletions(client, header.partitions, dataset, deletions_path(path))
                 found = await pending_at(client, self._selection, until.numbers_in(cursor))
                 self.timers = len(found.timers)
 
-    async def _replace_deletions(self, client: Client, partitions: int, path: Path) -> None:
-        """Rewrite the file of deletions of a Parquet export."""
-        from allsource.cli.transfer.export_format.parquet import write_deletions
+    async def _replace_deletions(
+        self, client: Client, partitions: int, dataset: Dataset, path: Path
+    ) -> None:
+        """Remove the erased data from a Parquet export, and then rewrite its file of deletions."""
+        from allsource.cli.transfer.export_format.parquet import has_applied, write_deletions
 
-        states = {
-            record.stream: record.state
-            async for _, new in self._new_deletions(client, partitions)
-            for record in new.records
-        }
+        records = [each async for _, new in self._new_deletions(client, partitions) for each in new.records]
+        states, erased = {record.stream: record.state for record in records}, erased_by(records)
+        if erased and not await asyncio.to_thread(has_applied, path, erased):
+            self.blanked = await asyncio.to_thread(dataset.blank, erased)
         try:
-            await asyncio.to_thread(write_deletions, path, states)
+            await asyncio.to_thread(write_deletions, path, states, erased)
         except OSError as error:
             has_outdated_file = await asyncio.to_thread(path.exists)
             if states or has_outdated_file:
@@ -509,7 +529,14 @@ class Export:
         cancelled some of the `timers` after they were read."""
         cancelled: set[str] = set()
         async for partition, (records, _, removals) in self._new_deletions(client, header.partitions):
+            barrier = self._barriers.get(partition)
             self._update_barrier(partition, removals, timers)
+            has_erasure = any(each.state.erased or each.erased_deleted for each in records)
+            ends_timers = partition in self._ended_cursor and (
+                any(each.may_cancel for each in records) or self._barriers.get(partition) != barrier
+            )
+            if self._path is not None and (has_erasure or ends_timers):
+                require_blanking(self._path)
             if not records:
                 continue
             # With a filter, any of the truncations can be the first that deletes an exported event.
@@ -562,9 +589,4 @@ def _is_system_event(event: Event) -> bool:
 
 
 def _options(filters: dict[str, Any]) -> str:
-    options = [
-        f"--{name.replace('_', '-')} {value}"
-        for name, values in filters.items()
-        for value in (values if isinstance(values, list | tuple) else [values])
-    ]
-    return " ".join(options) or "no options"
+    return " ".join(options_of(filters)) or "no options"

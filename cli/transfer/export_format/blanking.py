@@ -1,0 +1,150 @@
+"""Removes erased data from the lines of an export (rule 144).
+
+Every line keeps its length, and is padded with spaces, because an import records its progress as an offset.
+"""
+
+from __future__ import annotations
+
+import io
+import os
+import shutil
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import Any, BinaryIO
+
+import msgspec
+import zstandard
+from msgspec import Raw
+
+from allsource.cli.transfer.export_format.lines import TimerLine, deletion_in_line, event_key_in
+from allsource.cli.transfer.export_format.sections import COMPRESSED, sink_for, sync
+from allsource.storage.files.durable import FILE_MODE, fsync_directory
+from allsource.storage.model.deletion.deletions import DeletionState, merged
+
+_DELETION, _TIMER, _SECTION_END = b'{"deletion":', b'{"timer":', b'{"cursor"'
+_CONTENT = frozenset(
+    ("labels", "data", "encoding", "metadata", "metadata_encoding", "data_layout", "metadata_layout")
+)
+_NOTHING = (b"{}", b"0")
+_decode_fields = msgspec.json.Decoder(dict[str, Raw]).decode
+_decode_timer = msgspec.json.Decoder(TimerLine).decode
+
+Erased = Mapping[str, DeletionState]
+"""By stream, a state that `blanks` exactly the erased versions."""
+
+
+def erased_in(ranges: Iterable[tuple[str, Iterable[tuple[int, int]]]]) -> Erased:
+    """Combine the streams' ranges of erased versions."""
+    by_stream: dict[str, list[tuple[int, int]]] = {}
+    for stream, versions in ranges:
+        by_stream.setdefault(stream, []).extend(versions)
+    return {stream: DeletionState(erased=merged(each)) for stream, each in by_stream.items() if each}
+
+
+def draft_of(path: Path) -> Path:
+    """The file into which an export is rewritten. While it exists, the export may hold erased data."""
+    path = path.resolve()
+    return path.with_name(f".{path.name}.erasing")
+
+
+def require_blanking(path: Path) -> None:
+    """Durably note that the export needs `blank`, before it gets the line that says why."""
+    draft = draft_of(path)
+    draft.touch(FILE_MODE)
+    fsync_directory(draft.parent)
+
+
+def blank(path: Path) -> int:
+    """Rewrite a complete export without the events that its lines erase, and without the data of the timers
+    that have ended. Returns the number of changed lines."""
+    draft, ranges = draft_of(path), list[tuple[str, Any]]()
+    pending, listed = set[bytes](), set[bytes]()
+    for line in lines_in(path):
+        if line.startswith(_DELETION):
+            deletion = deletion_in_line(line)
+            ranges.append((deletion.stream, deletion.erased))
+        elif line.startswith(_TIMER):
+            listed.add(line)
+        elif line.startswith(_SECTION_END):
+            pending, listed = listed, set()
+    erased, changed = erased_in(ranges), 0
+
+    def blanked(line: bytes) -> bytes:
+        if line.startswith(_TIMER):
+            return line if line in pending else blank_timer(line)
+        return blank_event(line, erased)
+
+    if all(blanked(line) == line for line in lines_in(path)):
+        draft.unlink()
+        return 0
+    with draft.open("wb") as file:
+        sink = sink_for(path, file)
+        for line in lines_in(path):
+            new = blanked(line)
+            changed += new != line
+            (sink.copy_section_end if line.startswith(_SECTION_END) else sink.write)(new)
+        sync(file)
+    _copy_access(path, draft)
+    draft.replace(path.resolve())
+    fsync_directory(draft.parent)
+    return changed
+
+
+def _copy_access(source: Path, target: Path) -> None:
+    shutil.copymode(source, target)
+    old, new = source.stat(), target.stat()
+    if (old.st_uid, old.st_gid) != (new.st_uid, new.st_gid):
+        try:
+            os.chown(target, old.st_uid, old.st_gid)
+        except PermissionError:  # another group must not get the old one's access
+            target.chmod(FILE_MODE)
+
+
+def lines_in(path: Path) -> Iterator[bytes]:
+    """The complete lines of an export."""
+    with path.open("rb") as file:
+        text: BinaryIO = file
+        if path.suffix == COMPRESSED:
+            reader: Any = zstandard.ZstdDecompressor().stream_reader(file, read_across_frames=True)
+            text = io.BufferedReader(reader)
+        yield from (line for line in text if line.endswith(b"\n"))
+
+
+def blank_event(line: bytes, erased: Erased) -> bytes:
+    """The line without its content, if it is an erased event. One that is too short for the keys of an
+    erased event gets an empty value instead."""
+    key = event_key_in(line)
+    if key is None or key[0] not in erased or not erased[key[0]].blanks(key[1], key[1]):
+        return line
+    fields = _decode_fields(line)
+    if "erased" in fields or _is_blank(fields):
+        return line
+    kept = {name: value for name, value in fields.items() if name not in _CONTENT}
+    as_erased = {**kept, "erased": True, "data": "", "encoding": "json+base64"}
+    return _fitted(line, [as_erased, *({**kept, "data": Raw(data)} for data in _NOTHING)])
+
+
+def timer_stream(line: bytes) -> str:
+    """The stream of a timer that has content; empty for any other line."""
+    return _decode_timer(line).timer.stream if line.startswith(_TIMER) and blank_timer(line) != line else ""
+
+
+def blank_timer(line: bytes) -> bytes:
+    """A timer's line without its content. An import identifies it by its name, time and id."""
+    timer = _decode_timer(line).timer
+    fields = _decode_fields(timer.event)
+    if _is_blank(fields) and not timer.labels:
+        return line
+    kept = {name: value for name, value in fields.items() if name not in _CONTENT}
+    events = (Raw(msgspec.json.encode({**kept, "data": Raw(data)})) for data in _NOTHING)
+    return _fitted(line, [TimerLine(msgspec.structs.replace(timer, event=e, labels=())) for e in events])
+
+
+def _is_blank(fields: Mapping[str, Raw]) -> bool:
+    return _CONTENT & fields.keys() == {"data"} and bytes(fields["data"]) in _NOTHING
+
+
+def _fitted(line: bytes, candidates: Iterable[object]) -> bytes:
+    """The first candidate that fits, with the line's length. The last one is never longer."""
+    text = next(text for text in map(msgspec.json.encode, candidates) if len(text) < len(line))
+    return text[:-1].ljust(len(line) - 2) + b"}\n"  # an import does not count spaces after the brace

@@ -1,0 +1,96 @@
+"""Finds whether an export holds data that its store has erased since, for a receipt."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from pathlib import Path
+
+from allsource.cli.transfer.export_format.blanking import (
+    Erased,
+    blank_event,
+    draft_of,
+    erased_in,
+    lines_in,
+    timer_stream,
+)
+from allsource.cli.transfer.export_format.lines import Header, SectionEnd, founding_digest, is_export_of
+from allsource.cli.transfer.export_format.sections import what_is_in
+from allsource.cli.transfer.records import DeletionRecord, read_records
+from allsource.client import Client, InvalidRequest
+from allsource.storage.model.partition import partition_of
+
+
+def erased_by(records: Iterable[DeletionRecord]) -> Erased:
+    """What these records erase."""
+    return erased_in((each.stream, (*each.state.erased, *each.erased_deleted)) for each in records)
+
+
+def options_of(filters: dict[str, object]) -> list[str]:
+    """The options of `export` for the filters in a header."""
+    return [
+        word
+        for name, values in filters.items()
+        for value in (values if isinstance(values, list | tuple) else [values])
+        for word in (f"--{name.replace('_', '-')}", str(value))
+    ]
+
+
+class ExportedErasures:
+    """A file of JSON lines, or a directory of Parquet files. Raises `InvalidRequest` for anything else."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._end: SectionEnd | None = None
+        """None for Parquet."""
+        header: Header | None = None
+        if path.is_dir():
+            from allsource.cli.transfer.export_format.parquet import Dataset
+
+            header = Dataset(path).header
+        else:
+            with path.open("rb") as file:
+                if existing := what_is_in(path, file):
+                    header, self._end = existing.header, existing.last_line
+        if header is None:
+            raise InvalidRequest(f"{path} holds no export; correct it, or leave it out")
+        self._header = header
+
+    def options(self) -> list[str]:
+        """The options that continue it."""
+        return options_of(self._header.events) + ["--format", "parquet"] * (self._end is None)
+
+    async def is_of(self, client: Client) -> bool:
+        """Whether the client's store has written it."""
+        view, header = await client.cluster(), self._header
+        is_same_founding = is_export_of(header, view["founding_id"]) or not founding_digest(header.export)
+        return header.cluster_id == view["cluster_id"] and is_same_founding
+
+    async def holds_erased(self, client: Client) -> bool:
+        """Whether it has the data of an erased event, or of a timer that may have been
+        erased. It covers the streams that the user may read."""
+        count = self._header.partitions
+        found = [await read_records(client, partition, count) for partition in range(count)]
+        erased = erased_by(record for each in found for record in each.records)
+        if (end := self._end) is None:
+            from allsource.cli.transfer.export_format.parquet import files_with_erased
+
+            return await asyncio.to_thread(any, files_with_erased(self.path, erased))
+        streams, barriers = set[str](), set[int]()
+        for partition, each in enumerate(found):
+            barrier = end.timer_barriers.get(partition)
+            for record in each.timer_removals:
+                if record.state.is_barrier and record.version > (barrier.version if barrier else 0):
+                    barriers.add(partition)
+                elif not record.state.is_barrier:
+                    is_new = record.version > end.deletion_cursor.get(partition, (0, 0))[0]
+                    streams.update([record.stream] * is_new)
+
+        def is_held(line: bytes) -> bool:
+            if stream := timer_stream(line):
+                return stream in streams or partition_of(stream, count) in barriers
+            return blank_event(line, erased) != line
+
+        return draft_of(self.path).exists() or await asyncio.to_thread(
+            any, map(is_held, lines_in(self.path))
+        )
