@@ -70,6 +70,7 @@ _SECTIONS = {
         "truncate": ("deletion.remove:truncate", "Delete the events of streams below a version."),
         "delete": ("deletion.remove:delete", "Delete all events of streams."),
         "erase": ("deletion.remove:erase", "Erase the data, metadata and labels of events."),
+        "receipt": ("deletion.receipt:receipt", "Complete erasures, and list the copies that remain."),
         "retention": (
             "deletion.retention:retention",
             "List and change the policies that delete old events.",

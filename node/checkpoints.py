@@ -20,12 +20,13 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from allsource.cluster.protocol.requests import StreamPage
 from allsource.node.cut import CutParticipant
 from allsource.node.reconcile.reconciler import NEWEST, map_in
 from allsource.node.replica.member import ServingNode
-from allsource.node.replica.scavenger import Purged
+from allsource.node.replica.scavenger import Coverage, Purged
 from allsource.node.requests.internal import call
 from allsource.storage.files.checkpoint import (
     CheckpointInfo,
@@ -107,7 +108,9 @@ class Checkpoints:
                 copies = member.tasks.copies if member else None
                 async with copies.sender.checkpointing if copies else nullcontext():
                     await asyncio.to_thread(self._take, place, cut)
-            if purged == self._purged():  # otherwise the copy may have caught a new replica
+            if (after := self._purged()).coverage != purged.coverage:
+                purged, after = (replace(each, coverage=Coverage()) for each in (purged, after))
+            if purged == after:  # otherwise the copy may have caught a new replica
                 await asyncio.to_thread(_write_purged, place, purged)
             return self._metadata(await asyncio.to_thread(read_checkpoint, place))
 
@@ -192,25 +195,40 @@ class ScavengeControl:
         self._member = member
         self._checkpoints = checkpoints
 
-    async def start(self) -> dict[str, Any]:
-        """Request a scavenge, and return the report."""
+    async def start(self, covers: int = 0) -> dict[str, Any]:
+        """Request a scavenge, and return the report with the number `prepared`. `covers` is the lowest such
+        number of all nodes (rule 143)."""
         member = self._serving()
         with suppress(NotFound):  # the scavenge must cover the replicas that the newest map assigns here
             member.placement.reconciler.apply_map(
                 map_in(await call(member.requests.service.submit, NEWEST, StreamPage))
             )
-        await member.tasks.scavenger.request()
-        return await self.report()
+        now = member.placement.reconciler.map
+        prepared = await member.tasks.scavenger.request(Coverage(now.copy_offset, now.version, covers))
+        return {**await self.report(), "prepared": prepared}
 
     async def report(self) -> dict[str, Any]:
         """The scavenger's state, and the checkpoints that may hold deleted data, as JSON."""
-        scavenger = self._serving().tasks.scavenger
+        member = self._serving()
+        scavenger, offset = member.tasks.scavenger, member.placement.reconciler.map.copy_offset
+        own = scavenger.purged()
+
+        def covered_in(copy: Purged) -> int:
+            is_comparable = (copy.replica_id, copy.coverage.copy_offset) == (own.replica_id, offset)
+            return copy.coverage.deletions if is_comparable else 0
+
         report = scavenger.report()  # first, so that the listing has every copy from before the purge
+        report["covers"] = 0 if scavenger.is_held else covered_in(own)
         checkpoints, others = await self._checkpoints.copies()
         if others and scavenger.may_hold_deleted(Purged()):
             strays = [f"{path} is not a complete checkpoint; remove it yourself" for path in others]
             report["problems"] = [*report["problems"], *strays]
         holding = [info for info, purged in checkpoints if scavenger.may_hold_deleted(purged)]
+        copies = [(info["name"], info["path"], covered_in(purged)) for info, purged in checkpoints]
+        report["copies"] = [
+            {"name": name, "path": path, "covers": covers}
+            for name, path, covers in (*copies, *[("", str(path), 0) for path in others])
+        ]
         return {"node": self._node_id, **report, "checkpoints": holding}
 
     def _serving(self) -> ServingNode:

@@ -16,6 +16,7 @@ from allsource.cluster.protocol.requests import (
     ChunkSlice,
     ClusterView,
     DescribeCluster,
+    ErasureReceipt,
     FindEventId,
     FindEvents,
     FoundPage,
@@ -26,6 +27,7 @@ from allsource.cluster.protocol.requests import (
     PartitionPage,
     ReadMark,
     ReadPartition,
+    ReadReceipt,
     ReadStats,
     ReadStream,
     ReadTag,
@@ -87,8 +89,9 @@ class ToyStore:
                 return self.read_stats(request)
             case GroupHeartbeat():
                 return MemberShare(request.group, False, 0, (), ())
-            case DescribeCluster():
-                return ClusterView(self.view)
+            case DescribeCluster() | ReadReceipt():
+                is_status = isinstance(request, DescribeCluster)
+                return ClusterView(self.view) if is_status else ErasureReceipt("0-0-000000", (), ())
 
     def append(self, request: AppendRequest) -> AppendResult:
         partition = partition_of_append(request, self.partitions)

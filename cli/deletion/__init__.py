@@ -2,6 +2,8 @@
 
 Modules
     remove     `allsource truncate`, `delete` and `erase`
+    receipt    `allsource receipt`, and the wait of `erase --wait`
+    outside    the backups and exports that a user names for a receipt
     retention  `allsource retention`
     scavenge   `allsource scavenge`
 """

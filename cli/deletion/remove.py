@@ -10,10 +10,14 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 import click
 
+from allsource.cli.deletion.outside import NamedCopies
+from allsource.cli.deletion.receipt import copy_options, give_receipt
 from allsource.cli.events.find import PREVIEW_STREAMS, erase_by_label, erase_ended_timers
 from allsource.cli.loop import run_loop
 from allsource.cli.numbers import ranges
@@ -33,7 +37,7 @@ from allsource.cli.transfer.progress import ProgressLine
 from allsource.cli.transfer.records import read_records, read_timer_record
 from allsource.client import Client
 from allsource.client.client import timer_pages
-from allsource.cluster.protocol.requests import ReadTimers
+from allsource.cluster.protocol.requests import ReadReceipt, ReadTimers
 from allsource.storage.concurrency.tasks import for_each
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.deletion import deletions
@@ -140,13 +144,36 @@ def truncate(before: int, **options: Any) -> int:
     multiple=True,
     help="All events with this label, in any stream; if repeated, with all of them.",
 )
-def erase(versions: tuple[int, ...], labels: tuple[str, ...], **options: Any) -> int:
+@click.option("--wait", is_flag=True, help="Then remove the bytes from the store, and give a receipt.")
+@copy_options
+def erase(wait: bool, backups: tuple[str, ...], exports: tuple[Path, ...], **options: Any) -> int:
     """Erase the data, metadata and labels of events.
 
     Shows what it will remove, and asks. The events keep their ids, types and versions, and the streams keep
     their names. Without --version, a stream that gets new events after the preview is left unchanged, and
     the exit status is 1. --label searches the streams that you may read. After an interruption, repeat it.
+
+    --wait continues as `allsource receipt` does. The exit status is then 0 only if no listed copy has the
+    data.
     """
+    if not wait:
+        if backups or exports:
+            raise click.UsageError("--backup and --export name copies for the receipt; add --wait")
+        return _erase(**options, show_json=echo_json)
+    if options["dry_run"]:
+        raise click.UsageError("--dry-run erases nothing, so there is nothing to --wait for")
+    named, document, status = NamedCopies(backups, exports), dict[str, Any](), 1
+    try:
+        if not (status := _erase(**options, show_json=document.update)):
+            show_json = partial(document.__setitem__, "receipt") if options["as_json"] else None
+            status = give_receipt(options["target"], named, ReadReceipt(starts=True), show_json)
+    finally:  # also say what was erased if there is no receipt
+        if document:
+            echo_json(document)
+    return status
+
+
+def _erase(versions: tuple[int, ...], labels: tuple[str, ...], **options: Any) -> int:
     if labels:
         others = [options.pop(name) for name in ("stream", "prefix", "tag", "expected_version")]
         if versions or others.count(None) < len(others):
@@ -168,6 +195,7 @@ def _remove(
     yes: bool,
     dry_run: bool,
     as_json: bool,
+    show_json: Callable[[Any], None] = echo_json,
 ) -> int:
     selection = StreamSelection(stream, prefix, tag, expected_version)
     _check(selection, removal)
@@ -189,7 +217,7 @@ def _remove(
         if removal.cancels_timers and stream is None and not dry_run:
             run_loop(erase_ended_timers(target, tag))
     finally:  # also say what was done before an error or Ctrl-C
-        _report(steps, removal, dry_run=dry_run, as_json=as_json)
+        _report(steps, removal, dry_run=dry_run, show_json=show_json if as_json else None)
     return int(any(step.error or step.removal.forever != removal.forever for step in steps))
 
 
@@ -251,7 +279,11 @@ def _and_timers(count: int) -> str:
 
 
 def _report(
-    steps: Sequence[StreamChange], removal: RemovalCommand, *, dry_run: bool, as_json: bool
+    steps: Sequence[StreamChange],
+    removal: RemovalCommand,
+    *,
+    dry_run: bool,
+    show_json: Callable[[Any], None] | None,
 ) -> None:
     done = [step for step in steps if step.result == "done"]
     for step in steps:
@@ -264,8 +296,8 @@ def _report(
         elif step.result not in ("done", "planned"):
             known = "was not changed" if step.error and step.error.definite else "may have been changed"
             note(f"allsource: stream {step.stream!r} {known} [{step.result}]")
-    if as_json:
-        echo_json(
+    if show_json is not None:
+        show_json(
             {
                 "operation": removal.operation,
                 "dry_run": dry_run,

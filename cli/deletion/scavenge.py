@@ -121,6 +121,7 @@ def _on_nodes(target: Target, *, wait: bool, dry_run: bool, as_json: bool) -> in
         if ok:
             say("no file of any node holds data that was deleted before this scavenge")
         say("earlier backups and exports, and the data directories of removed nodes, keep their copies")
+        say("`allsource receipt` lists them, and the read models")
     elif not dry_run and not has_problems:
         say("the nodes are scavenging; `allsource scavenge --wait` confirms the result")
     return int(not ok)
@@ -136,6 +137,8 @@ class _Node:
     problems: list[str] = field(default_factory=list)
     request: int = 0
     """The id of this command's request."""
+    covers: int = 0
+    """What that request asks the node to confirm for receipts (rule 143)."""
     is_starting: bool = False
     most_pending: tuple[int, float] = (0, 0.0)
     """The most pending deletions that `progress` has seen, and when it first did."""
@@ -176,7 +179,10 @@ class _Node:
 
     async def _start(self, admin: AdminClient) -> dict[str, Any]:
         """Request a scavenge, and wait for as long as the node responds to probes."""
-        response = asyncio.create_task(admin.request_json("POST", self.address, _PATH, {}, ClientTimeout()))
+        body = {"covers": self.covers} if self.covers else {}
+        response = asyncio.create_task(
+            admin.request_json("POST", self.address, _PATH, body, ClientTimeout())
+        )
         self.is_starting, heard_at = True, time.monotonic()
         try:
             while not (await asyncio.wait([response], timeout=PROBE_S))[0]:
@@ -208,9 +214,16 @@ class _Node:
     async def begin(self, admin: AdminClient, *, starts: bool) -> None:
         if not self.problems and (failure := await self.ask(admin, starts=starts)):
             self.problems = [". ".join([failure, *self.advice])]
+            self._announce(failure)
+
+    def _announce(self, failure: str) -> None:
+        """Report a failure at once, because the other nodes may take minutes."""
+        note(f"{self.id} has failed: {failure}")
 
     async def follow(self, admin: AdminClient) -> None:
-        heard_at = time.monotonic()
+        if self.problems:
+            return
+        heard_at, last_failure = time.monotonic(), ""
         while not self.is_finished:
             await asyncio.sleep(POLL_S)
             failure = await self.ask(admin, starts=self.report["requested"] < self.request)  # it restarted
@@ -218,7 +231,12 @@ class _Node:
                 heard_at = time.monotonic()
             elif time.monotonic() - heard_at > SILENCE_S:
                 self.problems = [failure]
-        self.problems = self.problems or self.report["problems"]
+            elif not last_failure:
+                self._announce(f"{failure}. Waiting {SILENCE_S:.0f} s for it to return")
+            last_failure = failure
+        if not self.problems and self.report["problems"]:
+            self.problems = self.report["problems"]
+            self._announce("; ".join(self.problems))
 
 
 async def _run(target: Target, *, starts: bool, waits: bool) -> tuple[list[_Node], Waiting]:
@@ -250,6 +268,9 @@ async def _scavenge(target: Target, status: ClusterStatus, *, starts: bool, wait
         # at the first request, so only the second one covers the truncations of all leaders.
         for is_request in (False, *[True] * (starts + waits)):
             await _with_progress(nodes, [node.begin(admin, starts=is_request) for node in nodes])
+            prepared = min(node.report.get("prepared", 0) for node in nodes)
+            for node in nodes:
+                node.covers = prepared
         if waits:
             await _with_progress(nodes, [node.follow(admin) for node in nodes])
     return nodes

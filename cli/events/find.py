@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import aclosing
 from datetime import datetime
 from typing import Any
@@ -14,7 +14,7 @@ import click
 from allsource.cli.event_text.show import event_json, stream_line
 from allsource.cli.loop import run_loop
 from allsource.cli.options import LABEL, NOTHING_CHANGED, TAG, confirm, json_option, time_of
-from allsource.cli.output import echo, echo_json, note, say
+from allsource.cli.output import echo, note, say
 from allsource.cli.targets import Target, target_options
 from allsource.client import Event, LabelErasure, NotFound
 from allsource.client.client import record_label_erasure, search_id, store_timer_barriers
@@ -123,7 +123,13 @@ async def _with_id(target: Target, id_: UUID, *, local: bool) -> list[Event]:
 
 
 def erase_by_label(
-    target: Target, labels: Sequence[str], *, yes: bool, dry_run: bool, as_json: bool
+    target: Target,
+    labels: Sequence[str],
+    *,
+    yes: bool,
+    dry_run: bool,
+    as_json: bool,
+    show_json: Callable[[Any], None],
 ) -> int:
     """Show what has the labels, ask, and erase it. The erasure searches again, so it includes the events
     that were appended after the preview, and reports its own count."""
@@ -162,7 +168,7 @@ def erase_by_label(
             **({"timers": result.timers} if result.timers else {}),
             **({"remaining_timers": result.remaining_timers} if result.remaining_timers else {}),
         }
-        echo_json({"operation": "erase", "dry_run": dry_run, **counts, "restricted": result.is_restricted})
+        show_json({"operation": "erase", "dry_run": dry_run, **counts, "restricted": result.is_restricted})
     elif is_needed:
         say(f"erased {_total(result)}")
     elif result.streams or result.timers:

@@ -17,6 +17,7 @@ from allsource.cli.backup.command import microseconds_of
 from allsource.cli.backup.manifest import BACKUPS, UNFINISHED
 from allsource.cli.backup.stores import S3
 from allsource.cli.config_file import EXISTING_FILE, SEARCH_ORDER, given_or_default
+from allsource.cli.numbers import ranges
 from allsource.cli.options import (
     json_option,
 )
@@ -33,6 +34,7 @@ from allsource.config.schema import NodeSettings, Settings
 from allsource.config.values import file_of, is_loopback
 from allsource.node.admission.file import read_users
 from allsource.storage.files.format import Format
+from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.recovery.forced import GENERATION_OFFSET
 from allsource.storage.platform import require_rocksdb
@@ -89,7 +91,7 @@ class _Source(click.Path):
 @click.option(
     "--undelete",
     is_flag=True,
-    help="With --until or --backup, bring back events that a user or retention deleted or erased later.",
+    help="Bring back events that were deleted or erased after --until, --backup or the checkpoints.",
 )
 @click.option(
     "--revive-timers",
@@ -183,10 +185,8 @@ class _PointOptions(NamedTuple):
     before_deletion: str | None
 
     def check(self, *, is_backup: bool) -> None:
-        if not is_backup and (self.backup_id is not None or self.until_us is not None or self.undelete):
-            raise click.UsageError(
-                "--backup, --until and --undelete need a DEST that `allsource backup` wrote to"
-            )
+        if not is_backup and (self.backup_id is not None or self.until_us is not None):
+            raise click.UsageError("--backup and --until need a DEST that `allsource backup` wrote to")
         if self.before_deletion is not None and not is_backup:
             raise click.UsageError("--before-deletion needs a DEST that `allsource backup` wrote to")
         if self.before_deletion is not None and self.until_us is not None:
@@ -216,7 +216,15 @@ def _open_checkpoints(paths: Sequence[Path | str], options: _PointOptions, undo:
             f"there is no consistent cut: {restoring.point.no_cut}. An event could be restored without the"
             " event that caused it, so nothing was written. Pass --all-events to accept that"
         )
-    return OpenSource(restoring, highest_generation(restoring.logs()), restoring.ignored)
+    warnings = []
+    if partitions := restoring.undone_erasures():
+        erased = f"events were erased after the checkpoints, in partition {ranges(partitions)}"
+        if not options.undelete:
+            raise InvalidRequest(
+                f"{erased}, and the restore would make them readable again. Pass --undelete to accept that"
+            )
+        warnings.append(f"{erased}. They are readable again; repeat the erasures that still apply")
+    return OpenSource(restoring, highest_generation(restoring.logs()), restoring.ignored, warnings=warnings)
 
 
 def _open_backup(archive: Archive, options: _PointOptions) -> OpenSource:

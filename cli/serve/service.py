@@ -22,6 +22,7 @@ from allsource.cluster.protocol.requests import (
     AppendResult,
     DescribeCluster,
     PageRead,
+    ReadReceipt,
     ReadStream,
     ReadTimers,
     Request,
@@ -179,7 +180,7 @@ class DatabaseService:
                 future.cancel()
 
     def _validated_partition(self, request: Any, user: str) -> int:
-        if isinstance(request, DescribeCluster | ReadAllTimers):
+        if isinstance(request, DescribeCluster | ReadAllTimers | ReadReceipt):
             return -1
         if isinstance(request, ReadStream) and request.stream == AUDIT_STREAM:
             raise NeedsNodes(

@@ -32,6 +32,7 @@ from allsource.cluster.protocol.requests import (
     ClusterView,
     DeletedPage,
     DescribeCluster,
+    ErasureReceipt,
     Failure,
     FindEventId,
     FindEvents,
@@ -53,6 +54,7 @@ from allsource.cluster.protocol.requests import (
     ReadLag,
     ReadMark,
     ReadPartition,
+    ReadReceipt,
     ReadRequest,
     ReadRows,
     ReadStats,
@@ -107,6 +109,7 @@ class Op(IntEnum):
     LOOKUP_IDS = 18
     OFFER_ROWS = 19
     READ_ROWS = 20
+    READ_RECEIPT = 21
 
 
 def _layout(op: Op, cls: Any, required: int, head: dict[str, Any]) -> Layout:
@@ -149,6 +152,7 @@ REQUESTS = (
     _request(Op.LOOKUP_IDS, LookupIds, required=3),
     _request(Op.OFFER_ROWS, OfferRows, required=2),
     _request(Op.READ_ROWS, ReadRows, required=3),
+    _request(Op.READ_RECEIPT, ReadReceipt, required=3),
 )
 """All requests except PASS_ON and ON_BEHALF, which wrap another request."""
 
@@ -171,6 +175,7 @@ RESULTS = (
     _result(Op.LOOKUP_IDS, IdsPage, required=4),
     _result(Op.OFFER_ROWS, RowsOffer, required=1),
     _result(Op.READ_ROWS, RowsPage, required=2),
+    _result(Op.READ_RECEIPT, ErasureReceipt, required=3),
 )
 PACKED_STREAM_PAGE = _result(Op.READ_STREAM, PackedStreamPage, required=8)
 """Another way to read that result."""

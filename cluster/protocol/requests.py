@@ -28,6 +28,7 @@ from allsource.storage.model.appends.append import AppendRequest as AppendReques
 from allsource.storage.model.appends.stored_ids import IdsPage as IdsPage
 from allsource.storage.model.appends.stored_ids import LookupIds as LookupIds
 from allsource.storage.model.deletion.deleted_parts import DeletedPart
+from allsource.storage.model.deletion.erasure_receipt import ErasureReceipt as ErasureReceipt
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.packing import Natural, new_tuple
 from allsource.storage.model.reads.finding import FindEvents as FindEvents
@@ -222,6 +223,18 @@ class Ping(NamedTuple):
     wants_time: bool = False
 
 
+class ReadReceipt(NamedTuple):
+    """Read the receipt with this id, or a new one for all erasures so far.
+
+    With `starts`, a scavenge begins unless one has confirmed them. `destroyed` names removed data
+    directories that no longer exist.
+    """
+
+    receipt_id: str = ""
+    starts: bool = False
+    destroyed: Annotated[tuple[str, ...], Meta(max_length=1000)] = ()
+
+
 @dataclass(slots=True, frozen=True)
 class PassOn:
     """Asks a peer to relay a request to the leader, which the sender cannot reach.
@@ -258,7 +271,9 @@ class ReadRows(NamedTuple):
     cursor: bytes
 
 
-Request = AppendRequest | ReadRequest | DescribeCluster | Ping | PassOn | OnBehalf | OfferRows | ReadRows
+StoreRequest = DescribeCluster | Ping | ReadReceipt
+"""The requests of clients that concern no partition."""
+Request = AppendRequest | ReadRequest | StoreRequest | PassOn | OnBehalf | OfferRows | ReadRows
 
 
 class RowsOffer(NamedTuple):
@@ -464,4 +479,5 @@ Result = (
     | Pong
     | RowsOffer
     | RowsPage
+    | ErasureReceipt
 )

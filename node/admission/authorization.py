@@ -30,6 +30,7 @@ from allsource.cluster.protocol.requests import (
     ReadLag,
     ReadMark,
     ReadPartition,
+    ReadReceipt,
     ReadRows,
     ReadStats,
     ReadStream,
@@ -321,6 +322,11 @@ def _read_rows(rights: Rights, request: OfferRows | ReadRows) -> MissingGrant | 
     return _read_all(rights, ListStreams(request.partition))
 
 
+def _read_receipt(rights: Rights, request: ReadReceipt) -> MissingGrant | None:
+    """A receipt names nodes, checkpoints and groups, but no stream."""
+    return None if "delete" in rights.roles else MissingGrant("delete")
+
+
 def _allow_any_user(rights: Rights, request: DescribeCluster | Ping) -> MissingGrant | None:
     """Allow what every client needs for routing. `redaction` removes the privileged parts."""
     return None
@@ -343,6 +349,7 @@ CHECKS: Mapping[type[Request], Callable[[Rights, Any], MissingGrant | None]] = {
     FindEvents: _find,
     DescribeCluster: _allow_any_user,
     Ping: _allow_any_user,
+    ReadReceipt: _read_receipt,
     PassOn: _for_nodes,
     OnBehalf: _for_nodes,
     OfferRows: _read_rows,

@@ -4,7 +4,7 @@
 2. The request waits for a slot in its user's window (`cluster.budgets.fair_share`). A native request waits
    in its connection (`cluster.budgets.request_inbox`), and an HTTP request in its task (`UserAdmission`).
 3. `Admission.submit` authorizes it, applies the user's rate limits and submits it. It redacts the response,
-   and audits the outcome of a deletion.
+   and audits the outcome of a deletion, and a receipt.
 
 The node that the client reached writes that audit record. It holds the command, never event data.
 """
@@ -18,7 +18,14 @@ from typing import Protocol
 from weakref import WeakValueDictionary
 
 from allsource.cluster.budgets.fair_share import FairShares, UserWindow
-from allsource.cluster.protocol.requests import AppendRequest, FindEvents, Request, Result
+from allsource.cluster.protocol.requests import (
+    AppendRequest,
+    ErasureReceipt,
+    FindEvents,
+    ReadReceipt,
+    Request,
+    Result,
+)
 from allsource.node.admission.accounts import Accounts
 from allsource.node.admission.authorization import refusal, scoped
 from allsource.node.admission.redaction import Reply, redacting
@@ -30,6 +37,7 @@ from allsource.node.requests.internal import Submit
 from allsource.storage.model.appends.append import deletion_in
 from allsource.storage.model.deletion.deletions import Deletion
 from allsource.storage.model.errors import (
+    AccessDenied,
     AllsourceError,
     InvalidRequest,
     NotFound,
@@ -51,7 +59,8 @@ class PortService(Protocol):
 
 class Admission:
     """The users' windows and accounts on this node. `now_us` is a monotonic clock. `refused` is called for
-    each rejected request. The defaults limit no one."""
+    each rejected request. `receipts` serves `ReadReceipt` in place of the service. The defaults limit no
+    one."""
 
     def __init__(
         self,
@@ -61,7 +70,10 @@ class Admission:
         refused: Callable[[AllsourceError], None] = lambda error: None,
         audit: Audit | None = None,
         sampler: RequestSampler | None = None,
+        receipts: Callable[[ReadReceipt, int, Reply], None] | None = None,
     ) -> None:
+        self._receipts = receipts
+        self._receipt_audit = None if audit is None else _ReceiptAudit(audit)
         self.accounts = accounts or Accounts(lambda name: None, now_us, lambda limit: None)
         self.refused = refused
         self.audit = audit
@@ -100,6 +112,9 @@ class Admission:
                 self.refused(error)
                 reply(error)
                 return
+        if type(request) is ReadReceipt and self._receipts is not None:
+            self._receipts(request, timeout_ms, reply)
+            return
         try:
             service.submit(
                 request, timeout_ms=timeout_ms, forwarded=False, reply=reply, source=source, user=name
@@ -109,7 +124,9 @@ class Admission:
             raise
 
     def audited(self, user: User, origin: str, request: Request, reply: Reply) -> Reply:
-        """Wrap `reply` to audit the outcome, if the request is a deletion."""
+        """Wrap `reply` to audit the outcome, if the request is a deletion or asks for a receipt."""
+        if type(request) is ReadReceipt and self._receipt_audit is not None:
+            return self._receipt_audit.wrap(user.name, origin, request, reply)
         if self.audit is None or not isinstance(request, AppendRequest):
             return reply
         return _auditing(self.audit, user.name, origin, request, reply)
@@ -257,6 +274,42 @@ def _audit_deletion(audit: Audit, who: str, address: str, command: Deletion, res
         ranges = (str(low) if low == high else f"{low}-{high}" for low, high in command.versions)
         fields["versions"] = ",".join(ranges) or "all"
     audit.acted(who, address, f"{command.operation} {command.stream}", result, **fields)
+
+
+class _ReceiptAudit:
+    """Records receipts: their ids and copies, which name no stream, label or data. Callers poll, so it
+    omits a receipt that is in progress, or that it has recently recorded for that user."""
+
+    def __init__(self, audit: Audit) -> None:
+        self._audit = audit
+        self._recent: deque[object] = deque(maxlen=256)
+
+    def wrap(self, who: str, address: str, request: ReadReceipt, reply: Reply) -> Reply:
+        def recorded(outcome: Result | AllsourceError) -> None:
+            if isinstance(outcome, ErasureReceipt):
+                self._record(who, address, request, outcome)
+            elif isinstance(outcome, AccessDenied):
+                self._audit.on_rejected(who, address, "erasure receipt", outcome.code)
+            reply(outcome)
+
+        return recorded
+
+    def _record(self, who: str, address: str, request: ReadReceipt, receipt: ErasureReceipt) -> None:
+        if not (request.starts or request.destroyed) and any(
+            copy.is_in_progress for copy in receipt.copies
+        ):
+            return
+        fields = {
+            "operation": "receipt",
+            "receipt": receipt.receipt_id,
+            "complete": receipt.is_complete,
+            "remaining": [f"{copy.kind} {copy.name}" for copy in receipt.copies if not copy.is_clear],
+            "scavenge": request.starts,
+            "destroyed": list(request.destroyed),
+        }
+        if (who, fields) not in self._recent:
+            self._recent.append((who, fields))
+            self._audit.acted(who, address, "erasure receipt", "done", **fields)
 
 
 def _auditing(audit: Audit, who: str, address: str, request: AppendRequest, reply: Reply) -> Reply:

@@ -84,8 +84,8 @@ class AuditRecord(NamedTuple):
 
     @property
     def is_deletion(self) -> bool:
-        """Whether it records a truncation, deletion or erasure, or an attempt at one."""
-        return "operation" in self.fields and "stream" in self.fields
+        """Whether it records a truncation, deletion or erasure, an attempt at one, or a receipt."""
+        return "operation" in self.fields and ("stream" in self.fields or "receipt" in self.fields)
 
     def event(self) -> NewEvent:
         """The event, with a new id."""

@@ -44,6 +44,7 @@ Routes::
     checkpoints          checkpoints and consistent cuts
     retention            reading and replacing the retention policies
     scavenge             starting and following a scavenge
+    erasure_receipts     whether an erasure is complete
     backups              log records for `allsource backup`
     database             the status of one database, and the routes that it lacks
     groups/              the state and control of consumer groups

@@ -32,6 +32,7 @@ from allsource.node.http.database import (
     routes_that_need_nodes,
     with_database_errors,
 )
+from allsource.node.http.erasure_receipts import ErasureReceiptRoutes
 from allsource.node.http.error_log import ClientErrorLog, default_error_log
 from allsource.node.http.errors import error_response, http_error, internal_error
 from allsource.node.http.groups.routes import GroupRoutes
@@ -216,6 +217,7 @@ def make_app(
         ReadRoutes(*shared),
         IdRoutes(*shared),
         LabelRoutes(*shared),
+        ErasureReceiptRoutes(*shared),
         LogRoutes(*shared),
         TimerRoutes(*shared),
         subscriptions,

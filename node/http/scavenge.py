@@ -6,7 +6,7 @@ A request concerns only the node that receives it, and is never forwarded.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Annotated, TypedDict
+from typing import Annotated, NotRequired, TypedDict
 
 import msgspec
 from aiohttp import web
@@ -19,13 +19,27 @@ from allsource.node.http.operations import NEEDS_LEADER, Operation, Returns
 from allsource.node.http.responses import respond
 from allsource.node.http.shapes import CheckpointFacts
 from allsource.node.observe.audit import Audit
+from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.errors import DiskFull, OutcomeUnknown
 
 BODY_BYTES_MAX = 1 << 10
 
 
 class StartScavenge(msgspec.Struct, forbid_unknown_fields=True):
-    """A scavenge has no options. The body may be left out."""
+    """The body may be left out."""
+
+    covers: Annotated[
+        int,
+        Meta(ge=0, le=NUMBER_MAX, description="The lowest `prepared` of an earlier request to all nodes."),
+    ] = 0
+
+
+class StoreCopy(TypedDict):
+    """A copy of the store in the data directory."""
+
+    name: Annotated[str, Meta(description="That of the checkpoint; empty if it is not a complete one.")]
+    path: str
+    covers: int
 
 
 class ScavengeReport(TypedDict):
@@ -41,6 +55,9 @@ class ScavengeReport(TypedDict):
     removed_bytes: Annotated[int, Meta(description="Since the node started.")]
     purged_at: Annotated[int, Meta(description="Unix time of the last complete purge; 0 if none.")]
     checkpoints: Annotated[list[CheckpointFacts], Meta(description="Those that may hold deleted data.")]
+    covers: Annotated[int, Meta(description="The number of deletions that a receipt counts as removed.")]
+    copies: list[StoreCopy]
+    prepared: NotRequired[Annotated[int, Meta(description="Only in the response to a start.")]]
 
 
 @dataclass
@@ -66,11 +83,12 @@ class ScavengeRoutes:
         The node first applies the retention policies to the partitions that it leads. `allsource scavenge`
         sends this request to all nodes.
         """
+        body = StartScavenge()
         if request.body_exists:
-            (await read_body(request, BODY_BYTES_MAX)).decoded(StartScavenge)
+            body = (await read_body(request, BODY_BYTES_MAX)).decoded(StartScavenge)
         caller_of(request).check_again()
         return respond(
-            request, await audited(self.audit, request, "scavenge", self.scavenging.start()), 202
+            request, await audited(self.audit, request, "scavenge", self.scavenging.start(body.covers)), 202
         )
 
     @Operation(

@@ -13,6 +13,7 @@ from allsource.cluster.protocol.requests import (
     AppendRequest,
     AppendResult,
     ClusterView,
+    ErasureReceipt,
     FoundPage,
     MarkState,
     PartitionPage,
@@ -51,6 +52,7 @@ _R = TypeVar(
     TimersPage,
     IdsPage,
     ClusterView,
+    ErasureReceipt,
 )
 
 

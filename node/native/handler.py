@@ -8,7 +8,7 @@ from functools import partial
 from allsource.cluster.budgets.request_inbox import Batch, RequestInbox
 from allsource.cluster.consensus.messages import Heartbeat, Message
 from allsource.cluster.protocol.frames import ProtocolError
-from allsource.cluster.protocol.requests import AppendRequest, OfferRows, ReadRows, Request
+from allsource.cluster.protocol.requests import AppendRequest, OfferRows, ReadReceipt, ReadRows, Request
 from allsource.cluster.transport.server_connection import ServerConnection
 from allsource.node.admission.accounts import Accounts
 from allsource.node.admission.pipeline import Admission
@@ -22,6 +22,7 @@ from allsource.node.retention.policies import NativeChanges
 from allsource.storage.model.partition import POLICY_STREAM
 
 _FOR_COPIES = frozenset((OfferRows, ReadRows))
+_ALWAYS_ADMITTED = frozenset((ReadReceipt,))
 
 
 class NativeHandler:
@@ -67,7 +68,7 @@ class NativeHandler:
                 if (
                     service is None
                     or (type(request) is AppendRequest and system_stream_of(request))
-                    or (forwarded and type(request) in _FOR_COPIES)
+                    or type(request) in (_FOR_COPIES if forwarded else _ALWAYS_ADMITTED)
                 ):
                     reply: Reply = partial(caller.reply, request_id) if sampled is None else sampled
                     self._admit(caller, reply, left_ms, request, forwarded)

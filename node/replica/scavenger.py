@@ -70,7 +70,7 @@ _PRUNED_PER_ROUND = 20_000
 _PURGE_PAUSE_FACTOR = 4
 """After a background purge, the next one waits this many times as long as it took."""
 _KEY, _ABSENT_KEY = "scavenger", "scavenger-absent"
-_PURGE_DUE_KEY = "scavenger-purge-due"
+_PURGE_DUE_KEY, _COVERAGE_KEY = "scavenger-purge-due", "scavenger-coverage"
 
 LIMIT_US = 600_000_000
 REQUESTED_LIMIT_US = 10_000_000
@@ -98,6 +98,17 @@ class _Absent(NamedTuple):
     partitions: tuple[int, ...] = ()
 
 
+class Coverage(NamedTuple):
+    """What a requested scavenge has confirmed (rule 143). Of two, the greater one is the newer."""
+
+    copy_offset: int = 0
+    """That of the cluster map. A forced recovery raises it, and may lose deletion records."""
+    map_version: int = 0
+    """Under a newer map, the node may have received a replica that holds deleted data."""
+    deletions: int = 0
+    """The files are clear for each receipt that covers at most this many deletion records."""
+
+
 class Purged(msgspec.Struct, frozen=True):
     """What the files of a store, or of a copy of it, are known not to hold. The default is nothing."""
 
@@ -107,6 +118,7 @@ class Purged(msgspec.Struct, frozen=True):
     """The partition, the replica's number, and the last deletion record whose data is gone."""
     absent: frozenset[int] = frozenset()
     """The partitions of which the files hold no data."""
+    coverage: Coverage = Coverage()
 
 
 def share_to_keep_up(least: int, worked_us: int, took_us: int, arrived_in_us: int) -> int:
@@ -228,6 +240,12 @@ class Scavenger:
         self._absent = _Absent() if absent is None else msgspec.msgpack.decode(absent, type=_Absent)
         self._is_resuming = bool(storage.get_meta(_PURGE_DUE_KEY))
         """Whether an earlier process has left a request without its complete purge."""
+        confirmed = storage.get_meta(_COVERAGE_KEY)
+        self._coverage = msgspec.msgpack.decode(confirmed, type=Coverage) if confirmed else Coverage()
+        self._covering = Coverage()
+        """What the newest request confirms, if it ends without a problem."""
+        self.before_round: list[Callable[[], Awaitable[None]]] = []
+        """Observers, which get a turn every few seconds once the store has deletions."""
         self._saving = asyncio.Lock()
         self._newest: dict[int, int | str] = {}
         """By partition, the result of `_newest_record` for the newest request."""
@@ -262,8 +280,11 @@ class Scavenger:
             if running is not None:
                 running.cancel()
 
-    async def request(self) -> None:
-        """Apply the retention policies, and start a complete scavenge. `report` shows its progress."""
+    async def request(self, covers: Coverage | None = None) -> int:
+        """Apply the retention policies, and start a complete scavenge. `report` shows its progress. Returns
+        the number of deletion records for which this node has made its own deletions, or 0 (rule 143)."""
+        records = await asyncio.gather(*map(self._newest_record, self._partitions))
+        known = sum(record for record in records if isinstance(record, int))
         unapplied = []
         for problem, prepare in self._preparations.items():
             try:
@@ -274,12 +295,20 @@ class Scavenger:
         async with self._saving:
             await self._save(self._stored or _DurableState(), self._absent, is_purge_due=True)
             self._requested = max(self._requested + 1, self._wall_us())
+            if covers is not None and covers.deletions <= known:
+                self._covering = max(self._covering, covers)
         self._wake()
+        return 0 if unapplied else known
+
+    @property
+    def is_held(self) -> bool:
+        """Whether a copy to another node still reads a checkpoint from before the last purge."""
+        return self._sender is not None and self._sender.has_retired
 
     def report(self) -> dict[str, Any]:
         """The state of scavenging on this node, as JSON."""
         stored = self._stored or _DurableState()
-        is_held = self._sender is not None and self._sender.has_retired
+        is_held = self.is_held
         return {
             "state": "waiting" if is_held else self._state,
             "requested": self._requested,
@@ -298,6 +327,7 @@ class Scavenger:
             self._storage.identity.replica_id,
             (self._stored or _DurableState()).cleared,
             frozenset(absent).difference(self._kept),
+            self._coverage if self._coverage.map_version == self._map_version() else Coverage(),
         )
 
     def may_hold_deleted(self, copy: Purged) -> bool:
@@ -338,9 +368,14 @@ class Scavenger:
 
     async def _work(self) -> None:
         request, problems, pause_s = self._requested, [], ROUND_S
+        covering = self._covering
         try:
+            for observe in self.before_round:
+                await observe()
             if request > self._finished:
                 problems = [*self._unapplied, *await self._serve(request)]
+                if not problems and covering > self._coverage:
+                    await self._confirm(covering)
             else:
                 pause_s = await self._background()
         except AllsourceError as error:
@@ -574,6 +609,11 @@ class Scavenger:
         )
         await asyncio.to_thread(self._storage.sync_meta)
         self._stored, self._absent = stored, absent
+
+    async def _confirm(self, coverage: Coverage) -> None:
+        self._storage.stage_meta({_COVERAGE_KEY: msgspec.msgpack.encode(coverage)})
+        await asyncio.to_thread(self._storage.sync_meta)
+        self._coverage = coverage
 
     # -- the state of the partitions
 

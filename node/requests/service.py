@@ -43,6 +43,7 @@ from allsource.cluster.protocol.requests import (
     ReadLag,
     ReadMark,
     ReadPartition,
+    ReadReceipt,
     ReadRequest,
     ReadRows,
     ReadStats,
@@ -94,7 +95,7 @@ SWEEP_S = 0.010
 TIMEOUT_MS_MAX = 600_000
 """Longer timeouts are reduced to this one."""
 
-_WITHOUT_PARTITION = frozenset((Ping, DescribeCluster, OnBehalf, PassOn, OfferRows, ReadRows))
+_WITHOUT_PARTITION = frozenset((Ping, DescribeCluster, OnBehalf, PassOn, OfferRows, ReadRows, ReadReceipt))
 
 
 class NodeInfo(NamedTuple):
@@ -470,5 +471,7 @@ def _check_wrapper(request: object, forwarded: bool) -> None:
     """Raise `InvalidRequest` unless this is a request that a peer has wrapped."""
     if isinstance(request, OfferRows | ReadRows):
         raise InvalidRequest("only a node can ask for a partition's rows, and only a node with RocksDB")
+    if isinstance(request, ReadReceipt):
+        raise InvalidRequest("a request for a receipt cannot be forwarded")
     if not forwarded:
         raise InvalidRequest("only a node can ask another node to forward a request")

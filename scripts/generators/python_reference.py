@@ -61,7 +61,7 @@ PAGES = {
         "[tags and marks](../../guides/tags-and-marks.md) and [retention](../../operating/retention.md).",
         """NewEvent Event EventBatch StoredBatch StreamAppend AppendResult AppendedStream StreamEvents
         PartitionEvents TagEvents StreamInfo PartitionStats StoredPart Mark MarkState Match Condition Timer
-        PendingTimer LabelErasure RetentionPolicy""",
+        PendingTimer LabelErasure ErasureReceipt DataCopy RetentionPolicy""",
     ),
     "subscriptions": Page(
         "subscriptions and consumer groups",

@@ -75,6 +75,7 @@ from allsource.storage.model.answers import (
 )
 from allsource.storage.model.appends.stored_ids import StoredPart
 from allsource.storage.model.batches import EventBatch, StoredBatch
+from allsource.storage.model.deletion.erasure_receipt import DataCopy, ErasureReceipt
 from allsource.storage.model.deletion.retention import RetentionPolicy
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
@@ -131,8 +132,10 @@ __all__ = [
     "ConsumerGroup",
     "Context",
     "ContextMiddleware",
+    "DataCopy",
     "DiscardedEvent",
     "DiskFull",
+    "ErasureReceipt",
     "Event",
     "EventBatch",
     "EventIdConflict",

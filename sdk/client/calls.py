@@ -19,6 +19,7 @@ from allsource.cluster.protocol.requests import (
     ClusterView,
     DeletedPage,
     DescribeCluster,
+    ErasureReceipt,
     FindEventId,
     FindEvents,
     FoundPage,
@@ -36,6 +37,7 @@ from allsource.cluster.protocol.requests import (
     ReadLag,
     ReadMark,
     ReadPartition,
+    ReadReceipt,
     ReadStats,
     ReadStream,
     ReadTag,
@@ -86,6 +88,7 @@ ANSWER_OF: dict[type[Request], type[Any]] = {
     LookupIds: IdsPage,
     DescribeCluster: ClusterView,
     Ping: Pong,
+    ReadReceipt: ErasureReceipt,
 }
 
 _BACKOFF_FIRST_S, _BACKOFF_MAX_S = 0.01, 0.25

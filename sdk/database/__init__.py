@@ -19,6 +19,7 @@ Modules
     hints       notifications that wake that loop in other processes
     suspended   ends the sessions that a suspended client has blocked
     heartbeats  coordinates consumer groups
+    receipts    the receipts of erasures
     repeatable_read  the store of `export`, which reads in one transaction
 
 Constraints

@@ -13,10 +13,11 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any
 
-from allsource.client.arguments import DescribeTimers, ReadAllTimers
+from allsource.client.arguments import DescribeTimers, ReadAllTimers, route_of
 from allsource.client.calls import Call, RetryAction, asked_to_wait_s, error_at_deadline, judge
 from allsource.client.errors import ClientClosed, ConnectionRefused
 from allsource.cluster.protocol import requests
+from allsource.cluster.protocol.receipt_reads import ReceiptReads
 from allsource.cluster.protocol.requests import AppendRequest, AppendResult, PageRead, Result
 from allsource.database import listings, pages
 from allsource.database.appends import Appends
@@ -25,6 +26,7 @@ from allsource.database.heartbeats import Heartbeats
 from allsource.database.lag import count_lag
 from allsource.database.long_polls import LongPolls
 from allsource.database.queues import CallQueue, Tasks
+from allsource.database.receipts import Receipts
 from allsource.database.store import Store
 from allsource.storage.model.appends.append_results import unknown_because
 from allsource.storage.model.clock import newest_timestamp
@@ -80,6 +82,7 @@ class Service:
         }
         self._polls = LongPolls(store, self._tasks)
         self._heartbeats = Heartbeats(store, self._tasks)
+        self._receipts = Receipts(store, ReceiptReads(self._own_read, store.partition_count), self._tasks)
         self._deadlines: set[asyncio.Timeout] = set()
 
     async def open(self, timeout_s: float) -> None:
@@ -181,6 +184,11 @@ class Service:
         async with self._store.freshness:
             return await self._result_of(call)
 
+    async def _own_read(self, read: requests.ReadRequest | requests.DescribeCluster) -> Result:
+        """One of the reads for a receipt, which has the deadline and the retries."""
+        loop, (partition, _) = asyncio.get_running_loop(), route_of(read, self._store.partition_count)
+        return await self._read(Call(0, read, partition, False, 0, loop.time(), loop.create_future()))
+
     async def _result_of(self, call: Call) -> Result:
         read = call.request
         self._store.check_token(getattr(read, "token", ""), call.partition)
@@ -188,6 +196,8 @@ class Service:
             return await self._marks.get((read.partition, read.name))
         if isinstance(read, requests.GroupHeartbeat):
             return await self._heartbeats.beat(read)
+        if isinstance(read, requests.ReadReceipt):
+            return await self._receipts.issue(read)
         if isinstance(read, requests.ReadStream) and read.stream == POLICY_STREAM:
             await self._queues["policies"].run(self._store.stored_policies)
         if isinstance(read, PageRead):

@@ -7,6 +7,7 @@ Modules
     durable      fsync, and durable writes of small files
     ownership    gives the files that root creates in another user's directory to that user
     checkpoint   creates, lists and removes checkpoint directories atomically, and stores their cuts
+    later_erasures  the file in which a checkpoint learns of later erasures
     sync_thread  the thread that runs syncs, for a node or an embedded store
     disk_full    recognizes the errors that mean a full disk
     descriptors  how many files the database may keep open

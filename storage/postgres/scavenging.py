@@ -85,6 +85,12 @@ async def unpurged(fetch: Fetch) -> int:
     return int(records) - int(purged or 0)
 
 
+async def purged_deletions(fetch: Fetch) -> int:
+    """How many deletions had happened when the last complete scavenge began."""
+    ((_, purged),) = await fetch(_RECORDS, DELETIONS, prefix_end(DELETIONS))
+    return int(purged or 0)
+
+
 async def preview(fetch: Fetch, policies: Policies, now_us: int) -> list[Expired]:
     """What the policies would delete now. It is an upper bound for a policy with both `max_count` and
     `max_bytes`, because a run measures the size after it has applied the count."""

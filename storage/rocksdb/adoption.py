@@ -22,6 +22,7 @@ from allsource.storage.files.checkpoint import scratch, sweep
 from allsource.storage.files.directory import claim_existing
 from allsource.storage.files.durable import DIRECTORY_MODE, explained
 from allsource.storage.files.format import now_rfc3339, read_format, write_format
+from allsource.storage.files.later_erasures import ERASURES, undone_erasures
 from allsource.storage.model.errors import StorageFault
 from allsource.storage.model.history import history_id
 from allsource.storage.model.log import PartitionWrite
@@ -106,6 +107,11 @@ def _adopt(path: Path, cluster_id: str, node_id: str) -> None:
         return
     storage = RocksStorage(directory)
     try:
+        if undone_erasures(path, lambda partition: (storage, storage.load(partition).hard.commit)):
+            raise StorageFault(
+                "events were erased after this checkpoint was taken, and opening it would make them"
+                f" readable again. To accept that, delete its file {ERASURES}"
+            )
         storage.write([_cut(storage, partition) for partition in range(format.partitions + 1)])
         history = history_id(os.urandom(8))
         for partition in range(format.partitions):

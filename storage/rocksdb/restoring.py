@@ -32,6 +32,7 @@ from allsource.storage.concurrency.processes import in_processes
 from allsource.storage.files.checkpoint import read_cut
 from allsource.storage.files.directory import check_empty, claim_existing, claim_to_restore, restored
 from allsource.storage.files.format import Format, Layout, read_format
+from allsource.storage.files.later_erasures import undone_erasures
 from allsource.storage.model.appends.decision import size_in_record
 from allsource.storage.model.cleanup.backup_wait import LAST_BACKUP
 from allsource.storage.model.deletion.retention import (
@@ -466,6 +467,15 @@ class Restoring(Restore):
     def logs(self) -> list[PartitionState]:
         """Every log that may be restored, as each checkpoint has it."""
         return [copy.storage.load(p) for p, copies in enumerate(self._copies) for copy in copies]
+
+    def undone_erasures(self) -> list[int]:
+        """The partitions with an erasure after the restore point, as far as the checkpoints know."""
+
+        def log_end(partition: int) -> tuple[RocksStorage, int]:
+            longest = max(self._copies[partition], key=lambda copy: copy.commit)
+            return longest.storage, self.point.ends[partition]
+
+        return sorted({p for path in self._formats for p in undone_erasures(path, log_end)})
 
     def _inputs(self) -> list[str]:
         return self._checkpoint_ids

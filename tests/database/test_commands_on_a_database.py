@@ -50,6 +50,7 @@ SESSION = [
     ("scavenge --dry-run", "1 deletion since"),
     ("scavenge", "retention deleted 1 event"),
     ("scavenge --wait --json", '"pending_deletions": 0'),
+    ("receipt", "all listed copies are clear"),
     ("retention remove order-", "was removed"),
     ("groups pause billing", "paused"),
     ("groups resume billing", "billing"),

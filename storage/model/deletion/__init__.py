@@ -5,6 +5,7 @@ Modules
     views            looks up and caches the deletion states in a log
     deleted_parts    what identifies a deleted append when it moves to another cluster
     erasure_archive  the erased versions that no longer fit into a deletion record
+    erasure_receipt  the copies of erased data, and whether each is clear
     stored_errors    the errors in a group's streams, which go with their events
     retention        retention policies, their JSON form and their stream
 

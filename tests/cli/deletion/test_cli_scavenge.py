@@ -241,9 +241,9 @@ async def test_retention_may_take_as_long_as_the_node_responds(nodes, monkeypatc
         monkeypatch.setattr(command, name, 0.01)
     probes, request, report, applied = [], Scavenger.request, ScavengeControl.report, asyncio.Event()
 
-    async def slowly(self):
+    async def slowly(self, covers):
         await applied.wait()
-        await request(self)
+        return await request(self, covers)
 
     async def probed(self):
         probes.append(1)

@@ -38,6 +38,7 @@ from allsource.cluster.protocol.requests import (
     ClusterView,
     DeletedPage,
     DescribeCluster,
+    ErasureReceipt,
     FindEventId,
     GroupHeartbeat,
     Lag,
@@ -54,6 +55,7 @@ from allsource.cluster.protocol.requests import (
     ReadLag,
     ReadMark,
     ReadPartition,
+    ReadReceipt,
     ReadRows,
     ReadStats,
     ReadStream,
@@ -76,6 +78,7 @@ from allsource.storage.model.appends.receipts import ReceiptKey
 from allsource.storage.model.appends.stored_ids import FoundAppend, IdsPage, LookupIds
 from allsource.storage.model.chunks import ZSTD, Chunk, pack_events
 from allsource.storage.model.deletion.deleted_parts import DeletedPart, Remembered
+from allsource.storage.model.deletion.erasure_receipt import DataCopy
 from allsource.storage.model.entry import CONFIG, EVENTS, NOOP, Configuration, Entry, Mark, make_entry
 from allsource.storage.model.errors import (
     AllsourceError,
@@ -226,6 +229,7 @@ REQUESTS: list[Request] = [
     AppendRequest((), own_key=bytes(8)),
     OfferRows(3, ""),
     ReadRows(3, "a checkpoint", b"a cursor"),
+    ReadReceipt("1-2-abcdef", True, ("a directory",)),
 ]
 
 RUN = ChunkSlice("account-1", 1, 10, 0, 1_700_000_000_000_000, 0, 2, CHUNK)
@@ -290,6 +294,7 @@ RESULTS: list[Result | AllsourceError] = [
     IdsPage(3, 1, (FoundAppend(7, 8, 9, (AppendedStream("order-1", 4, 5),), 2, 6, ((0, 4, 5),)),), True),
     RowsOffer(b"an offer"),
     RowsPage((b"a batch", b"another"), b"a cursor"),
+    ErasureReceipt("1-2-abcdef", (DataCopy("replicas", "n1", "it is down", "start it"),), ("dumps",)),
     MemberShare("billing", True, 3, (), ((0, "a member"),), (("a member", 9), ("another", 0)), True),
     MemberShare("billing", True, 3, (), (), ()),
 ]

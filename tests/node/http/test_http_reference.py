@@ -176,6 +176,7 @@ def tries() -> Iterator[tuple[str, str, str, bool]]:  # noqa: C901
                 yield from ((route, name, value, False) for value in ("x" * 129, "\x00"))
             else:
                 examples = {f"up to {LOOKUP_IDS_MAX} UUIDs": "0b6f5c1e-3d7a-4f7e-9a51-0c7d1f0a2b3c"}
+                examples["a receipt's id"] = "3-1795529501000000-3f1c2a"
                 yield from (
                     (route, name, value, True) for value in examples.get(allowed, allowed).split(", ")
                 )

@@ -268,6 +268,13 @@ async def workers(scene):
     await scene.twice("POST", f"{scene.group}/wait", first)
 
 
+@covers(ON_ANY_NODE, "completeErasures")
+async def erasure_receipts(scene):
+    store = (await scene.ask("GET", "/v1/erasures/receipt"))["id"].rpartition("-")[2]
+    await scene.twice("POST", "/v1/erasures/receipt", {"id": f"0-0-{store}"})
+    await scene.late()
+
+
 ADMINISTRATION = {
     "readCommitIndexes": ("POST", "/v1/cut", {"hold": True}),
     "makeCheckpoint": ("POST", "/v1/checkpoints", {"name": "a"}),

@@ -1,0 +1,98 @@
+"""The backups and exports that a user names for a receipt. Only the command can see them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from pathlib import Path
+
+import click
+
+from allsource.cli.backup.archive import Archive, Pruning
+from allsource.cli.backup.stores import S3
+from allsource.cli.output import to_type
+from allsource.cli.transfer.exporter.erasing import ExportedErasures
+from allsource.client import Client, DataCopy, ErasureReceipt
+from allsource.storage.model.deletion.erasure_receipt import ReceiptId
+from allsource.storage.model.errors import AllsourceError
+from allsource.storage.model.printable import pluralize
+
+_BACKUP, _EXPORT = "backup", "export"
+_DELETED_IN_EXPORTS = "events in an export that were deleted, and not erased"
+
+
+class NamedCopies:
+    """Raises an error for a name that holds no backup or export, so before anything is erased. A misspelt
+    name would otherwise count as clear."""
+
+    def __init__(self, backups: Sequence[str], exports: Sequence[Path]) -> None:
+        self._archives = [Archive(destination) for destination in backups]
+        self._exports = [ExportedErasures(path) for path in exports]
+        for archive in self._archives:
+            if not (archive.history() or archive.lost() or archive.retained().versions):
+                raise click.UsageError(
+                    f"{archive.destination} holds no backup; correct it, or leave it out"
+                )
+
+    def options(self) -> list[str]:
+        """The options that name these copies."""
+        backups = [word for each in self._archives for word in ("--backup", each.destination)]
+        return backups + [word for each in self._exports for word in ("--export", str(each.path))]
+
+    async def added_to(self, receipt: ErasureReceipt, client: Client) -> ErasureReceipt:
+        """The receipt with a copy for each name."""
+        until_us, view = ReceiptId.parse(receipt.receipt_id).until_us, await client.cluster()
+        store = view["cluster_id"], view["founding_id"]
+        copies = [await asyncio.to_thread(_in_backups, each, store, until_us) for each in self._archives]
+        copies += [await _in_export(each, client) for each in self._exports]
+        unseen = (*receipt.unseen, _DELETED_IN_EXPORTS) if self._exports else receipt.unseen
+        return ErasureReceipt(receipt.receipt_id, (*receipt.copies, *copies), unseen)
+
+
+def _in_backups(archive: Archive, store: tuple[str, str], until_us: int) -> DataCopy:
+    name = archive.destination
+    try:
+        return DataCopy(_BACKUP, name, *_problem_of(archive, store, until_us))
+    except (AllsourceError, OSError) as error:
+        return DataCopy(_BACKUP, name, str(error), f"run `{to_type('backup', 'verify', name)}`")
+
+
+def _problem_of(archive: Archive, store: tuple[str, str], until_us: int) -> tuple[str, str]:
+    """The problem of a destination and its next step, which are empty if it is clear."""
+    name, retained = archive.destination, archive.retained()
+    if not all(archive.manifest(*each).is_of(*store) for each in archive.history()):
+        return "it has backups of another cluster, which this erasure has not reached", "delete them"
+    prune = to_type("backup", "prune", name, "--keep", 1, *["--purge-versions"] * name.startswith(S3))
+    if (
+        until_us
+        and archive.remains(Pruning(backups=[], unfinished=[], files={}, spared=[])).clean_before_us
+        <= until_us
+    ):
+        full = to_type("backup", name, "--full")
+        return (
+            "it has files that were copied before the data was removed",
+            f"once the replicas are clear, run `{full}`, and then `{prune}`; or let the old backups expire",
+        )
+    if retained.versions:
+        problem = f"the bucket keeps {pluralize(len(retained.versions), 'old version')} of removed files"
+        can_purge = all(version.id for version in retained.versions)
+        return problem, f"run `{prune}`" if can_purge else "let a lifecycle rule expire them"
+    if retained.uploads:
+        return f"the bucket keeps {pluralize(retained.uploads, 'unfinished upload')}", "abort the uploads"
+    if retained.unknown:
+        problem = f"it is unknown whether the bucket keeps removed files: {'; '.join(retained.unknown)}"
+        return problem, "allow the listing, or check the bucket yourself and leave it out"
+    return "", ""
+
+
+async def _in_export(export: ExportedErasures, client: Client) -> DataCopy:
+    name = str(export.path)
+    if not await export.is_of(client):
+        problem = "it is an export of another store, which this erasure has not reached"
+        return DataCopy(_EXPORT, name, problem, "delete it")
+    if not await export.holds_erased(client):
+        return DataCopy(_EXPORT, name)
+    step = (
+        f"continue it with `{to_type('export', name, *export.options())}`, or replace it with a new export"
+    )
+    return DataCopy(_EXPORT, name, "it has data that was erased after its export", step)

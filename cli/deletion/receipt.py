@@ -1,0 +1,169 @@
+"""`allsource receipt`, and the wait of `erase --wait`: completes erasures, and says which copies remain."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+import click
+
+from allsource.cli.deletion.outside import NamedCopies
+from allsource.cli.loop import run_loop
+from allsource.cli.options import json_option
+from allsource.cli.output import echo_json, note, say, to_type
+from allsource.cli.targets import Target, target_options
+from allsource.client import Client, DataCopy, ErasureReceipt
+from allsource.client.client import read_receipt
+from allsource.cluster.protocol.requests import ReadReceipt
+from allsource.storage.model.deletion.erasure_receipt import START, ReceiptId, receipt_json
+from allsource.storage.model.errors import Overloaded, Unavailable
+from allsource.storage.model.printable import pluralize
+
+POLL_S = 0.25
+PROGRESS_S = 2.0
+SILENCE_S = 15.0
+"""How long the store may fail to give the receipt, once it has given it."""
+ATTEMPTS = 3
+"""A node that restarts, or a change of the cluster map, needs another scavenge."""
+
+
+def copy_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """The options that name copies outside the store."""
+    backups = click.option(
+        "--backup",
+        "backups",
+        multiple=True,
+        metavar="DEST",
+        help="List this destination of backups in the receipt; repeatable.",
+    )
+    exports = click.option(
+        "--export",
+        "exports",
+        multiple=True,
+        metavar="FILE",
+        type=click.Path(exists=True, path_type=Path),
+        help="List this export in the receipt; repeatable. It needs the role `read`.",
+    )
+    return backups(exports(command))
+
+
+@click.command()
+@target_options
+@click.argument("receipt_id", metavar="[ID]", required=False)
+@copy_options
+@click.option(
+    "--destroyed",
+    multiple=True,
+    metavar="DIRECTORY",
+    help="Record that the removed data directory with this id no longer exists; repeatable.",
+)
+@json_option()
+def receipt(
+    target: Target,
+    receipt_id: str | None,
+    backups: tuple[str, ...],
+    exports: tuple[Path, ...],
+    destroyed: tuple[str, ...],
+    as_json: bool,
+) -> int:
+    """Complete erasures, and list the copies that remain.
+
+    With the ID of an earlier receipt, it covers the same erasures and deletions, and otherwise all so far.
+    Unless a scavenge has confirmed them, the command runs one, as `allsource scavenge` does. It waits for
+    that, and for the read models that are running. It needs the role `delete`.
+
+    Each copy is clear, or has its next step. The exit status is 0 only if all are clear.
+    """
+    request = ReadReceipt("" if receipt_id is None else str(ReceiptId.parse(receipt_id)), True, destroyed)
+    return give_receipt(target, NamedCopies(backups, exports), request, echo_json if as_json else None)
+
+
+def give_receipt(
+    target: Target, named: NamedCopies, request: ReadReceipt, show_json: Callable[[Any], None] | None
+) -> int:
+    """Wait for a receipt, and print it as text or pass it to `show_json`. Returns the exit status."""
+    final = run_loop(_complete(target, named, request))
+    if show_json is not None:
+        show_json(receipt_json(final))
+    else:
+        for line in _lines(final, named):
+            say(line)
+    return int(not final.is_complete)
+
+
+async def _complete(target: Target, named: NamedCopies, request: ReadReceipt) -> ErasureReceipt:
+    async with target.connect() as client:
+        current = await read_receipt(client, request)
+        poll, progress = ReadReceipt(current.receipt_id), _Progress()
+        try:
+            for attempt in range(ATTEMPTS):
+                if attempt:
+                    current = await _read_patiently(client, poll._replace(starts=True))
+                while any(copy.is_in_progress for copy in current.copies):
+                    progress.show(current.copies)
+                    await asyncio.sleep(POLL_S)
+                    current = await _read_patiently(client, poll)
+                if all(copy.next_step != START for copy in current.copies):
+                    break
+            return await named.added_to(current, client)
+        except BaseException:
+            note(f"allsource: the receipt is unfinished; continue with `{_again(poll.receipt_id, named)}`")
+            raise
+
+
+async def _read_patiently(client: Client, request: ReadReceipt) -> ErasureReceipt:
+    """A failover must not end the wait."""
+    deadline, is_reported = time.monotonic() + SILENCE_S, False
+    while True:
+        try:
+            return await read_receipt(client, request)
+        except (Unavailable, Overloaded) as error:
+            if time.monotonic() > deadline:
+                raise
+            if not is_reported:
+                note(f"waiting for the store: {error.message}")
+            is_reported = True
+            await asyncio.sleep(POLL_S)
+
+
+class _Progress:
+    """Shows what the command waits for. A node that has failed is reported at once."""
+
+    def __init__(self) -> None:
+        self._failed: set[DataCopy] = set()
+        self._line, self._shown_at = "", time.monotonic()
+
+    def show(self, copies: Sequence[DataCopy]) -> None:
+        failed = {copy for copy in copies if copy.kind == "replicas" and copy.next_step}
+        for copy in sorted(failed - self._failed):
+            note(f"{copy.name} is not clear: {copy.problem}")
+        self._failed = failed
+        line = "; ".join(f"{copy.name}: {copy.problem}" for copy in copies if copy.is_in_progress)
+        if line != self._line and time.monotonic() - self._shown_at >= PROGRESS_S:
+            note(line)
+            self._line, self._shown_at = line, time.monotonic()
+
+
+def _again(receipt_id: str, named: NamedCopies) -> str:
+    return to_type("receipt", receipt_id, *named.options())
+
+
+def _lines(final: ErasureReceipt, named: NamedCopies) -> list[str]:
+    until = receipt_json(final)["until"]
+    covers = f"all that was erased or deleted up to {until}" if until else "nothing was erased or deleted"
+    lines = [f"receipt {final.receipt_id}: {covers}"]
+    for copy in final.copies:
+        title = f"{copy.kind.replace('_', ' ')} {'on ' * (copy.kind == 'replicas')}{copy.name}"
+        if copy.is_clear:
+            lines.append(f"  clear      {title}")
+        else:
+            lines.append(f"  NOT CLEAR  {title}: {copy.problem}")
+            lines.append(f"             next: {copy.next_step or 'wait'}")
+    lines += ["allsource cannot see:", *[f"  {kind}" for kind in final.unseen]]
+    if remaining := sum(not copy.is_clear for copy in final.copies):
+        copies = pluralize(remaining, "copy is", "copies are")
+        return [*lines, f"{copies} not clear. After the steps, run `{_again(final.receipt_id, named)}`"]
+    return [*lines, "all listed copies are clear"]

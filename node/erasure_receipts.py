@@ -1,0 +1,281 @@
+"""The receipts of erasures in a cluster (rule 142). Any node issues one, from the scavenge reports of all.
+
+The node asks its peers with the cluster secret, and reads the groups' records itself. So the user needs
+only the role `delete`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import aiohttp
+import msgspec
+
+from allsource.cluster.membership.cluster_map import ClusterMap
+from allsource.cluster.protocol.receipt_reads import ReceiptReads
+from allsource.cluster.protocol.requests import (
+    AppendResult,
+    ReadMark,
+    ReadReceipt,
+    ReadStream,
+    Request,
+    StreamPage,
+)
+from allsource.cluster.sockets.http import why_no_response
+from allsource.cluster.sockets.long_requests import while_alive
+from allsource.node.checkpoints import ScavengeControl
+from allsource.node.peer_requests import PeerRequests
+from allsource.node.reconcile.reconciler import NEWEST, map_in
+from allsource.node.replica.member import ServingNode
+from allsource.node.requests.context import Reply
+from allsource.node.requests.faults import OnFault
+from allsource.node.requests.internal import call
+from allsource.storage.model.deletion.erasure_receipt import (
+    START,
+    UNSEEN_IN_POSTGRESQL,
+    DataCopy,
+    ErasureReceipt,
+    ReceiptId,
+    not_scavenged,
+)
+from allsource.storage.model.errors import (
+    AllsourceError,
+    InvalidRequest,
+    MarkRefused,
+    NoOwner,
+    NotFound,
+    Overloaded,
+)
+from allsource.storage.model.partition import CONTROL_STREAM
+from allsource.storage.model.printable import pluralize
+from allsource.storage.model.queries import marks_alone
+from allsource.storage.model.times import rfc3339
+from allsource.storage.receipts.issuing import issue
+
+_PATH = "/v1/scavenge"
+_REPLICAS = "replicas"
+_DESTROYED = "erasure:destroyed/"
+"""With the id of a removed data directory, the mark in partition 0 by which a user says that it is gone."""
+_REPORT_SHARE = 0.5
+"""The part of a request's timeout for which a peer's report is awaited."""
+
+Report = dict[str, Any]
+
+
+class _NoReport(Exception):
+    """A node has not reported. The arguments are the problem and the next step."""
+
+
+class ErasureReceipts:
+    """Serves `ReadReceipt`. `member` returns None until the node has joined its cluster."""
+
+    def __init__(
+        self,
+        node_id: str,
+        member: Callable[[], ServingNode | None],
+        scavenging: ScavengeControl,
+        peers: PeerRequests,
+        on_fault: OnFault,
+        *,
+        uses_postgresql: bool,
+    ) -> None:
+        self._node_id = node_id
+        self._member = member
+        self._scavenging = scavenging
+        self._peers = peers
+        self._on_fault = on_fault
+        self._unseen = UNSEEN_IN_POSTGRESQL if uses_postgresql else ()
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._starting: asyncio.Task[None] | None = None
+        """It requests the scavenge from all nodes."""
+        self._refusals: dict[str, _NoReport] = {}
+        """By node, why the last such request has failed."""
+
+    def submit(self, request: ReadReceipt, timeout_ms: int, reply: Reply) -> None:
+        """Call `reply` once, within the timeout."""
+        self._keep(asyncio.create_task(self._respond(request, timeout_ms / 1000, reply)))
+
+    async def close(self) -> None:
+        """End the work in progress."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def _keep(self, task: asyncio.Task[None]) -> asyncio.Task[None]:
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def _respond(self, request: ReadReceipt, timeout_s: float, reply: Reply) -> None:
+        outcome: ErasureReceipt | AllsourceError
+        try:
+            async with asyncio.timeout(timeout_s):
+                reads = ReceiptReads(self._ask, self._serving().placement.reconciler.map.partitions)
+                outcome = await issue(
+                    reads, request.receipt_id, partial(self._files, request, timeout_s), self._unseen
+                )
+        except TimeoutError:
+            outcome = Overloaded("the receipt was not ready within the timeout; ask again, or allow more")
+        except AllsourceError as error:
+            outcome = error
+        except Exception as error:
+            outcome = self._on_fault(error)
+        reply(outcome)
+
+    def _serving(self) -> ServingNode:
+        if (member := self._member()) is None:
+            raise NoOwner("this node has not joined its cluster yet")
+        return member
+
+    async def _ask(self, request: Request, kind: type[Any] = object) -> Any:
+        return await call(self._serving().requests.service.submit, request, kind)
+
+    async def _files(self, request: ReadReceipt, timeout_s: float, covered: ReceiptId) -> list[DataCopy]:
+        now = self._serving().placement.reconciler.map
+        with suppress(NotFound):
+            now = map_in(await self._ask(NEWEST))
+        await self._record_destroyed(now, request.destroyed)
+        nodes = [member.id for member in now.members]
+        was_starting = self._is_starting()  # the reports may be older than its end
+        reports = await asyncio.gather(*[self._report(node, _REPORT_SHARE * timeout_s) for node in nodes])
+        is_needed = any(isinstance(each, dict) and each["covers"] < covered.deletions for each in reports)
+        if request.starts and is_needed and not self._is_starting():
+            self._starting = self._keep(asyncio.create_task(self._start_scavenge(nodes)))
+        is_starting = was_starting or self._is_starting()
+        replicas, checkpoints = list[DataCopy](), list[DataCopy]()
+        for node, report in zip(nodes, reports, strict=True):
+            if isinstance(report, _NoReport):
+                replicas.append(DataCopy(_REPLICAS, node, *report.args))
+            else:
+                refusal = None if is_starting else self._refusals.get(node)
+                replicas.append(_replicas_of(report, covered.deletions, refusal, is_starting=is_starting))
+                checkpoints += [_checkpoint(node, each, covered.deletions) for each in report["copies"]]
+        removed = now.removed.items() if covered.deletions else ()
+        directories = await asyncio.gather(*[self._directory(covered, *each) for each in removed])
+        return [*replicas, *checkpoints, *directories]
+
+    # -- the nodes
+
+    def _is_starting(self) -> bool:
+        return self._starting is not None and not self._starting.done()
+
+    async def _start_scavenge(self, nodes: Sequence[str]) -> None:
+        """Send the two requests of a scavenge that confirms erasures (rule 143). A node that is down leads
+        no partition, so it has nothing to prepare."""
+        self._refusals = {}
+
+        async def start(node: str, body: Report) -> int:
+            try:
+                return int((await self._send(node, body)).get("prepared", 0))
+            except _NoReport as refusal:
+                self._refusals[node] = refusal
+                return 0
+
+        with suppress(AllsourceError):  # this node is stopping
+            running = [node for node in nodes if self._is_up(node)]
+            if prepared := min(await asyncio.gather(*[start(node, {}) for node in running])):
+                await asyncio.gather(*[start(node, {"covers": prepared}) for node in running])
+
+    def _is_up(self, node: str) -> bool:
+        return node == self._node_id or self._peers.is_up(node)
+
+    async def _report(self, node: str, timeout_s: float) -> Report | _NoReport:
+        try:
+            async with asyncio.timeout(timeout_s):
+                report = await self._send(node, None)
+        except TimeoutError:
+            return _NoReport("it does not respond", START)
+        except _NoReport as failure:
+            return failure
+        return report if "covers" in report else _NoReport("its release gives no receipts", "upgrade it")
+
+    async def _send(self, node: str, body: Report | None) -> Report:
+        """A node's scavenge report. With a body, the node first starts a scavenge."""
+        if node == self._node_id:
+            try:
+                return await (self._scavenging.report() if body is None else self._scavenging.start(**body))
+            except AllsourceError as error:
+                raise _NoReport(error.message, _solve(node)) from None
+
+        async def is_up() -> bool:
+            return self._is_up(node)
+
+        method, content = ("GET", b"") if body is None else ("POST", msgspec.json.encode(body))
+        try:
+            sending = self._peers.send(node, method, _PATH, content, {"Content-Type": "application/json"})
+            if (sent := await while_alive(sending, is_up)) is None:
+                raise _NoReport("it is down or unreachable", _start_or_remove(node))
+            report = msgspec.json.decode(sent[1], type=Report)
+        except (aiohttp.ClientError, OSError, msgspec.DecodeError) as error:
+            raise _NoReport(why_no_response(error), _start_or_remove(node)) from None
+        if not sent[0].ok:
+            raise _NoReport(str(report.get("message", sent[0].reason)), _solve(node))
+        return report
+
+    # -- removed and replaced data directories
+
+    async def _record_destroyed(self, now: ClusterMap, directories: Sequence[str]) -> None:
+        if unknown := set(directories) - now.removed.keys():
+            raise InvalidRequest(f"{min(unknown)!r} is not the id of a data directory that was removed")
+        for directory in directories:
+            with suppress(MarkRefused):  # it is recorded already
+                marks = [(_DESTROYED + directory, 1, 0)]
+                await self._ask(marks_alone(0, marks, now.partitions), AppendResult)
+
+    async def _directory(self, covered: ReceiptId, directory: str, version: int) -> DataCopy:
+        """A data directory that this version of the cluster map has removed."""
+        if (await self._ask(ReadMark(0, _DESTROYED + directory))).position:
+            return DataCopy("directory", directory)
+        page: StreamPage = await self._ask(ReadStream(CONTROL_STREAM, version, 2, forward=False))
+        events = page.events()
+        members = [member for event in events for member in ClusterMap.decode(event.data).members]
+        owner = next((f"node {each.id}" for each in members if each.replica_id == directory), "a node")
+        when = f" at {rfc3339(events[0].timestamp_us)}" if events else ""
+        return DataCopy(
+            "directory",
+            directory,
+            f"the cluster removed or replaced this data directory of {owner}{when}. Its file FORMAT has"
+            " this replica_id",
+            f"delete it or destroy its disk, and run `allsource receipt {covered} --destroyed {directory}`",
+        )
+
+
+def _solve(node: str) -> str:
+    return f"solve that; `allsource status` and the log of {node} say more"
+
+
+def _start_or_remove(node: str) -> str:
+    return f"start it. If it will not return, run `allsource cluster remove {node} --dead`"
+
+
+def _replicas_of(
+    report: Report, deletions: int, refusal: _NoReport | None, *, is_starting: bool
+) -> DataCopy:
+    """What a node's report says about its own store."""
+    node = report["node"]
+    if report["covers"] >= deletions:
+        return DataCopy(_REPLICAS, node)
+    if is_starting or report["finished"] < report["requested"]:
+        state = "starting" if report["state"] == "idle" else report["state"]
+        return DataCopy(
+            _REPLICAS, node, f"{state}, {pluralize(report['pending_deletions'], 'deletion')} pending"
+        )
+    if refusal is not None:
+        return DataCopy(_REPLICAS, node, *refusal.args)
+    if report["problems"]:
+        return DataCopy(_REPLICAS, node, "; ".join(report["problems"]), _solve(node))
+    return not_scavenged(_REPLICAS, node)
+
+
+def _checkpoint(node: str, copy: Report, deletions: int) -> DataCopy:
+    name = f"{node}:{copy['path']}"
+    if copy["covers"] >= deletions:
+        return DataCopy("checkpoint", name)
+    if not copy["name"]:
+        return DataCopy("checkpoint", name, "it is not a complete checkpoint", "delete it")
+    step = f"run `allsource checkpoint remove {copy['name']} --on {node}`"
+    return DataCopy("checkpoint", name, "it was taken before a scavenge had confirmed the erasure", step)

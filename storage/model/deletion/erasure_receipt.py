@@ -1,0 +1,110 @@
+"""The receipt of an erasure: each known copy of the data, and whether it is clear (rule 142).
+
+A receipt covers all deletion records that existed when it was first issued. Its id says which those are, so
+nothing is stored for it, and it can be asked for again.
+"""
+
+from __future__ import annotations
+
+import re
+from hashlib import blake2b
+from typing import Any, NamedTuple
+
+from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.times import rfc3339
+
+_ID = re.compile(r"([0-9]{1,18})-([0-9]{1,17})-([0-9a-f]{6})")
+
+UNSEEN = (
+    "backups, exports and copied checkpoints that this receipt does not list",
+    "what applications and consumer groups without a table or notices have stored, logged or sent",
+    "rows of an outbox that are not relayed yet",
+    "stream names, tags and event types, which an erasure keeps",
+    "freed blocks and snapshots of the disks",
+)
+"""The kinds of copies that no store can see."""
+UNSEEN_IN_POSTGRESQL = ("PostgreSQL's write-ahead log, its archives, standbys and dumps",)
+
+
+class DataCopy(NamedTuple):
+    """A place that may hold erased data."""
+
+    kind: str
+    """`replicas` (those of one node), `database`, `checkpoint`, `directory` or `read_model`."""
+    name: str
+    problem: str = ""
+    """Why it may still hold the data; empty if it is clear."""
+    next_step: str = ""
+    """What to do about the problem; empty if it is clear, or in progress."""
+
+    @property
+    def is_clear(self) -> bool:
+        """Whether it holds none of the data."""
+        return not self.problem
+
+    @property
+    def is_in_progress(self) -> bool:
+        """Whether the data is being removed, so that there is nothing to do but wait."""
+        return bool(self.problem) and not self.next_step
+
+
+class ErasureReceipt(NamedTuple):
+    """What is left of the data that was deleted or erased before the receipt was first issued."""
+
+    receipt_id: str
+    """Pass it to ask about the same erasures again."""
+    copies: tuple[DataCopy, ...]
+    unseen: tuple[str, ...]
+    """The kinds of copies that the store cannot see."""
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether all `copies` are clear."""
+        return all(copy.is_clear for copy in self.copies)
+
+
+class ReceiptId(NamedTuple):
+    """The deletion records that a receipt covers."""
+
+    deletions: int
+    """Their number in all partitions."""
+    until_us: int
+    """The timestamp of the newest."""
+    store: str
+    """See `store_digest`."""
+
+    def __str__(self) -> str:
+        return f"{self.deletions}-{self.until_us}-{self.store}"
+
+    @classmethod
+    def parse(cls, text: object) -> ReceiptId:
+        """Raises `InvalidRequest`."""
+        if not (match := isinstance(text, str) and _ID.fullmatch(text)):
+            raise InvalidRequest("this is not a receipt's id, which looks like 12-1769860800000000-3f1c2a")
+        return cls(int(match[1]), int(match[2]), match[3])
+
+
+def store_digest(founding_id: str) -> str:
+    """What tells a store's receipts from those of another store, such as a restored cluster."""
+    return blake2b(founding_id.encode(), digest_size=3).hexdigest()
+
+
+def not_scavenged(kind: str, name: str) -> DataCopy:
+    """A copy for which no scavenge has been confirmed, and none is in progress."""
+    return DataCopy(kind, name, "no scavenge has confirmed the erasure", START)
+
+
+START = "start a scavenge with `allsource receipt`"
+"""The next step of a copy that is `not_scavenged`."""
+
+
+def receipt_json(receipt: ErasureReceipt) -> dict[str, Any]:
+    """The receipt as the HTTP API and the commands show it."""
+    until_us = ReceiptId.parse(receipt.receipt_id).until_us
+    return {
+        "id": receipt.receipt_id,
+        "until": rfc3339(until_us) if until_us else None,
+        "complete": receipt.is_complete,
+        "copies": [{**copy._asdict(), "clear": copy.is_clear} for copy in receipt.copies],
+        "unseen": list(receipt.unseen),
+    }

@@ -1,0 +1,6 @@
+"""Works out the parts of an erasure's receipt that nodes and a database have in common.
+
+Modules
+    issuing      which deletions a receipt covers, and the receipt itself
+    read_models  whether each read model has handled their notices
+"""

@@ -1,0 +1,49 @@
+"""Finds which deletions a receipt covers, and puts the receipt together (rule 142)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+
+from allsource.storage.model.deletion.erasure_receipt import (
+    UNSEEN,
+    DataCopy,
+    ErasureReceipt,
+    ReceiptId,
+    store_digest,
+)
+from allsource.storage.model.errors import InvalidRequest, NotFound
+from allsource.storage.model.partition import deletions_stream
+from allsource.storage.receipts.read_models import ReceiptStore, read_model_copies
+
+
+async def issue(
+    store: ReceiptStore,
+    receipt_id: str,
+    files: Callable[[ReceiptId], Awaitable[Sequence[DataCopy]]],
+    unseen: Sequence[str] = (),
+) -> ErasureReceipt:
+    """The receipt with this id, or a new one. `files` reports on the store's own files, and `unseen` are
+    the copies of them that it cannot see. Raises `InvalidRequest` for an id of another store."""
+    newest = await asyncio.gather(*[_newest_record(store, p) for p in range(store.partition_count)])
+    versions, times_us = zip(*newest, strict=True)
+    now = ReceiptId(sum(versions), max(times_us), store_digest(await store.founding_id()))
+    covered = ReceiptId.parse(receipt_id) if receipt_id else now
+    if covered.store != now.store or covered.deletions > now.deletions:
+        raise InvalidRequest(
+            f"receipt {covered} is of another store, or a restore has undone its erasure; erase the data"
+            " in this store"
+        )
+    partitions = [partition for partition, version in enumerate(versions) if version]
+    copies = [*await files(covered), *await read_model_copies(store, partitions, covered.until_us)]
+    return ErasureReceipt(str(covered), tuple(copies), (*UNSEEN, *unseen))
+
+
+async def _newest_record(store: ReceiptStore, partition: int) -> tuple[int, int]:
+    """The version and the timestamp of a partition's newest deletion record; 0 if it has none."""
+    try:
+        stream = deletions_stream(partition, store.partition_count)
+        page = await store.read_stream(stream, limit=1, backward=True)
+    except NotFound:
+        return 0, 0
+    return page.current_version, max((event.timestamp_us for event in page.events), default=0)

@@ -1,0 +1,118 @@
+"""A continued export loses the data that its store has erased, and stays an export."""
+
+from __future__ import annotations
+
+import json
+from datetime import timedelta
+
+import pyarrow.parquet as pq
+import pytest
+
+from allsource import NewEvent, Timer
+from allsource.cli.transfer.export_format.blanking import lines_in
+from allsource.cli.transfer.exporter import export
+from allsource.storage.model.events import BINARY
+from tests.support.transfers import starting
+
+pytestmark = pytest.mark.long
+
+MARKER = "q8Zr1Lw5Xc7Vb3Nm" * 4
+
+
+@pytest.fixture
+def start(tmp_path, capsys):
+    with starting(tmp_path, capsys) as start:
+        yield start
+
+
+def text_of(file):
+    return b"".join(lines_in(file)).decode()
+
+
+def is_clear(source):
+    """What a receipt says about the export."""
+    printed = source.run("receipt", "--export", source.file, "--json")[1]
+    copies = json.loads(printed.splitlines()[0])["copies"]
+    return next(copy["clear"] for copy in copies if copy["kind"] == "export")
+
+
+@pytest.mark.parametrize("name", ["events", "events.zst"])
+def test_a_continued_export_loses_the_erased_data_and_an_import_continues(start, tmp_path, name):
+    source, continued, fresh = start(), start(), start()
+    source.file = continued.file = fresh.file = tmp_path / name
+    source.db.append("s", NewEvent.json("T", MARKER, metadata={"by": MARKER}), labels=[f"of:{MARKER}"])
+    source.db.append("s", [NewEvent.json("T", 7), NewEvent("T", b"\xff" * 60, encoding=BINARY)])
+    source.add("s", "kept")
+    source.add("deleted", "for an undelete")
+    source.export()
+    continued.load()
+    source.file.chmod(0o640)
+    before = text_of(source.file)
+    source.db.erase("s", [1, 2, 3])
+    source.db.delete("deleted")
+    assert not is_clear(source)
+    source.add("s", "new")
+    source.export()
+    after = text_of(source.file)
+    assert [word in after for word in (MARKER, '"data":7', "////", "undelete")] == [False] * 3 + [True]
+    assert after.startswith(before.splitlines()[-1], len(before) - len(before.splitlines()[-1]) - 1)
+    assert source.file.stat().st_mode & 0o777 == 0o640
+    assert is_clear(source)
+    source.add("s", "newer")
+    source.export()
+    for target in (continued, fresh):
+        target.load()
+        assert target.state("s") == source.state("s")
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_a_continued_export_loses_the_data_of_erased_timers(start, is_cancelled):
+    source, target = start(), start()
+    for stream, data in (("s", MARKER), ("other", "kept")):
+        timer = Timer("remind", timedelta(days=1), NewEvent.json("T", data), labels=[f"of:{data}"])
+        source.db.append(stream, [], timers=[timer])
+    source.export()
+    if is_cancelled:
+        source.db.append("s", [], cancel_timers=["remind"])
+        source.export()
+    source.db.erase_by_label([f"of:{MARKER}"])
+    assert not is_clear(source)
+    source.export()
+    assert MARKER not in text_of(source.file)
+    assert is_clear(source)
+    target.load()
+    assert [(timer.stream, timer.event.data) for timer in target.db.scan_timers()] == [("other", b'"kept"')]
+
+
+def test_the_next_run_removes_what_an_interrupted_one_has_left(start, monkeypatch):
+    source = start()
+    source.add("s", MARKER)
+    source.export()
+    source.db.erase("s")
+
+    def fail(path):
+        raise OSError("the disk is full")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(export, "blank", fail)
+        assert source.run("export", source.file)[0] != 0
+    assert not is_clear(source)
+    source.export()
+    assert MARKER not in text_of(source.file)
+    assert not list(source.file.parent.glob(".events*"))
+
+
+def test_a_parquet_export_loses_the_erased_data(start, tmp_path):
+    source = start()
+    source.db.append("s", NewEvent.json("T", MARKER, metadata={"by": MARKER}), labels=[f"of:{MARKER}"])
+    source.add("s", "kept")
+    source.export("--format", "parquet")
+    source.db.erase("s", [1])
+    assert not is_clear(source)
+    source.export("--format", "parquet")
+    assert is_clear(source)
+    assert source.run("export", tmp_path / "new", "--format", "parquet")[0] == 0
+    assert pq.read_table(source.file).to_pylist() == pq.read_table(tmp_path / "new").to_pylist()
+    source.add("s", "new")
+    source.export("--format", "parquet")
+    assert pq.read_table(source.file)["data"].to_pylist() == [None, '"kept"', '"new"']
