@@ -65,8 +65,8 @@ class _Request(NamedTuple):
     label_sets: LabelSets
 
     def check(self) -> None:
-        if (self.stream is None) == (self.prefix is None) or self.prefix == "":
-            raise click.UsageError("specify either --stream, or a --prefix that is not empty")
+        if (self.stream is None) == (self.prefix is None):
+            raise click.UsageError("specify either --stream or --prefix")
         if self.stream is not None:
             check_stream_id(self.stream)
         else:
