@@ -28,6 +28,7 @@ SILENCE_S = 15.0
 """How long the store may fail to give the receipt, once it has given it."""
 ATTEMPTS = 3
 """A node that restarts, or a change of the cluster map, needs another scavenge."""
+_OWN_FILES = ("replicas", "database")
 
 
 def copy_options(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -106,7 +107,8 @@ async def _complete(target: Target, named: NamedCopies, request: ReadReceipt) ->
                     progress.show(current.copies)
                     await asyncio.sleep(POLL_S)
                     current = await _read_patiently(client, poll)
-                if all(copy.next_step != START for copy in current.copies):
+                steps = {copy.next_step for copy in current.copies if copy.kind in _OWN_FILES} - {""}
+                if steps != {START}:  # all are clear, or another scavenge would fail too
                     break
             return await named.added_to(current, client)
         except BaseException:
