@@ -60,14 +60,18 @@ def _in_backups(archive: Archive, store: tuple[str, str], until_us: int) -> Data
 def _problem_of(archive: Archive, store: tuple[str, str], until_us: int) -> tuple[str, str]:
     """The problem of a destination and its next step, which are empty if it is clear."""
     name, retained = archive.destination, archive.retained()
-    if not all(archive.manifest(*each).is_of(*store) for each in archive.history()):
+    manifests = [archive.manifest(*each) for each in archive.history()]
+    if not all(manifest.is_of(*store) for manifest in manifests):
         return "it has backups of another cluster, which this erasure has not reached", "delete them"
     prune = to_type("backup", "prune", name, "--keep", 1, *["--purge-versions"] * name.startswith(S3))
-    if (
-        until_us
-        and archive.remains(Pruning(backups=[], unfinished=[], files={}, spared=[])).clean_before_us
-        <= until_us
-    ):
+    # The time of a backup is by another clock than the cluster's, so it must also have the newest record.
+    has_record = all(
+        any(segment.deletion.timestamp_us >= until_us for segment in manifest.segments())
+        for manifest in manifests
+    )
+    remains = archive.remains(Pruning(backups=[], unfinished=[], files={}, spared=[]))
+    has_files = bool(manifests or archive.lost())
+    if until_us and has_files and not (has_record and remains.clean_before_us > until_us):
         full = to_type("backup", name, "--full")
         return (
             "it has files that were copied before the data was removed",

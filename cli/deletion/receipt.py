@@ -19,13 +19,13 @@ from allsource.client import Client, DataCopy, ErasureReceipt
 from allsource.client.client import read_receipt
 from allsource.cluster.protocol.requests import ReadReceipt
 from allsource.storage.model.deletion.erasure_receipt import START, ReceiptId, receipt_json
-from allsource.storage.model.errors import Overloaded, Unavailable
+from allsource.storage.model.errors import Overloaded, Unavailable, UpgradeRequired
 from allsource.storage.model.printable import pluralize
 
 POLL_S = 0.25
 PROGRESS_S = 2.0
 SILENCE_S = 15.0
-"""How long the store may fail to give the receipt, once it has given it."""
+"""How long the store may fail to give the receipt."""
 ATTEMPTS = 3
 """A node that restarts, or a change of the cluster map, needs another scavenge."""
 _OWN_FILES = ("replicas", "database")
@@ -97,12 +97,11 @@ def give_receipt(
 
 async def _complete(target: Target, named: NamedCopies, request: ReadReceipt) -> ErasureReceipt:
     async with target.connect() as client:
-        current = await read_receipt(client, request)
-        poll, progress = ReadReceipt(current.receipt_id), _Progress()
+        poll, progress = ReadReceipt(request.receipt_id), _Progress()
         try:
-            for attempt in range(ATTEMPTS):
-                if attempt:
-                    current = await _read_patiently(client, poll._replace(starts=True))
+            for _ in range(ATTEMPTS):
+                current = await _read_patiently(client, request._replace(receipt_id=poll.receipt_id))
+                poll = ReadReceipt(current.receipt_id)
                 while any(copy.is_in_progress for copy in current.copies):
                     progress.show(current.copies)
                     await asyncio.sleep(POLL_S)
@@ -111,8 +110,9 @@ async def _complete(target: Target, named: NamedCopies, request: ReadReceipt) ->
                 if steps != {START}:  # all are clear, or another scavenge would fail too
                     break
             return await named.added_to(current, client)
-        except BaseException:
-            note(f"allsource: the receipt is unfinished; continue with `{_again(poll.receipt_id, named)}`")
+        except (Unavailable, Overloaded, UpgradeRequired, asyncio.CancelledError):
+            again = _again(poll.receipt_id, named)
+            note(f"allsource: what was erased stays erased, but has no receipt yet; run `{again}`")
             raise
 
 
@@ -150,7 +150,7 @@ class _Progress:
 
 
 def _again(receipt_id: str, named: NamedCopies) -> str:
-    return to_type("receipt", receipt_id, *named.options())
+    return to_type("receipt", *filter(None, [receipt_id]), *named.options())
 
 
 def _lines(final: ErasureReceipt, named: NamedCopies) -> list[str]:

@@ -17,7 +17,7 @@ from allsource.storage.model.deletion.erasure_receipt import (
     not_scavenged,
 )
 from allsource.storage.model.errors import InvalidRequest
-from allsource.storage.postgres.scavenging import purged_deletions
+from allsource.storage.postgres.scavenging import confirmed_deletions
 from allsource.storage.receipts.issuing import issue
 
 _KIND = "database"
@@ -40,10 +40,8 @@ class Receipts:
 
     async def _files(self, request: ReadReceipt, covered: ReceiptId) -> list[DataCopy]:
         name, scavenge = self._store.target.description, self._scavenge
-        is_running = (
-            scavenge is not None and not scavenge.done()
-        )  # before the read, which may precede its end
-        if await purged_deletions(self._store.fetch) >= covered.deletions:
+        is_running = scavenge is not None and not scavenge.done()  # it may end during the read
+        if await confirmed_deletions(self._store.fetch) >= covered.deletions:
             return [DataCopy(_KIND, name)]
         if request.starts and (self._scavenge is None or self._scavenge.done()):
             self._scavenge, is_running = self._tasks.start(self._store.scavenge()), True

@@ -77,6 +77,10 @@ _PURGED = "INSERT INTO meta VALUES ('purged', $1) ON CONFLICT (name) DO UPDATE S
 _UNPURGED_ERRORS = f"SELECT (SELECT value FROM meta WHERE name = '{UNPURGED}')"
 _ERRORS_PURGED = f"DELETE FROM meta WHERE name = '{UNPURGED}' AND value = $1"
 _TABLE_SIZE = "SELECT pg_total_relation_size('events')"
+_CONFIRMED = "SELECT (SELECT value FROM meta WHERE name = 'confirmed')"
+_CONFIRM = (
+    "INSERT INTO meta VALUES ('confirmed', $1) ON CONFLICT (name) DO UPDATE SET value = excluded.value"
+)
 
 
 async def unpurged(fetch: Fetch) -> int:
@@ -85,10 +89,10 @@ async def unpurged(fetch: Fetch) -> int:
     return int(records) - int(purged or 0)
 
 
-async def purged_deletions(fetch: Fetch) -> int:
-    """How many deletions had happened when the last complete scavenge began."""
-    ((_, purged),) = await fetch(_RECORDS, DELETIONS, prefix_end(DELETIONS))
-    return int(purged or 0)
+async def confirmed_deletions(fetch: Fetch) -> int:
+    """How many deletions had happened when the last complete scavenge began (rule 143)."""
+    ((confirmed,),) = await fetch(_CONFIRMED)
+    return int(confirmed or 0)
 
 
 async def preview(fetch: Fetch, policies: Policies, now_us: int) -> list[Expired]:
@@ -159,11 +163,21 @@ class Scavenging:
     async def run(self, run: Run) -> ScavengeResult:
         """Raises `Overloaded`, `Unavailable`, `DiskFull` or `StorageFault`."""
         try:
-            if run.is_thorough or not self._has_turn:
+            if run.is_thorough:
+                return await self._run_and_confirm(run)
+            if not self._has_turn:
                 return await self._run(run, None)
             return await self._run_with_lease(run)
         except connection_errors() as error:
             raise explain(error, self._target) from error
+
+    async def _run_and_confirm(self, run: Run) -> ScavengeResult:
+        """The purge covers later deletions too, but the run may have missed what derives from them."""
+        ((records, _),) = await self._pool.fetch(_RECORDS, DELETIONS, prefix_end(DELETIONS))
+        result = await self._run(run, None)
+        if records > await confirmed_deletions(self._pool.fetch):
+            await self._pool.fetch(_CONFIRM, b"%d" % records)
+        return result
 
     async def _run_with_lease(self, run: Run) -> ScavengeResult:
         """Finish an interrupted run, and then make a complete one."""

@@ -7,6 +7,7 @@ import json
 import sqlite3
 from contextlib import asynccontextmanager, closing
 from dataclasses import replace
+from datetime import UTC, datetime
 
 import aiohttp
 import pytest
@@ -299,6 +300,17 @@ async def test_a_bucket_is_clear_only_without_the_old_versions(shop, monkeypatch
         assert await shop.run(*prune, "--purge-versions", connects=False) == 0
         assert (await shop.receipt("receipt", receipt["id"], "--backup", destination))["complete"]
         assert not Archive(destination).retained().versions
+
+
+async def test_a_backup_that_a_fast_clock_has_dated_is_not_clear(shop, tmp_path):
+    destination = tmp_path / "backups"
+    assert await shop.run("backup", destination) == 0
+    receipt = await shop.erase("--backup", destination)
+    archive = Archive(str(destination))
+    manifest = archive.manifest(archive.ids()[0])
+    manifest.taken = datetime.now(UTC).isoformat()
+    archive.save(manifest, "backups")
+    assert kinds(await shop.receipt("receipt", receipt["id"], "--backup", destination)) == ["backup"]
 
 
 async def test_a_checkpoint_returns_erased_data_only_on_request(shop, tmp_path):
