@@ -1,13 +1,15 @@
-"""The console's live views miss and double no event, and stay bounded under a flood."""
+"""The console's live views miss and double no event, drop removed data, and stay bounded under a flood."""
 
 from __future__ import annotations
 
 import asyncio
 import os
+import re
 import select
 import threading
 import time
 from contextlib import ExitStack
+from urllib.parse import urlencode
 
 import pytest
 from playwright.sync_api import expect
@@ -31,6 +33,71 @@ def follow(page, cluster, kind, stream):
     else:
         open_view(page, cluster, "/stream", id=stream, live=1)
     expect_state(page, "Live")
+
+
+def is_forward(url):
+    return "from=" in url and "direction=backward" not in url
+
+
+def expect_data(page, texts):
+    """The rows show these beginnings of their data, from the top."""
+    expect(rows(page).locator("summary .event-data")).to_have_text([re.compile(text) for text in texts])
+
+
+def remove(nodes, stream, operation, **body):
+    query = urlencode({"id": stream})
+    if operation == "delete":
+        assert nodes.call("DELETE", f"/v1/streams/-?{query}")[0] == 200
+    else:
+        assert nodes.call("POST", f"/v1/streams/-/{operation}?{query}", body)[0] == 200
+
+
+@pytest.mark.parametrize("kind", ["stream", "tag", "partition", "prefix"])
+def test_rows_lose_what_another_client_removes_also_while_paused(page, cluster, allowed_errors, kind):
+    allowed_errors.append("status of 404")
+    stream = f"{{removed-{kind}}}-a"
+    partition = partition_of(stream, len(cluster.call("GET", "/v1/cluster")[1]["partitions"]))
+    route, params = {
+        "stream": ("/stream", {"id": stream}),
+        "tag": ("/tag", {"id": stream[1:-3]}),
+        "partition": ("/partition", {"id": partition, "prefix": stream}),
+        "prefix": ("/live", {"prefix": stream}),
+    }[kind]
+    open_view(page, cluster, route, live=1, **params)
+    expect_state(page, "Live")
+    append(cluster, stream, 4)
+    expect_data(page, ["3", "2", "1", "0"])
+    remove(cluster, stream, "erase", versions=[2])
+    expect_data(page, ["3", "2", "^Erased$", "0"])
+
+    rows(page).first.locator("summary").click()
+    expect(page.get_by_role("region", name="Data")).to_be_visible()
+    remove(cluster, stream, "erase", versions=[4])
+    remove(cluster, stream, "truncate", before=2)
+    expect_data(page, ["^Erased$", "2", "^Erased$"])
+    expect(page.get_by_role("region", name="Data")).to_have_count(0)
+    expect_state(page, "Paused")
+
+    button(page, "Resume").click()
+    remove(cluster, stream, "delete")
+    expect_data(page, [])
+    expect_state(page, "Deleted" if kind == "stream" else "Live")
+    append(cluster, stream, 1)
+    expect_data(page, ["0"])
+    expect_state(page, "Live")
+
+
+def test_an_erasure_in_the_live_view_of_a_prefix_leaves_the_other_rows(page, cluster):
+    follow(page, cluster, "prefix", "partly-")
+    append(cluster, "partly-kept", 2)
+    expect_data(page, ["1", "0"])
+    append(cluster, "partly-erased", 1)
+    rows(page).filter(has_text="partly-erased").locator("summary").click()
+    button(page, "Erase this event…").click()
+    dialog = page.get_by_role("dialog")
+    dialog.get_by_role("textbox").fill("partly-erased")
+    button(dialog, "Erase").click()
+    expect_data(page, ["^Erased$", "1", "0"])
 
 
 @pytest.mark.parametrize("kind", ["stream", "prefix"])
@@ -59,7 +126,7 @@ def test_pause_and_resume_and_a_flood(page, cluster, kind):
     button(page, "Pause").click()
     append(cluster, stream, 10_000)
     reads = []
-    page.on("request", lambda request: "from=" in request.url and reads.append(request.url))
+    page.on("request", lambda request: is_forward(request.url) and reads.append(request.url))
     button(page, "Resume").click()
     if kind == "stream":
         expect_numbers(page, range(10_605, 10_605 - LIVE_ROWS, -1))
@@ -79,9 +146,7 @@ def test_a_live_view_waits_for_a_stream_and_filters_by_type(page, cluster, allow
     assert cluster.call("DELETE", "/v1/streams/awaited?forever=true")[0] == 200
     expect_state(page, "Stopped")
     expect(page.get_by_role("alert")).to_contain_text("stream_deleted")
-    rows(page).first.locator("summary").click()  # a stopped view cannot be paused
-    expect(page.get_by_text("This event has been deleted")).to_be_visible()
-    expect_state(page, "Stopped")
+    expect_numbers(page, [])
 
     page.reload()
     expect_state(page, "Stopped")

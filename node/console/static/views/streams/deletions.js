@@ -86,5 +86,6 @@ function versionGuard(version) {
 function finish(message) {
   toast(message);
   const { path, params } = current();
-  go(path, params); // renders the view again
+  // A live view updates its rows itself, and would lose them.
+  if (path !== "/live" && !params.has("live")) go(path, params); // renders the view again
 }

@@ -8,7 +8,8 @@
  * @property {function(object[])} add Gets events, oldest first.
  * @property {function(number)} deleted Gets the number of events that were deleted before they could be read.
  * @property {function(number=, number=)} skipped Gets the first and last number skipped, if they are known.
- * @property {function(string, Error=)} state Gets "live", "reconnecting", or "failed" with the final error.
+ * @property {function(string, Error=)} state Gets "live", "deleted", "reconnecting", or "failed" with the final error.
+ * @property {function(string)} passed Gets the cursor of a prefix.
  */
 import { stream } from "../../lib/api.js";
 import { poll, sleep } from "../../lib/poll.js";
@@ -20,8 +21,8 @@ import { PAGE_EVENTS } from "./source.js";
 export const LIVE_ROWS = 500;
 const POLL_MS = 500;
 /** After a large response, a follower waits so long that it averages this many characters per millisecond. */
-const CHARACTERS_PER_MS = 500;
-const BATCH_MS = 1500;
+export const CHARACTERS_PER_MS = 500;
+export const BATCH_MS = 1500;
 /** A prefix with more events than this in one batch is skipped ahead, after a rest. */
 const BATCH_EVENTS_MAX = 2 * LIVE_ROWS;
 const BATCH_CHARACTERS_MAX = 4_000_000;
@@ -50,14 +51,14 @@ export function sourceFollower(source, types, sink) {
       sink.skipped(next, lowest - 1);
       next = lowest;
     }
-    return page.size;
+    return page;
   }
 
   /** A stream that does not exist, or is deleted, can still get events. */
   function asEmptyPage(error) {
     if (error.code !== "not_found") throw error;
     const newest = error.details.deleted_at ?? 0;
-    return { events: [], next: null, newest, deleted: Math.max(0, newest + 1 - (next ?? 1)), size: 0 };
+    return { events: [], next: null, newest, deleted: Math.max(0, newest + 1 - (next ?? 1)), size: 0, isDeleted: newest > 0 };
   }
 
   return (paused) => {
@@ -65,17 +66,21 @@ export function sourceFollower(source, types, sink) {
     const signal = AbortSignal.any([paused, failed.signal]);
     return poll(async () => {
       try {
-        const size = await advance(signal);
-        sink.state("live");
+        const { size, isDeleted } = await advance(signal);
+        sink.state(isDeleted ? "deleted" : "live");
         await sleep(size / CHARACTERS_PER_MS - POLL_MS, signal);
       } catch (error) {
         if (signal.aborted) return;
-        const isTemporary = error.status === 0 || error.status >= 500 || error instanceof TypeError;
-        if (!isTemporary) failed.abort();
-        sink.state(isTemporary ? "reconnecting" : "failed", error);
+        if (!isTemporary(error)) failed.abort();
+        sink.state(isTemporary(error) ? "reconnecting" : "failed", error);
       }
     }, POLL_MS, signal);
   };
+}
+
+/** Whether a read that has failed may succeed later. */
+export function isTemporary(error) {
+  return error.status === 0 || error.status >= 500 || error instanceof TypeError;
 }
 
 function restored() {
@@ -97,6 +102,7 @@ export function prefixFollower(selection, sink) {
     let [events, characters, restMs] = [0, 0, null];
     const onMessage = ({ event: kind, id, data }) => {
       cursor = id;
+      sink.passed(id);
       sink.state("live");
       if (kind === "deleted") sink.deleted(JSON.parse(data).count);
       if (kind === "event") {

@@ -4,13 +4,15 @@ import { count, plural } from "../../lib/format.js";
 import { current, go, href } from "../../lib/router.js";
 import { badge, button, card, copyButton, empty, errorBox, update } from "../../lib/ui.js";
 import { LIVE_ROWS, prefixFollower, sourceFollower } from "./follow.js";
-import { eventList, eventRow, noteRow, rangeText } from "./rows.js";
+import { noticeFollower, recheckRows } from "./removals.js";
+import { eraseRow, eventList, eventRow, noteRow, rangeText } from "./rows.js";
 import { curl, pythonSubscribe } from "./snippets.js";
 import { Source } from "./source.js";
 
 const STATES = {
   connecting: ["muted", "Connecting"],
   live: ["ok", "Live"],
+  deleted: ["warn", "Deleted"],
   reconnecting: ["warn", "Reconnecting"],
   paused: ["info", "Paused"],
   failed: ["bad", "Stopped"],
@@ -41,8 +43,22 @@ export function liveCard(source, prefix, types, signal) {
   };
   // Opening a row pauses, so that the row stays in place while the user reads it.
   const onToggle = (isOpen) => isOpen && running && toggle();
+  const byElement = new WeakMap();
+  const shown = () => [...list.children].flatMap((element) => byElement.get(element) ?? []);
+  const notices = source ? null : noticeFollower(prefix, shown, signal);
+  if (source) recheckRows(source, types, shown, signal);
+
   const sink = {
-    add: (events) => prepend(events.map((event) => eventRow(source, event, { load: loader(source, event, signal), onToggle }))),
+    add(events) {
+      const elements = events.map((event) => {
+        const element = eventRow(source, event, { load: loader(source, event, signal), onToggle });
+        byElement.set(element, shownRow(element, event, source?.numberOf(event)));
+        return element;
+      });
+      prepend(elements);
+      for (const element of elements) notices?.check(byElement.get(element));
+    },
+    passed: notices?.start,
     deleted: (number) => prepend([noteRow(`${plural(number, "deleted event")} passed over.`)]),
     skipped: (first, last) => prepend([skippedRow(source, types, first, last)]),
     state(state, error) {
@@ -76,7 +92,16 @@ export function liveCard(source, prefix, types, signal) {
   return card({ title: "Live events", actions }, failure, element, waiting, dropped);
 }
 
-/** Reads an event again when its row opens. Rows therefore hold no data, and show erasures that came later. */
+/** @returns {import("./removals.js").Shown} */
+function shownRow(element, { stream, version, erased }, number) {
+  const erase = () => {
+    if (!erased) eraseRow(element);
+    erased = true;
+  };
+  return { stream, version, number, erase, remove: () => element.remove() };
+}
+
+/** Reads an event again when its row opens. Rows therefore hold only the beginning of its data. */
 function loader(source, event, signal) {
   const origin = source ?? new Source("stream", event.stream);
   const number = origin.numberOf(event);

@@ -42,6 +42,13 @@ export function eventRow(source, event, { load, isOpen = false, onToggle }) {
   return h("li", { class: "event" }, details);
 }
 
+/** Closes an event's row, and removes its data and labels. */
+export function eraseRow(row) {
+  if (row.contains(document.activeElement)) row.querySelector("summary").focus();
+  row.querySelector("details").open = false;
+  row.querySelector(".event-data").replaceWith(dataCell({ erased: true }));
+}
+
 /** A row that is not an event, such as one that stands for deleted events. */
 export function noteRow(...children) {
   return h("li", { class: "event-note" }, children);
