@@ -6,22 +6,27 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import wraps
 from inspect import Parameter, signature
-from typing import Any, ParamSpec, TypedDict, TypeVar
+from typing import Any, Literal, ParamSpec, TypedDict, TypeVar
+
+from allsource.storage.model.reads.notices import Notice
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
 
 
 class ConsumerKeywords(TypedDict, total=False):
-    """Those of any consumer."""
+    """Those of `consumer`."""
 
     handler_timeout_s: float | None
+    on_erased: Literal["keep"] | None
 
 
-class ReadModelKeywords(ConsumerKeywords, total=False):
-    """Those of a read model."""
+class ReadModelKeywords(TypedDict, total=False):
+    """Those of `read_model`."""
 
+    handler_timeout_s: float | None
     clear: Callable[[Any], Any] | None
+    on_erased: Callable[[Notice, Any], Any] | Literal["keep"] | None
 
 
 def takes(keywords: type) -> Callable[[Callable[_P, _T]], Callable[_P, _T]]:

@@ -5,6 +5,7 @@ Modules
     pause_wait       waits until the members have confirmed a pause
     group_records    reads a group's parked events, failures and retries
     stream_standing  where a group stands with one stream
+    erasure_progress whether a read model has dealt with an erasure
     listing          the states and standings of many groups, with a bound on counting their lag
     parked_index     counts and pages parked events, without reading their links twice
     resolved_errors  finds the stored errors that a group no longer needs

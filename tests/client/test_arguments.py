@@ -361,6 +361,9 @@ WRONG = {
         )
         for method in ("consumer", "read_model")
     },
+    "on_erased": Wrong(
+        lambda c, v: c.read_model("g", table=object(), on_erased=v), "on_erased", ["skip", True, print]
+    ),
     "consumer handler": Wrong(lambda c, v: c.consumer("g")(v), "BlockingClient", [print, lambda *_: None]),
     "subscribe on_deleted": Wrong(lambda c, v: c.subscribe(on_deleted=v), "on_deleted", [None, "stop", 1]),
     "scan ordered": Wrong(lambda c, v: c.scan(ordered=v), "ordered", [None, "yes", 1]),

@@ -85,6 +85,8 @@ class Group:
         self._started = count()
         self.options = GROUPS[name]
         self.has_table = "table" in self.options
+        if self.has_table:  # the oracle counts its effects, which hold no data
+            self.options = {**self.options, "on_erased": "keep"}
         self.members: list[Member] = []
         self.failing: set[str] = set()
         """The streams on whose events the handler raises."""

@@ -26,6 +26,7 @@ database_errors   classifies the errors of the store and of the user's database
 outages           decides which of them do not count as attempts, and waits out an outage
 overload          tells an outage of the store from the load of a handler
 filter_gap        finds the events that a wider filter would miss
+notices           passes the notices of erasures to `on_erased`, or parks them
 results           refuses a handler that returns its work undone
 shared_names      refuses different handlers under one group name
 shared_state      logs outages of the cluster and partitions without progress, and bounds early saves

@@ -26,6 +26,7 @@ from allsource.client.consuming.failures import record_failure
 from allsource.client.consuming.filter_gap import FilterGap
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.lost_start import has_lost_its_stream
+from allsource.client.consuming.notices import routing_notices
 from allsource.client.consuming.options import Context, Handle, Options, ReplayContext
 from allsource.client.consuming.ordered_worker import OrderedWorker
 from allsource.client.consuming.outages import ProbedConnections
@@ -624,6 +625,7 @@ class Consumer(Generic[_H]):
 
     def _event_calls(self) -> EventCalls:
         options, on_call = self._options, self._on_call
+        routed = routing_notices(self.handler, options)
         calls, running = self._shared.calls, self._shared.calls.coroutines
 
         async def call(
@@ -641,7 +643,7 @@ class Consumer(Generic[_H]):
                 CONTEXT.reset(token)
 
         async def checked(event: Event, connection: object) -> None:
-            if (result := await self.handler(event, connection)) is not None:
+            if (result := await routed(event, connection)) is not None:
                 check_has_run(result)
 
         in_thread = getattr(self.handler, "__in_thread__", None)
@@ -649,7 +651,7 @@ class Consumer(Generic[_H]):
 
     def _adapted_handler(self) -> Handle:
         """The handler, adapted to take a list of events."""
-        handler, options = self.handler, self._options
+        handler, options = routing_notices(self.handler, self._options), self._options
         calls, running = self._shared.calls, self._shared.calls.coroutines
 
         def call_of(events: list[Event], context: Context) -> HandlerCall:

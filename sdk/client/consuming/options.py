@@ -6,10 +6,12 @@ from collections.abc import Callable, Collection, Coroutine, Sequence
 from typing import Any, Literal, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
 from allsource.client.consuming.prefetch import PREFETCH_BYTES
-from allsource.storage.model.arguments import describe_value, flag, seconds, whole_number
+from allsource.storage.model.arguments import describe_value, flag, is_async, seconds, whole_number
 from allsource.storage.model.backoff import backoff_s
+from allsource.storage.model.deletion.deletions import TYPES as RECORD_TYPES
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event
+from allsource.storage.model.reads.notices import Notice, is_record
 from allsource.storage.model.reads.subscriptions import Selection
 from allsource.storage.model.stream_names.group_filter import GroupFilter
 from allsource.storage.model.stream_names.groups import check_group, is_bookkeeping
@@ -34,6 +36,7 @@ class Backoff(NamedTuple):
 
 Poison: TypeAlias = Literal["stop", "wait", "park"]
 OnEmptyTable: TypeAlias = Literal["replay", "raise"]
+OnErased: TypeAlias = Callable[[Notice, Any], Any] | Literal["keep"]
 
 
 class Context(NamedTuple):
@@ -57,6 +60,11 @@ class Context(NamedTuple):
 def replay_row(group: str) -> str:
     """The `name` of the rows that record a group's replays. No group has a slash in its name."""
     return f"{group}/replay"
+
+
+def start_row(group: str) -> str:
+    """The `name` of the rows that record the position after which a group has started."""
+    return f"{group}/start"
 
 
 class ReplayContext(Context):
@@ -149,6 +157,16 @@ class Options(NamedTuple):
     clear: Callable[[Any], Any] | None = None
     needs_whole_history: bool = False
     """Whether a table refuses to start at the beginning of streams that have lost events."""
+    on_erased: OnErased | None = None
+    routes_notices: bool = False
+    """Whether the selection has notices that the handler has not asked for."""
+
+    def with_notices(self) -> Options:
+        """The options with which a group with a table learns of erasures. Its stored filter then has
+        `notices`, so its lag counts them, and no member of an older release passes over one."""
+        if self.table is None or not self.selection.hides_records:
+            return self
+        return self._replace(selection=self.selection._replace(notices=True), routes_notices=True)
 
     def for_handler(self, handler: object, *, closes: bool = True) -> Options:
         """The options with the former names that the handler knows. Raises `InvalidRequest`. Without
@@ -170,7 +188,10 @@ class Options(NamedTuple):
         return self._replace(selection=widened, names=names, former_types=former)
 
     def wanted(self, events: list[Event]) -> list[Event]:
-        """Those of the selected events that the handler gets."""
+        """Those of the selected events that the handler gets, and the erasures that a table may need."""
+        if self.routes_notices:
+            needed = None if self.on_erased == "keep" else RECORD_TYPES["erase"]
+            events = [event for event in events if event.type == needed or not is_record(event)]
         selected, prefix = self.selection.types, self.selection.prefix
         events = [
             event for event in events if not is_bookkeeping(event.stream, event.type, selected, prefix)
@@ -214,6 +235,8 @@ class Options(NamedTuple):
             seconds("handler_timeout_s", self.handler_timeout_s, 86_400)
         if not (self.clear is None or callable(self.clear)):
             raise InvalidRequest(f"clear must be a function, not {describe_value(self.clear)}")
+        if self.on_erased is not None:
+            self._check_on_erased()
         if flag("ordered", self.ordered) and self.concurrency > 1:
             raise InvalidRequest(
                 "an ordered group handles one event or batch at a time: leave concurrency at 1"
@@ -228,6 +251,17 @@ class Options(NamedTuple):
                 'this table cannot record replays: give it the method `position`, or use poison="stop"'
             )
         return self
+
+    def _check_on_erased(self) -> None:
+        if self.table is None:
+            raise InvalidRequest("on_erased needs a table. Without one, pass notices=True")
+        if self.selection.notices:
+            raise InvalidRequest("with notices=True the handler gets all notices, so leave out on_erased")
+        if self.on_erased != "keep" and not (self.is_read_model and is_async(self.on_erased)):
+            allowed = (
+                "a function of the handler's kind (plain or `async def`), or " if self.is_read_model else ""
+            )
+            raise InvalidRequest(f'on_erased must be {allowed}"keep", not {describe_value(self.on_erased)}')
 
 
 Handle: TypeAlias = Callable[[list[Event], Context], Coroutine[Any, Any, None]]

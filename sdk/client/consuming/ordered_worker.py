@@ -22,7 +22,7 @@ from operator import attrgetter
 from allsource.client.consuming.attempts import PartlyHandled
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import Context, Handle, Options
-from allsource.client.consuming.partition_worker import PartitionWorker
+from allsource.client.consuming.partition_worker import PartitionWorker, admitted
 from allsource.client.consuming.release import Reason, Release
 from allsource.client.consuming.retry import RetryAbandoned, persist, unless_given_up
 from allsource.client.consuming.retry_reports import InheritedRetry
@@ -213,7 +213,9 @@ class OrderedWorker:
         if delivery.deleted:
             count = pluralize(delivery.deleted, "deleted event")
             LOG.get().warning("group %s: passing over %s", self._options.group, count)
-        wanted = self._options.wanted(delivery.events)
+            for number in delivery.ends:
+                await self._partitions[number].note_deleted()
+        wanted = await admitted(self._options, delivery.events, self._partitions.__getitem__)
         at = 0
         while at < len(wanted):
             some = wanted[at : at + (1 if self._uncounted.has(wanted[at]) else max(self._options.batch, 1))]
@@ -235,7 +237,7 @@ class OrderedWorker:
     async def _handle(self, events: list[Event]) -> bool:
         """Handle one event or one batch. Raises `PartlyHandled` only for a call with all of them."""
         last_positions = {event.partition: event.position for event in events}
-        if len(last_positions) > 1 and self._can_share_a_call(last_positions):
+        if len(last_positions) > 1 and self._can_share_a_call(events, last_positions):
             if await self._handle_together(events, last_positions):
                 return True
             runs = [[event] for event in events]  # find the one that fails
@@ -246,9 +248,9 @@ class OrderedWorker:
                 return False
         return True
 
-    def _can_share_a_call(self, partitions: dict[int, int]) -> bool:
+    def _can_share_a_call(self, events: list[Event], partitions: dict[int, int]) -> bool:
         return self._positions.can_span_partitions and all(
-            self._partitions[number].is_plain for number in partitions
+            self._partitions[number].is_plain(events) for number in partitions
         )
 
     async def _handle_together(self, events: list[Event], last_positions: dict[int, int]) -> bool:
@@ -333,11 +335,11 @@ class _OrderedPartition(PartitionWorker):
         """The generation of the claim."""
         return self._claim.generation
 
-    @property
-    def is_plain(self) -> bool:
-        """Whether none of its next events can be a suspect, be discarded, or be parked after another."""
+    def is_plain(self, events: list[Event]) -> bool:
+        """Whether none of these next events can be a suspect, be discarded, or be parked after another."""
         has_discarded = max(self.parking.discarded, default=0) > self.progress.position
-        return not (self.attempts.is_isolating or self.parking.by_stream or has_discarded)
+        is_held_up = bool(self.parking.by_stream) and any(map(self.parking.holds_up, events))
+        return not (self.attempts.is_isolating or is_held_up or has_discarded)
 
     def _update_unchecked(self) -> None:
         self._isolation.unchecked.discard(self)  # an event must not wait for suspects that come after it

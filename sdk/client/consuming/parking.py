@@ -288,9 +288,10 @@ class Parking:
         """The stream's next event to replay, as it is stored now. Drops the deleted events before it, or
         raises `EventsDeleted` for all deleted events that are parked."""
         deleted, event = await self._split(stream)
-        if deleted and self._on_deleted == "raise":
+        # A notice is deleted only for a later one that includes it.
+        if deleted and self._on_deleted == "raise" and not stream.startswith(DELETIONS):
             for other in self.by_stream.keys() - {stream}:
-                deleted += (await self._split(other))[0]
+                deleted += [] if other.startswith(DELETIONS) else (await self._split(other))[0]
             raise EventsDeleted(
                 "parked events were deleted",
                 partition=self._partition,

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncGenerator, Coroutine
+from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import aclosing, suppress
 from functools import partial
 from traceback import clear_frames
@@ -68,7 +68,7 @@ from allsource.storage.model.history import Lineage, current_history, restores_o
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.queries import MarksIn
-from allsource.storage.model.reads.notices import Notice
+from allsource.storage.model.reads.notices import Notice, is_record
 from allsource.storage.model.reads.subscriptions import EventSource, Span, write_cursor
 from allsource.storage.model.stream_names.groups import (
     REPLAY_ASKED,
@@ -435,6 +435,7 @@ class PartitionWorker:
         take = partial(claim, self._store, options.group, partition, position.table, begin_again, prefix)
         behind = partial(position.check_behind, self._access, self.source)
         take = partial(take, lineage=self.lineage, begin_new=begin_new, check_behind=behind)
+        take = partial(take, keeps_erased=options.on_erased == "keep")
         try:
             claimed = await persist(
                 lambda: take(above=self.fenced_by, check_new=self._check_new, only_new=only_new),
@@ -518,7 +519,8 @@ class PartitionWorker:
                         pluralize(span.deleted, "deleted event"),
                         *(span.first, span.next - 1, source),
                     )
-                wanted = self._options.wanted(span.events)
+                    await self.note_deleted()
+                wanted = await admitted(self._options, span.events, lambda _: self)
                 is_concurrent = self._options.concurrency > 1
                 if not await (
                     self._side_by_side(wanted, work) if is_concurrent else self.handle_in_turn(wanted)
@@ -530,6 +532,14 @@ class PartitionWorker:
                 if span.next > span.newest:
                     self.attempts.end_isolation()
                 self._update_unchecked()
+
+    async def admits(self, event: Event) -> bool:
+        """See `ClaimPosition.admits`."""
+        return await self._position.admits(event, self._store)
+
+    async def note_deleted(self) -> None:
+        """See `ClaimPosition.note_deleted`."""
+        await self._position.note_deleted()
 
     async def _spans_until_release(self, events: Subscription) -> AsyncGenerator[Span, None]:
         """One task ends the wait for all spans. `unless_given_up` would start two for each."""
@@ -758,6 +768,20 @@ class PartitionWorker:
             return await self.attempts.replay(event)
         await pause(MARK_EVERY_S, self._given_up)  # a table that is before the event would apply it again
         return not self._given_up.is_set()
+
+
+async def admitted(
+    options: Options, events: list[Event], worker_of: Callable[[int], PartitionWorker]
+) -> list[Event]:
+    """Those of the events just read that go on to the handler. `worker_of` takes a partition."""
+    wanted = options.wanted(events)
+    if not options.routes_notices:
+        return wanted
+    return [
+        event
+        for event in wanted
+        if not (event.erased or is_record(event)) or await worker_of(event.partition).admits(event)
+    ]
 
 
 def _subject_of(event: Event) -> str:

@@ -133,6 +133,15 @@ class ClaimPosition:
         """The marks that move with the group's mark, when that moves to this position."""
         return []
 
+    # -- erasures
+
+    async def admits(self, event: Event, store: ConsumerStore) -> bool:
+        """Whether an erased event or a notice that the claim has just read goes on to the handler."""
+        return True
+
+    async def note_deleted(self) -> None:
+        """Note that the claim has passed over deleted events."""
+
     # -- a call of the handler
 
     def release_if_doubtful(self) -> bool:

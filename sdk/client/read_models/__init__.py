@@ -12,6 +12,7 @@ shared_claims     lets the claims of several partitions share their statements
 sqlite_turns      keeps coroutines out of each other's transactions on one SQLite database
 retrying_table    retries a table's calls; last_commit notices that its database has lost commits
 advance_check     keeps a forgotten `advance` from doubling effects
+erasures          decides which notices of erasures concern a table
 other_members     notices a member with another database
 tables            store the group's position in the user's database; table_parking adds dead letters to it
 driver            the interface to a table's library, as in sqlite_driver and asyncpg_driver

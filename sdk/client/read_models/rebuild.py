@@ -16,14 +16,14 @@ from datetime import datetime
 from typing import Any, TypeGuard
 
 from allsource.client.consuming.group import ConsumerGroup
-from allsource.client.consuming.options import Options, ParkingTable
+from allsource.client.consuming.options import Options, ParkingTable, start_row
 from allsource.client.consuming.positions import cannot_rebuild
 from allsource.client.consuming.results import check_has_run
 from allsource.client.consuming.store import Access
 from allsource.client.errors import PartitionLost
 from allsource.client.read_models.blocking_tables import OwnTable
 from allsource.client.read_models.declared_clear import DeclaredClear
-from allsource.client.read_models.tables import RebuildableTable, SqlTable, rows_of
+from allsource.client.read_models.tables import RebuildableTable, SqlTable, rows_of, standard_rows
 from allsource.storage.groups.group_control import ABOVE_CLAIMS
 from allsource.storage.groups.group_records import read_definition
 from allsource.storage.model.arguments import describe_value, is_async
@@ -79,6 +79,8 @@ async def rebuild(
         for partition in partitions:
             first = await first_of(access.feed, EventSource("partition", partition), options.start)
             await table.begin(name, partition, generation, first - 1)
+            if isinstance(table, SqlTable) and standard_rows(table, "put_row"):
+                await table.put_row(name, partition, generation, start_row(name), first - 1)
     await group._forget(above=generation, has_table=True)
     stored = await read_definition(access.store, name)
     if not stored.admits(options.filter, is_ordered=options.ordered):

@@ -11,7 +11,7 @@ from typing import TypeVar
 
 from allsource.client.consuming.database_errors import is_timeout, kind_of
 from allsource.client.consuming.log import LOG
-from allsource.client.consuming.options import Backoff, Context, ParkingTable, Table
+from allsource.client.consuming.options import Backoff, Context, ParkingTable, Table, start_row
 from allsource.client.consuming.outages import Allowance, Database, waiting_for
 from allsource.client.consuming.release import Reason, Release
 from allsource.client.consuming.retry import RetryAbandoned, pause
@@ -63,6 +63,9 @@ class RetryingTable:
         self._database, self._last = database, last
         self._epoch: int | None = None
         """The database's epoch before the position was read."""
+        self._awaits_start = False
+        self.has_own_rows = standard_rows(table, "position", "put_row") is not None
+        """Whether `position` can read a row of any name, which `put_row` has or has not written."""
 
     async def claim(self, group: str, partition: int, generation: int) -> int | None:
         """See `Table`. Raises `HandlerFailed` if the position is among events that were lost."""
@@ -82,6 +85,7 @@ class RetryingTable:
         if self._epoch is None:
             self._epoch = self._database.epoch
         position = await self.fence(group, partition, generation)
+        self._awaits_start = position is None
         if isinstance(table, SqlTable) and self._rows:
             self._rows.last_commits[group, partition, generation] = self._last
         if isinstance(table, LineageTable):
@@ -153,6 +157,9 @@ class RetryingTable:
         await self._with_retries(
             lambda: self._claims.begin(group, partition, generation, position), group, partition
         )
+        is_start, self._awaits_start = self._awaits_start, False
+        if is_start and position and self.has_own_rows:
+            await self.put_row(group, partition, generation, start_row(group), position)
 
     async def move_past(self, group: str, partition: int, generation: int, position: int) -> None:
         """As `begin`, unless that would hide lost commits."""

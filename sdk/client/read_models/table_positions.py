@@ -20,6 +20,7 @@ from allsource.client.consuming.retry_reports import RetryReports
 from allsource.client.consuming.store import Access, ConsumerStore
 from allsource.client.errors import PartitionLost
 from allsource.client.read_models.advance_check import AdvanceCheck
+from allsource.client.read_models.erasures import Erasures, Horizon
 from allsource.client.read_models.held_positions import HeldPositions
 from allsource.client.read_models.last_commit import LastCommit
 from allsource.client.read_models.other_members import OtherMembers
@@ -41,6 +42,7 @@ from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import EventsDeleted, HistoryChanged, MarkRefused
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import Lineage, current_history
+from allsource.storage.model.reads.notices import is_record
 from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.model.stream_names.group_filter import GroupFilter
 from allsource.storage.model.stream_names.groups import committed_mark, own_table_mark
@@ -94,7 +96,7 @@ class TablePositions(Positions):
             claims=self._claims,
         )
         kind = _ParkingPosition if isinstance(self._table, ParkingTable) else _TablePosition
-        return kind(self, table, last, current_history(lineage))
+        return kind(self, table, last, current_history(lineage), release)
 
     def handle_with(self, handle: Handle, calls: EventCalls) -> Handle:
         if self.options.is_read_model:
@@ -177,10 +179,11 @@ class _TablePosition(ClaimPosition):
     can_replay = False
 
     def __init__(
-        self, member: TablePositions, table: RetryingTable, last: LastCommit, history: int
+        self, member: TablePositions, table: RetryingTable, last: LastCommit, history: int, release: Release
     ) -> None:
         self.table = table
         self._member, self._last, self._history = member, last, history
+        self._given_up = release.given_up
         self._recording: tuple[Claim, int] | None = None
         """In a store that can move: the claim, and the generation that `committed_mark` had then."""
 
@@ -226,7 +229,9 @@ class _TablePosition(ClaimPosition):
                 span = await follow(first, options.selection, min(_PAGE, marked + 1 - first))
             except HistoryChanged as error:
                 raise PartitionLost(error.message) from error
-            went_back |= any(event.position <= marked for event in options.wanted(span.events))
+            # The table does not move past a notice that has not concerned it.
+            wanted = (each for each in options.wanted(span.events) if not is_record(each))
+            went_back |= any(event.position <= marked for event in wanted)
             has_gap |= span.deleted > 0
             first = span.next if span.next <= span.newest else marked + 1
         if went_back and has_gap:
@@ -235,9 +240,23 @@ class _TablePosition(ClaimPosition):
     async def check_claimed(self, claim: Claim, newest: Callable[[], Awaitable[int]]) -> None:
         if claim.position > (end := await newest()):
             raise ahead_of_store(self._member.options.group, claim.partition, claim.position, end)
+        self._horizon = Horizon(claim.position, end)
 
     async def check_suspect(self, claim: Claim, partitions: int) -> None:
         await self._member.advances.check_claim(self.table, claim, partitions)
+
+    async def open(self, claim: Claim, parking: Parking) -> None:
+        await super().open(claim, parking)
+        self._erasures = Erasures(
+            self._member.options, self.table, claim, parking, self._horizon, self._history
+        )
+
+    async def admits(self, event: Event, store: ConsumerStore) -> bool:
+        return await self._erasures.admits(event, store, self._given_up)
+
+    async def note_deleted(self) -> None:
+        if self._member.options.routes_notices:
+            await self._erasures.note_removed()
 
     async def watch(self, claim: Claim) -> None:
         with self._member.held.holding(claim, self._last):

@@ -27,8 +27,14 @@ HELD_UP = "an earlier event of its stream is parked"
 WHOLE_BATCH = "its whole batch was parked; only the error of a single event is stored"
 LOST = "parked before a restore, which lost the error"
 REMOVED = "the error was removed, because its event was erased or deleted"
+UNHANDLED_ERASURE = (
+    "the read model may still have the data of erased events. Pass `on_erased` and replay this notice, or"
+    " rebuild the read model"
+)
 _REMOVED_CRASH = f"{CRASHED}; {REMOVED}"
-_WITHOUT_QUOTATIONS = frozenset(("", CRASHED, HELD_UP, WHOLE_BATCH, LOST, REMOVED, _REMOVED_CRASH))
+_WITHOUT_QUOTATIONS = frozenset(
+    ("", CRASHED, HELD_UP, WHOLE_BATCH, LOST, REMOVED, UNHANDLED_ERASURE, _REMOVED_CRASH)
+)
 """The library's own error texts. They quote no event, so they are never removed."""
 
 RESOLVED_EVERY_US = 600_000_000

@@ -28,6 +28,8 @@ ATTEMPTS_BASE = 1024
 DISCARDS_BASE = 1 << 49
 """A `parking_mark` above this value tells the holder that an operator has discarded an event. A claim
 starts the mark below half of this value, so parking alone never gets that far."""
+KEEPS_ERASED = 2
+"""The `table_mark` of a group that keeps the data of erased events."""
 _MARKS = "group/"
 """What the names of groups' marks begin with."""
 
@@ -129,7 +131,7 @@ def crashes_mark(name: str) -> str:
 
 
 def table_mark(name: str) -> str:
-    """The name of the mark that is 1 if the last claim kept its position in a table, and otherwise 0."""
+    """The name of the mark that is 0 unless the last claim kept its position in a table."""
     return f"{_MARKS}{name}/table"
 
 

@@ -168,6 +168,8 @@ def test_everything_arrives_and_groups_continue(source, start, model, partitions
     source.db.truncate("s-1", before=2)
     source.db.delete("s-2", forever=True)
     source.db.erase("s-3")
+    assert "group 'model'" in move(source, cluster, status=1), "it has yet to learn of the erasure"
+    model.follow(source, ordered=is_ordered, on_erased="keep")
     source.db.append("s-4", [], timers=[timer("overdue", -1, 9), timer("later", 1, 99)])
     source.db.set_retention([RetentionPolicy("s-", max_count=5)])
     collect(source, "audit", prefix="s-", notices=True)
@@ -269,6 +271,7 @@ def test_a_repeat_finishes_a_move_that_ends_at_each_step(source, start, model):
     source.db.append("s-0", [], timers=[timer("overdue", -1, 8), timer("later", 1, 99)])
     model.follow(source)
     source.db.delete("s-7")
+    model.follow(source)
 
     stop_after(cluster, moving, "_record")
     stop_after(cluster, moving, "_record")
