@@ -20,7 +20,6 @@ from allsource.storage.model.entry import Mark
 from allsource.storage.model.history import Lineage, continuations_of, current_history
 from allsource.storage.model.stream_names.groups import (
     ATTEMPTS_BASE,
-    KEEPS_ERASED,
     attempted_position,
     attempts_mark,
     claim_mark,
@@ -79,7 +78,7 @@ async def _accept(known: int, marked: int) -> None:
     pass
 
 
-async def claim(  # noqa: C901, PLR0913
+async def claim(  # noqa: C901
     marks: Marks,
     group: str,
     partition: int,
@@ -93,7 +92,6 @@ async def claim(  # noqa: C901, PLR0913
     lineage: Lineage = (),
     begin_new: Callable[[], Awaitable[int]] | None = None,
     check_behind: Callable[[int, int], Awaitable[None]] = _accept,
-    keeps_erased: bool = False,
 ) -> Claim:
     """Claim the partition. `begin` finds the position after which a new group starts. Raises `MarkRefused`
     if another member was first, and the errors of the client's calls. `prefix` selects the streams that the
@@ -138,7 +136,7 @@ async def claim(  # noqa: C901, PLR0913
         # The random position tells this claim from a rival's, which would otherwise pass for its retry.
         parking = Mark(parking_mark(group), random.getrandbits(48), generation)
         taken = [Mark(mark_of_group(group), position, generation), Mark(claim_mark(group), 0, generation)]
-        kind = Mark(table_mark(group), KEEPS_ERASED if keeps_erased else int(table is not None), generation)
+        kind = Mark(table_mark(group), int(table is not None), generation)
         common, prefixes = prefix_fields(prefix)
         scope = [Mark(scope_mark(group), scope_of(common), generation)]
         scope += [

@@ -71,10 +71,12 @@ from allsource.storage.model.queries import MarksIn
 from allsource.storage.model.reads.notices import Notice, is_record
 from allsource.storage.model.reads.subscriptions import EventSource, Span, write_cursor
 from allsource.storage.model.stream_names.groups import (
+    KEEPS_ERASED,
     REPLAY_ASKED,
     mark_of_group,
     parked_stream,
     stream_of_group,
+    table_mark,
 )
 from allsource.storage.subscriptions.subscription import Subscription, expect_founding, first_of
 
@@ -435,7 +437,6 @@ class PartitionWorker:
         take = partial(claim, self._store, options.group, partition, position.table, begin_again, prefix)
         behind = partial(position.check_behind, self._access, self.source)
         take = partial(take, lineage=self.lineage, begin_new=begin_new, check_behind=behind)
-        take = partial(take, keeps_erased=options.on_erased == "keep")
         try:
             claimed = await persist(
                 lambda: take(above=self.fenced_by, check_new=self._check_new, only_new=only_new),
@@ -445,6 +446,10 @@ class PartitionWorker:
             raise PartitionLost(
                 f"another member claimed partition {partition} first", **refused.details
             ) from refused
+        if options.on_erased == "keep":
+            keeps = Mark(table_mark(options.group), KEEPS_ERASED, claimed.generation)
+            with suppress(MarkRefused):  # a retry, or a later claim
+                await persist(partial(self._store.move_marks, partition, [keeps]), self._given_up)
         newest = partial(self._feed.newest, self.source)
         await position.check_claimed(claimed, lambda: persist(newest, self._given_up))
         return claimed
