@@ -2,5 +2,5 @@
 
 Modules
     issuing      which deletions a receipt covers, and the receipt itself
-    read_models  whether each read model has handled their notices
+    read_models  what it says about each read model
 """

@@ -35,8 +35,8 @@ async def issue(
             " in this store"
         )
     partitions = [partition for partition, version in enumerate(versions) if version]
-    copies = [*await files(covered), *await read_model_copies(store, partitions, covered.until_us)]
-    return ErasureReceipt(str(covered), tuple(copies), (*UNSEEN, *unseen))
+    read_models, kept = await read_model_copies(store, partitions, covered.until_us)
+    return ErasureReceipt(str(covered), (*await files(covered), *read_models), (*kept, *UNSEEN, *unseen))
 
 
 async def _newest_record(store: ReceiptStore, partition: int) -> tuple[int, int]:

@@ -18,6 +18,7 @@ _ID = re.compile(r"([0-9]{1,18})-([0-9]{1,17})-([0-9a-f]{6})")
 UNSEEN = (
     "backups, exports and copied checkpoints that this receipt does not list",
     "what applications and consumer groups without a table or notices have stored, logged or sent",
+    "what a read model has kept from the erasures before it first got notices",
     "rows of an outbox that are not relayed yet",
     "stream names, tags and event types, which an erasure keeps",
     "freed blocks and snapshots of the disks",

@@ -114,8 +114,10 @@ class Shop:
         async with self.running(member, **options):
             return await self.parked()
 
-    async def progress(self, stream, erasure):
-        return await erasure_progress(self.client, "g", PARTITIONS, {stream: erasure.last_position})
+    async def progress(self, erasure):
+        return await erasure_progress(
+            self.client, "g", PARTITIONS, [erasure.partition], erasure.timestamp_us
+        )
 
 
 @in_both_orders
@@ -125,7 +127,7 @@ async def test_a_notice_is_parked_beside_the_other_events_until_a_handler_gets_i
     await shop.write(EVE, BOB)
     erasure = await shop.client.erase(ADA)
     await shop.write(BOB, EVE)
-    assert await shop.progress(ADA, erasure) == "behind"
+    assert await shop.progress(erasure) == "behind"
     async with shop.running(ordered=ordered):
         assert await shop.parked() == [ADA]
         await shop.write(BOB, EVE)
@@ -134,12 +136,12 @@ async def test_a_notice_is_parked_beside_the_other_events_until_a_handler_gets_i
     others = {(stream, version) for stream in (BOB, EVE) for version in (1, 2, 3, 4)}
     assert shop.rows == {(ADA, 1), *others}
     assert (await shop.group.state()).parked == 1
-    assert await shop.progress(ADA, erasure) == (await shop.group.standing(ADA)).status == "parked"
+    assert await shop.progress(erasure) == (await shop.group.standing(ADA)).status == "parked"
 
     await shop.group.replay(ADA)
     assert await shop.work(ordered=ordered, on_erased=shop.forget) == []
     assert (shop.rows, shop.notices) == (others, [ADA])
-    assert await shop.progress(ADA, erasure) == "clear"
+    assert await shop.progress(erasure) == "clear"
 
 
 @on_a_node
@@ -173,7 +175,7 @@ async def test_a_read_model_may_declare_that_it_keeps_the_data(shop):
         erasure = await shop.client.erase(ADA)
         assert await shop.parked() == []
     assert shop.rows == {(ADA, 1)}
-    assert await shop.progress(ADA, erasure) == "keeps"
+    assert await shop.progress(erasure) == "keeps"
 
 
 @pytest.mark.parametrize("has_handler", [False, True])
@@ -188,7 +190,7 @@ async def test_what_the_filter_has_not_selected_and_what_is_no_erasure_concerns_
         await shop.client.delete(EVE)
         assert await shop.parked() == []
     assert (len(shop.rows), shop.notices) == (6, [])
-    assert await shop.progress("other", outside) == "clear"
+    assert await shop.progress(outside) == "clear"
 
 
 @pytest.mark.parametrize("removal", ["truncate", "delete"])
@@ -277,7 +279,7 @@ async def test_a_rebuild_or_a_discard_ends_it_until_further_events_are_erased(sh
     await shop.write(ADA, types=["Paid"])
     again = await shop.client.erase(ADA)
     assert await shop.work() == []
-    assert await shop.progress(ADA, again) == "clear"
+    assert await shop.progress(again) == "clear"
 
     await shop.write(ADA)
     await shop.work()
@@ -303,11 +305,11 @@ async def test_the_progress_shows_a_skipped_notice_and_groups_that_get_none(shop
     await shop.write(ADA)
     await shop.work()
     erasure = await shop.client.erase(ADA)
-    assert await erasure_progress(shop.client, "no-table", PARTITIONS, {ADA: 1}) == "no_table"
+    assert await erasure_progress(shop.client, "no-table", PARTITIONS, range(PARTITIONS), 1) == "no_table"
     await shop.group.reset("end")
-    assert await shop.progress(ADA, erasure) == "skipped"
+    assert await shop.progress(erasure) == "skipped"
     await shop.group._define(Definition("a member of 0.12", GroupFilter(types=("Moved",))))
-    assert await shop.progress(ADA, erasure) == "unaware"
+    assert await shop.progress(erasure) == "unaware"
     await shop.client.erase(ADA)
     assert await shop.work() == [ADA]
 
