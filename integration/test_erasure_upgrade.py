@@ -51,7 +51,7 @@ async def test_the_upgraded_store_takes_further_erasures(old: ClusterProcess) ->
         await client.erase("sign-ins", [2003])
         assert [each.erased async for each in client.stream("sign-ins")] == [True, False] * 1001 + [True]
         erased = await client.erase_by_label(["ada"])
-        assert (erased.events, erased.skips_ended_timers) == (1, False)
+        assert erased.events == 1
     assert (await allsource("scavenge", "--wait", "--config", old.config)).returncode == 0
 
 

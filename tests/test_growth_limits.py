@@ -262,6 +262,7 @@ def work_on_a_database(server, wait, size):
         wait(set_due_timers(store))
         with work.of("timers"):
             wait(fire(store))
+        wait(store._scavenger.run_if_due())  # it looks once for the snapshots of the past deletions
         retention("retention", AGE_OF_ORDERS)
         for line in ("status", "groups list"):
             with work.of(line):

@@ -21,7 +21,16 @@ from aiohttp.test_utils import TestServer as Server
 
 import allsource.client
 from allsource.cli.app import run as run_command
-from allsource.client import AccessDenied, Backoff, BlockingClient, Client, Context, Event, NewEvent
+from allsource.client import (
+    AccessDenied,
+    Backoff,
+    BlockingClient,
+    Client,
+    Context,
+    ErasureIncomplete,
+    Event,
+    NewEvent,
+)
 from allsource.testing.node import MemoryNode
 from tests.examples import README, fenced, page, replaced, run
 
@@ -400,8 +409,9 @@ def test_the_documented_grant_makes_an_erasure_by_label_complete(
     with (
         MemoryNode(partitions=2, users_file=users) as node,
         BlockingClient(node.address, secret=token, timeout_s=60) as shop,
+        pytest.raises(ErasureIncomplete),
     ):
-        assert shop.erase_by_label(labels).is_restricted
+        shop.erase_by_label(labels)
     (grant,) = fenced(page("guides/labels"), "yaml")
     users.write_text(replaced(users.read_text(), {"  grants:\n": grant}))
     with (
@@ -410,8 +420,7 @@ def test_the_documented_grant_makes_an_erasure_by_label_complete(
         node.blocking_client(timeout_s=60) as other,
     ):
         shop.append("order-17", event, labels=labels)
-        erased = shop.erase_by_label(labels)
-        assert (erased.events, erased.is_restricted, erased.skips_ended_timers) == (1, False, False)
+        assert shop.erase_by_label(labels).events == 1
         other.append("payment-3", NewEvent.json("Noted"), labels=labels)
         with pytest.raises(AccessDenied):
             shop.erase_by_label(labels)

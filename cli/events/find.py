@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import aclosing
 from datetime import datetime
@@ -19,12 +18,8 @@ from allsource.cli.targets import Target, target_options
 from allsource.client import Event, LabelErasure, NotFound
 from allsource.client.client import record_label_erasure, search_id, store_timer_barriers
 from allsource.storage.model.printable import pluralize, printable
-from allsource.storage.subscriptions.searches import ERASURE_LOG, remaining_timers_warning
+from allsource.storage.subscriptions.searches import check_complete
 
-_ENDED_TIMERS_SKIPPED = (
-    "warning: `scavenge --wait` and `backup prune` will not report copies of cancelled and replaced timers."
-    " Repeat this command with the role delete"
-)
 PREVIEW_STREAMS = 20
 """How many streams the preview of a removal lists, except with `--dry-run`."""
 
@@ -138,35 +133,25 @@ def erase_by_label(
         async with target.connect() as client:
             return await client.erase_by_label(labels, dry_run=dry_run)
 
-    async def cover_the_rest() -> None:
-        await erase_ended_timers(target)
-        async with target.connect() as client:
-            await record_label_erasure(client)
-
     result = run_loop(erase(dry_run=True))
     is_needed = bool(result.streams or result.timers) and not dry_run
     if (is_needed and not yes) or not as_json:
         for line in _preview(result, len(result.streams) if dry_run else PREVIEW_STREAMS):
             (note if as_json else say)(printable(line))
-    if result.is_restricted:
-        note(
-            "warning: this user may not read all streams. The other streams were not searched, and their"
-            " events keep their data and labels"
-        )
-    _warn_of_timers(result, known={})
+    if result.is_restricted and (dry_run or (is_needed and not yes)):
+        note("this user may not read all streams, so the erasure will be incomplete")
     if is_needed:
         if not yes:
             confirm("This cannot be undone. Proceed?")
-        result = _carry_out(erase(dry_run=False), planned=result)
+        result = _carry_out(erase(dry_run=False))
     elif not dry_run:
-        run_loop(cover_the_rest())
+        run_loop(_cover_the_rest(target, result))
     if as_json:
         streams = [{"stream": stream, "events": count} for stream, count in result.streams.items()]
         counts = {
             "events": result.events,
             "streams": streams,
             **({"timers": result.timers} if result.timers else {}),
-            **({"remaining_timers": result.remaining_timers} if result.remaining_timers else {}),
         }
         show_json({"operation": "erase", "dry_run": dry_run, **counts, "restricted": result.is_restricted})
     elif is_needed:
@@ -176,31 +161,27 @@ def erase_by_label(
     return 0
 
 
-def _carry_out(erasure: Coroutine[Any, Any, LabelErasure], planned: LabelErasure) -> LabelErasure:
-    ERASURE_LOG.addHandler(silent := logging.NullHandler())  # the command prints the warning itself
+async def _cover_the_rest(target: Target, found: LabelErasure) -> None:
+    """The end of an erasure whose preview has `found` nothing."""
+    async with target.connect() as client:
+        await record_label_erasure(client)
+        is_covered = await store_timer_barriers(client, None)
+    check_complete(found, may_read_all=not found.is_restricted, may_delete=is_covered)
+
+
+def _carry_out(erasure: Coroutine[Any, Any, LabelErasure]) -> LabelErasure:
     try:
-        result = run_loop(erasure)
+        return run_loop(erasure)
     except KeyboardInterrupt:
         note("allsource: some of the events may have been erased; run the command again for the rest")
         raise
-    finally:
-        ERASURE_LOG.removeHandler(silent)
-    _warn_of_timers(result, known=planned.remaining_timers)
-    if result.skips_ended_timers:
-        note(_ENDED_TIMERS_SKIPPED)
-    return result
-
-
-def _warn_of_timers(erasure: LabelErasure, known: dict[str, int]) -> None:
-    if erasure.remaining_timers and erasure.remaining_timers != known:
-        note(f"warning: {remaining_timers_warning(erasure.remaining_timers)}")
 
 
 async def erase_ended_timers(target: Target, tag: str | None = None) -> None:
-    """Cover the data that no search finds, in the tag's partition or else in all."""
+    """Cover the data that no search finds, in the tag's partition or else in all. Raises
+    `ErasureIncomplete` for a user who may delete nothing."""
     async with target.connect() as client:
-        if not await store_timer_barriers(client, tag):
-            note(_ENDED_TIMERS_SKIPPED)
+        check_complete(LabelErasure({}), may_delete=await store_timer_barriers(client, tag))
 
 
 def _preview(planned: LabelErasure, streams_max: int) -> list[str]:

@@ -27,6 +27,7 @@ from allsource.storage.model.errors import (
     AllsourceError,
     CheckpointsUnsupported,
     ConditionFailed,
+    ErasureIncomplete,
     EventIdConflict,
     EventsDeleted,
     HistoryChanged,
@@ -87,6 +88,7 @@ class StoreMoved(Rejected):
 STATUS_OF = {
     Unauthorized: 401,
     AccessDenied: 403,
+    ErasureIncomplete: 403,
     TooLarge: 413,
     UnsupportedBody: 415,
     HostRefused: 403,

@@ -47,6 +47,7 @@ from allsource.storage.model.appends.receipts import Outcome, Receipt
 from allsource.storage.model.deletion import deletions
 from allsource.storage.model.errors import (
     AllsourceError,
+    ErasureIncomplete,
     EventIdConflict,
     OutcomeUnknown,
     TooLarge,
@@ -79,17 +80,6 @@ _Restricted = Annotated[
         extra_json_schema=schemas.ONLY_TRUE,
     ),
 ]
-_RemainingTimers = Annotated[
-    dict[str, int],
-    Meta(description="For each affected stream, the number of pending timers that lack the labels."),
-]
-_SkipsEndedTimers = Annotated[
-    bool,
-    Meta(
-        description="Ended timers are not covered, because the caller may delete nothing.",
-        extra_json_schema=schemas.ONLY_TRUE,
-    ),
-]
 
 
 class FoundEvents(TypedDict):
@@ -117,16 +107,15 @@ class ErasedByLabel(TypedDict):
     streams: Annotated[dict[str, int], Meta(description="The number of events for each stream.")]
     timers: NotRequired[Annotated[int, Meta(ge=1, description="The number of cancelled timers.")]]
     restricted: NotRequired[_Restricted]
-    skips_ended_timers: NotRequired[_SkipsEndedTimers]
-    remaining_timers: NotRequired[_RemainingTimers]
 
 
-async def _store_receipt(slot: ReceiptSlot, erased: LabelErasure) -> None:
+async def _store_receipt(slot: ReceiptSlot | None, outcome: Outcome, *, has_changed: bool) -> None:
     """Make a late copy leave newer events alone. Until then, a copy completes the erasure."""
     try:
-        await slot.store(Receipt(Outcome.RESTRICTED if erased.is_restricted else Outcome.COMPLETE))
+        if slot is not None:
+            await slot.store(Receipt(outcome))
     except AllsourceError as error:
-        if not erased.events and not erased.timers:
+        if not has_changed:
             raise
         raise OutcomeUnknown(
             f"the events are erased, but the request's key may not be stored: {error.message}"
@@ -209,11 +198,18 @@ class LabelRoutes(ServiceRoutes):
         "POST /v1/erasures",
         "eraseByLabel",
         {200: Returns("The erasures are committed, unless this was a dry run.", ErasedByLabel)},
-        errors=(*ORDERED_APPENDS, *WITH_BODY, EventIdConflict, UpgradeRequired, OutcomeUnknown),
+        errors=(
+            *ORDERED_APPENDS,
+            *WITH_BODY,
+            EventIdConflict,
+            UpgradeRequired,
+            ErasureIncomplete,
+            OutcomeUnknown,
+        ),
         parameters=TIMEOUTS,
         body=EraseByLabel,
         example={"labels": ["customer:7"], "dry_run": True},
-        note="If the cluster has a users file, this requires the roles `read` and `delete` on the streams.",
+        note="With a users file, this needs `read` on all streams, and `delete` on those found.",
     )
     async def erase(self, request: web.Request) -> web.Response:
         """Remove the data, metadata and labels of all events that have all the labels.
@@ -229,9 +225,13 @@ class LabelRoutes(ServiceRoutes):
             slot = ReceiptSlot(
                 self.own_submit(left_ms), partition, receipt_key(identity, ascii(labels).encode())
             )
-        erased = await self._erase(request, search, left_ms, slot, dry_run=body.dry_run)
-        if slot is not None:
-            await _store_receipt(slot, erased)
+        try:
+            erased = await self._erase(request, search, left_ms, slot, dry_run=body.dry_run)
+        except ErasureIncomplete as error:
+            has_changed = error.details["events"] or error.details["timers"]
+            await _store_receipt(slot, Outcome.RESTRICTED, has_changed=has_changed)
+            raise
+        await _store_receipt(slot, Outcome.COMPLETE, has_changed=bool(erased.events or erased.timers))
         result: ErasedByLabel = {
             "dry_run": body.dry_run,
             "events": erased.events,
@@ -239,12 +239,8 @@ class LabelRoutes(ServiceRoutes):
         }
         if erased.timers:
             result["timers"] = erased.timers
-        if erased.remaining_timers:
-            result["remaining_timers"] = erased.remaining_timers
         if erased.is_restricted:
             result["restricted"] = True
-        if erased.skips_ended_timers:
-            result["skips_ended_timers"] = True
         return responses.respond(request, result)
 
     async def _erase(
@@ -284,7 +280,8 @@ class LabelRoutes(ServiceRoutes):
             return found._replace(events=[]) if found.events and await is_complete() else found
 
         if slot is not None and (receipt := await slot.read()) is not None:
-            return LabelErasure({}, is_restricted=receipt.outcome == Outcome.RESTRICTED)
+            searches.check_complete(LabelErasure({}), may_read_all=receipt.outcome != Outcome.RESTRICTED)
+            return LabelErasure({})
         return await searches.erase_by_label(
             search, self.partitions, fetch, timers(), remove, dry_run=dry_run, append=append
         )

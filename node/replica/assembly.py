@@ -74,6 +74,7 @@ from allsource.node.requests.write.batcher import Batcher
 from allsource.node.requests.write.policy import AppendPolicy
 from allsource.node.requests.write.run_clock import RunClock
 from allsource.node.retention.service import Retention
+from allsource.node.retention.snapshots import Snapshots
 from allsource.node.retention.stored_errors import StoredErrors
 from allsource.node.retention.suspension import Suspension
 from allsource.storage.copies import forks_due
@@ -244,7 +245,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
     retention, timers = _build_retention(base, suspension), _build_timers(base, suspension)
     activity = _build_activity(base)
     moves = MoveWatch(driver.replica, lambda: reconciler.map, inventory_watch.inventory, activity, log)
-    stored_errors = _build_stored_errors(base)
+    stored_errors, snapshots = _build_stored_errors(base), _build_snapshots(base)
     last_backup = LastBackup(
         storage,
         driver.replica,
@@ -268,6 +269,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
         controller.poll,
         retention.poll,
         stored_errors.poll,
+        snapshots.poll,
         last_backup.poll,
         timers.poll,
         activity.tick,
@@ -281,8 +283,9 @@ def build_member(context: ReplicaContext) -> ServingNode:
         _build_scrub(context, driver, damage, reconciler),
         retention,
         stored_errors,
+        snapshots,
         timers,
-        _build_scavenger(base, local, retention, stored_errors, last_backup, copies),
+        _build_scavenger(base, local, retention, stored_errors, snapshots, last_backup, copies),
         copies,
     )
     return ServingNode(
@@ -469,6 +472,19 @@ def _build_stored_errors(base: _Base) -> StoredErrors:
     )
 
 
+def _build_snapshots(base: _Base) -> Snapshots:
+    context = base.context
+    return Snapshots(
+        context.storage,
+        base.driver.replica,
+        base.service.submit,
+        background=base.background,
+        steady_us=context.clocks.steady,
+        timestamp_us=base.timestamp_us,
+        log=context.log,
+    )
+
+
 def _build_timers(base: _Base, suspension: Suspension) -> Timers:
     context, replica = base.context, base.driver.replica
     return Timers(
@@ -522,6 +538,7 @@ def _build_scavenger(
     local: LocalReplicas,
     retention: Retention,
     errors: StoredErrors,
+    snapshots: Snapshots,
     last_backup: LastBackup,
     copies: Copies | None,
 ) -> Scavenger:
@@ -536,6 +553,7 @@ def _build_scavenger(
         preparations={
             "the retention policies were not applied": retention.apply_now,
             "stored errors of consumer groups were not removed": errors.remove_now,
+            "the snapshots of removed events were not removed": snapshots.remove_now,
         },
         last_backup=last_backup,
         sender=copies.sender if copies else None,

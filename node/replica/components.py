@@ -24,6 +24,7 @@ from allsource.node.requests.read.pages import Pages
 from allsource.node.requests.service import Service
 from allsource.node.requests.write.batcher import Batcher
 from allsource.node.retention.service import Retention
+from allsource.node.retention.snapshots import Snapshots
 from allsource.node.retention.stored_errors import StoredErrors
 
 if TYPE_CHECKING:  # these need rocksdict
@@ -92,6 +93,7 @@ class BackgroundTasks:
     scrub: Scrub
     retention: Retention
     stored_errors: StoredErrors
+    snapshots: Snapshots
     timers: Timers
     scavenger: Scavenger
     copies: Copies | None
@@ -113,6 +115,7 @@ class BackgroundTasks:
         self.scrub.stop()
         self.retention.stop()
         self.stored_errors.stop()
+        self.snapshots.stop()
         self.timers.stop()
         self.scavenger.stop()
         if self.copies:

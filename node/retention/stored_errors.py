@@ -32,10 +32,10 @@ from allsource.cluster.protocol.requests import (
     StreamsPage,
 )
 from allsource.cluster.shell.replica import Replica
-from allsource.node.observe.log_backoff import LogBackoff
 from allsource.node.requests.background import Background
 from allsource.node.requests.internal import SubmitSystem, call, gather_all
 from allsource.node.requests.upgrade_gate import UpgradeGate
+from allsource.node.retention.rounds import Rounds
 from allsource.storage.groups.resolved_errors import ResolvedErrors
 from allsource.storage.model.appends.append import deletion_request
 from allsource.storage.model.arguments import NUMBER_MAX
@@ -50,24 +50,19 @@ from allsource.storage.model.deletion.stored_errors import (
 )
 from allsource.storage.model.deletion.views import DeletionView
 from allsource.storage.model.entry import FORMAT_WITH_ARCHIVES
-from allsource.storage.model.errors import AllsourceError, NotFound, Unavailable
+from allsource.storage.model.errors import NotFound, Unavailable
 from allsource.storage.model.events import Event, new_event_id
 from allsource.storage.model.log import StreamHead, StreamSlice
 from allsource.storage.model.partition import GROUPS, SYSTEM_PREFIX, deletions_stream
 from allsource.storage.model.stream_names.groups import PARKED, has_failures
 
-PAUSE_US = 2_000_000
-"""The shortest pause between two rounds. After a long round, the pause is `_PAUSE_FACTOR` times as long."""
-IDLE_PAUSE_US = 15_000_000
-"""The pause while this node's store has no deletions. A failure may concern another node's partition."""
-_PAUSE_FACTOR = 9
 _SLICE_US = 2_000
 _PAGE = 200
 
 _T = TypeVar("_T")
 
 
-class StoredErrors:
+class StoredErrors(Rounds):
     """The removal of stored errors on one node."""
 
     def __init__(
@@ -83,18 +78,14 @@ class StoredErrors:
         log: FilteringBoundLogger,
     ) -> None:
         """`hosted` is a live view of the Raft groups on this node."""
-        self._storage = storage
+        super().__init__("stored errors", storage, steady_us, log)
         self._replica = replica
         self._hosted = hosted
         self._submit = submit
         self._background = background
         self._refusal = partial(upgrades.refusal, FORMAT_WITH_ARCHIVES, "erasing a group's stored errors")
-        self._steady_us = steady_us
-        self._log = log
-        self._failures = LogBackoff(steady_us)
         self._lock = asyncio.Lock()
-        self._task: asyncio.Task[None] | None = None
-        self._ended_us, self._took_us, self._slice_ends_us = steady_us(), 0, 0
+        self._slice_ends_us = 0
         self._resolved_at_us = steady_us()
         self._commits: dict[int, int] = {}
         """By partition, the commit index at its last check."""
@@ -110,18 +101,6 @@ class StoredErrors:
         """Whether the cluster cannot remove errors now, because a member cannot store log format 5."""
         return self._refusal() is not None
 
-    def poll(self) -> None:
-        """Start a round if one is due."""
-        pause_us = PAUSE_US if self._storage.has_deletions else IDLE_PAUSE_US
-        is_due = self._steady_us() >= self._ended_us + max(pause_us, _PAUSE_FACTOR * self._took_us)
-        if is_due and (self._task is None or self._task.done()):
-            self._task = asyncio.get_running_loop().create_task(self._in_background(), name="stored errors")
-
-    def stop(self) -> None:
-        """Abandon the background round."""
-        if self._task is not None:
-            self._task.cancel()
-
     async def remove_now(self, *, with_resolved: bool = True) -> None:
         """Run a round for the partitions that this node leads, and wait for the commits."""
         async with self._lock:
@@ -131,21 +110,11 @@ class StoredErrors:
                 self._resolved_at_us = self._steady_us()
                 await self._check_resolved()
 
-    async def _in_background(self) -> None:
-        began_us = self._steady_us()
-        with_resolved = self._storage.has_deletions and began_us >= self._resolved_at_us + RESOLVED_EVERY_US
-        try:
-            await self.remove_now(with_resolved=with_resolved)
-            if not with_resolved:
-                self._took_us = self._steady_us() - began_us
-        except Unavailable:  # other parts of the node report that
-            pass
-        except AllsourceError as error:
-            if self._failures.holds():
-                self._log.warning("the removal of stored errors is postponed", reason=error.message)
-        except Exception:
-            self._log.exception("the removal of stored errors failed")
-        self._ended_us = self._steady_us()
+    async def _round(self) -> bool:
+        is_due = self._steady_us() >= self._resolved_at_us + RESOLVED_EVERY_US
+        with_resolved = self._storage.has_deletions and is_due
+        await self.remove_now(with_resolved=with_resolved)
+        return not with_resolved
 
     # -- the local log
 

@@ -8,13 +8,7 @@ from typing import Generic, TypeVar
 
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.arguments import whole_number
-from allsource.storage.model.errors import (
-    EventsDeleted,
-    InvalidRequest,
-    NotFound,
-    StreamDeleted,
-    WrongExpectedVersion,
-)
+from allsource.storage.model.errors import EventsDeleted, InvalidRequest, WrongExpectedVersion
 from allsource.storage.model.expected import Expectation, is_met, parse_expected, show_expected
 from allsource.storage.model.partition import check_stream_id
 from allsource.storage.model.stream_names.snapshots import SNAPSHOT as SNAPSHOT
@@ -23,8 +17,8 @@ from allsource.typed.codecs import Codec
 from allsource.typed.loading import EVERY, Loader
 from allsource.typed.loading import Loaded as Loaded
 from allsource.typed.registry import UnreadableEvent
-from allsource.typed.snapshot_store import SnapshotStore, discard_snapshots
-from allsource.typed.states import StateCodec, class_name
+from allsource.typed.snapshot_store import SnapshotStore
+from allsource.typed.states import StateCodec
 from allsource.typed.store import Typed
 from allsource.typed.updates import ATTEMPTS, Decide, Decision, update
 
@@ -63,7 +57,6 @@ class Aggregate(Generic[S, V]):
         leaves it to `take`. `codec`: as for an event class. Both need a `schema_version`."""
         check_on_deleted(on_deleted)
         self._events, initial = events, initial or state
-        self._class_name, self._schema_version = class_name(state), schema_version
         self._snapshots: SnapshotStore[S] | None = None
         if every is not None:
             whole_number("every", every, 0)
@@ -155,36 +148,14 @@ class Aggregate(Generic[S, V]):
     async def delete(
         self, stream: str, *, forever: bool = False, expected_version: Expectation = "any"
     ) -> AppendResult:
-        """Delete the stream, and then its snapshots (`discard`). If it fails in between, call it again."""
-        base = self._events.base
-        return await self._remove(
-            stream, base.delete(stream, forever=forever, expected_version=expected_version)
-        )
+        """Delete the stream, as `Client.delete` does. The store removes its snapshots."""
+        return await self._events.base.delete(stream, forever=forever, expected_version=expected_version)
 
     async def erase(
         self, stream: str, versions: Iterable[int] | None = None, *, expected_version: Expectation = "any"
     ) -> AppendResult:
-        """Erase these events of the stream, or all, and then delete its snapshots (`discard`)."""
-        base = self._events.base
-        return await self._remove(stream, base.erase(stream, versions, expected_version=expected_version))
-
-    async def _remove(self, stream: str, removal: Awaitable[AppendResult]) -> AppendResult:
-        try:
-            result = await removal
-        except (WrongExpectedVersion, NotFound, StreamDeleted) as error:
-            if not error.details.get("actual"):  # an earlier call may have deleted only the stream
-                await self.discard(stream)
-            raise
-        await self.discard(stream)
-        return result
-
-    async def discard(self, stream: str) -> None:
-        """Delete the stream's snapshots, of every class and schema version. Of those whose stream names
-        have no common prefix, it finds only this class's.
-
-        It skips those that the user may not read. Raises `AccessDenied` for one that it may only read.
-        """
-        await discard_snapshots(self._events.base, stream, self._class_name, self._schema_version or 1)
+        """Erase these events of the stream, or all, as `Client.erase` does."""
+        return await self._events.base.erase(stream, versions, expected_version=expected_version)
 
     def stream_of(self, stream: str) -> str:
         """The stream that has the snapshots of this one. It changes once the user's grants have required

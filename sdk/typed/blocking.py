@@ -186,7 +186,3 @@ class BlockingAggregate(Generic[S, V]):
     ) -> AppendResult:
         """See `Aggregate.erase`."""
         return _completed(self._target.erase(stream, versions, expected_version=expected_version))
-
-    def discard(self, stream: str) -> None:
-        """See `Aggregate.discard`."""
-        _completed(self._target.discard(stream))

@@ -215,11 +215,11 @@ class Loader(Generic[S, V]):
         removals = now.snapshot.removals
         origin = Origin(now.loaded.version, now.last.uuid.hex, removals)
         await self._snapshots.save(stream, now.loaded.state, origin, now.snapshot.number)
-        try:  # an erasure since the read may have looked for snapshots before this one was stored
+        # An erasure since the read may have looked for snapshots before this one was stored. The store
+        # looks again later, so a failure only delays the removal.
+        with suppress(AllsourceError):
             if await self._has_lost_data(stream, removals):
                 await self._snapshots.discard(stream)
-        except AllsourceError as error:
-            _log.warning("the new snapshot of %s may hold erased data: %s", stream, error.message)
 
     async def _has_lost_data(self, stream: str, before: Removals) -> bool:
         """Whether the stream was deleted, or more of it erased. Retention alone does not count."""

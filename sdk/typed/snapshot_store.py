@@ -1,4 +1,4 @@
-"""Stores, finds and deletes the snapshots of one kind of state.
+"""Stores and finds the snapshots of one kind of state.
 
 A snapshot is a `Snapshot` event in a separate stream, and holds the state at one version. That stream has
 no `{tag}`, whose numbers it would use up, so it is in another partition. Its name depends on the state's
@@ -6,31 +6,25 @@ class, shape and schema version (`model.stream_names.snapshots`). So a program n
 was written for other fields, and an old and a new program do not replace each other's. If the user's grants
 do not cover that stream, one with a scoped name is used.
 
-Old snapshots are left to a retention policy. Deleting them here would need the role `delete`.
+Old snapshots are left to a retention policy. Deleting them here would need the role `delete`. The store
+itself removes those of a stream that has lost events (rule 107).
 """
 
 from __future__ import annotations
 
 import logging
-from contextlib import suppress
 from typing import Any, Generic, NamedTuple, TypeVar
 
 import msgspec
 
 from allsource.storage.appending.contexts import only
 from allsource.storage.model.answers import Removals, StreamAppend
-from allsource.storage.model.errors import AccessDenied, NotFound, StreamDeleted
+from allsource.storage.model.errors import AccessDenied, NotFound
 from allsource.storage.model.events import Event, NewEvent
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.json_text import json_of
 from allsource.storage.model.partition import EntityId
-from allsource.storage.model.stream_names.snapshots import (
-    SNAPSHOT,
-    scoped_snapshot_stream,
-    snapshot_stream,
-    snapshots_prefix,
-    stream_of_snapshots,
-)
+from allsource.storage.model.stream_names.snapshots import SNAPSHOT, stream_of_snapshots
 from allsource.typed.bases import Base, append, read_page
 from allsource.typed.codecs import fault
 from allsource.typed.conversions import Conversions
@@ -149,25 +143,8 @@ class SnapshotStore(Generic[S]):
                 self._is_scoped = not is_scoped
 
     async def discard(self, stream: str) -> None:
-        """See `Aggregate.discard`."""
-        await discard_snapshots(self._base, stream, self.codec.name, self._schema_version)
-
-
-async def discard_snapshots(base: Base, stream: str, class_name: str, schema_version: int) -> None:
-    """See `Aggregate.discard`. An aggregate without snapshots needs it too, for those of other programs."""
-    stream, names = str(EntityId(stream)), []
-    for is_scoped in (False, True):
-        with suppress(AccessDenied):
-            prefix = snapshots_prefix(stream, is_scoped=is_scoped)
-            names += [each.stream for each in await base.list_streams(prefix=prefix, limit=None)]
-    for version in range(1, schema_version + 1):  # these names have no common prefix
-        for naming in (snapshot_stream, scoped_snapshot_stream):
-            with suppress(NotFound, StreamDeleted, AccessDenied):
-                name = naming(f"{class_name}.{version}", stream)
-                await base.stream_info(name)
-                names.append(name)
-    for name in names:
-        await base.delete(name)
+        """Delete the stream that `save` has appended to."""
+        await self._base.delete(self.stream_of(stream))
 
 
 _log = logging.getLogger("allsource.typed")

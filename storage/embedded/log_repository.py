@@ -218,7 +218,9 @@ class LogRepository(EventStreamRepository):
             self._timers_changed,
         )
         self._scavenging = LogScavenging(
-            ScavengedStore(lambda: self._still(storage), self._durable_end, self._remove)
+            ScavengedStore(
+                lambda: self._still(storage), self._durable_end, self._remove, self._remove_snapshots
+            )
         )
         self._queues = {each: TimerQueue(storage, each) for each in range(storage.partition_count)}
         self._next_due_us = dict.fromkeys(self._queues, 0) if storage.has_format_4 else {}

@@ -39,6 +39,7 @@ from allsource.storage.model.deletion.deletions import Deletion
 from allsource.storage.model.deletion.retention import Policies
 from allsource.storage.model.errors import AllsourceError, InvalidRequest
 from allsource.storage.model.partition import partition_of_tag
+from allsource.storage.snapshot_removal import PROGRESS_KEY
 
 DEDUPLICATION_WINDOW_S = 86_400.0
 """For how long after a deletion a retried append of the deleted events is recognized, by default."""
@@ -195,6 +196,7 @@ class ScavengedStore(NamedTuple):
     durable_end: Callable[[int], Awaitable[int]]
     """Returns a partition's last index when that is durable."""
     remove: Callable[[Deletion], Awaitable[object]]
+    remove_snapshots: Callable[[Run, bytes], Awaitable[bytes]]
 
 
 class LogScavenging:
@@ -212,6 +214,9 @@ class LogScavenging:
         expired = await self._expire(storage, run) if run.policies else 0
         if not storage.has_deletions:  # pruning marks would raise the store's log format (rule 110)
             return ScavengeResult(0, 0)
+        before = storage.get_meta(PROGRESS_KEY) or b""
+        if (progress := await self._host.remove_snapshots(run, before)) != before:
+            self._host.storage().stage_meta({PROGRESS_KEY: progress})
         removed = cleared = 0
         for partition in range(storage.partition_count):
             bound = await self._host.durable_end(partition)

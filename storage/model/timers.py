@@ -65,8 +65,9 @@ the last event whose handler has cancelled that timer."""
 
 
 class Timer(NamedTuple):
-    """An event that the store appends to a stream, with these `labels`, when it is due. `due` is a time
-    with a time zone, or a delay from the append that sets the timer. `name` is unique in the stream.
+    """An event that the store appends to a stream, when it is due. It has these `labels`, and those of the
+    stream's events in the append that sets the timer. `due` is a time with a time zone, or a delay from
+    that append. `name` is unique in the stream.
     In `allsource.typed`, `event` may be a value of a registered class."""
 
     name: str
@@ -203,9 +204,11 @@ class Firing(NamedTuple):
     queue_from_us: Natural = 0
 
 
-def timers_of(stream: str, timers: object, given: list[Timer] | None = None) -> list[SetTimer]:
-    """The timers that a caller sets on a stream. The caller's objects are added to `given`. Raises
-    `InvalidRequest`."""
+def timers_of(
+    stream: str, timers: object, given: list[Timer] | None = None, labels: tuple[str, ...] = ()
+) -> list[SetTimer]:
+    """The timers that a caller sets on a stream. Each also gets the `labels` of the stream's new events
+    (rule 125). The caller's objects are added to `given`. Raises `InvalidRequest`."""
     if isinstance(timers, Timer):
         timers = [timers]
     if isinstance(timers, str | bytes) or not isinstance(timers, Iterable):
@@ -213,10 +216,10 @@ def timers_of(stream: str, timers: object, given: list[Timer] | None = None) -> 
     listed = list(timers)
     if given is not None:
         given += listed
-    return [_set_timer(stream, timer, f"timers[{number}]") for number, timer in enumerate(listed)]
+    return [_set_timer(stream, timer, f"timers[{number}]", labels) for number, timer in enumerate(listed)]
 
 
-def _set_timer(stream: str, timer: object, where: str) -> SetTimer:
+def _set_timer(stream: str, timer: object, where: str, inherited: tuple[str, ...]) -> SetTimer:
     if not isinstance(timer, Timer):
         raise InvalidRequest(f"{where} must be a Timer, not {describe_value(timer)}")
     check_name(timer.name, "a timer's name")
@@ -233,6 +236,8 @@ def _set_timer(stream: str, timer: object, where: str) -> SetTimer:
     due_us = due // timedelta(microseconds=1) if isinstance(due, timedelta) else as_microseconds(due)
     _check_due(timer.name, due_us)
     chunks, labels = pack_chunks([event], compress=False), labels_of(f"{where}.labels", timer.labels)
+    if inherited:
+        labels = labels_of(f"{where}.labels, with the labels of its append,", labels + inherited)
     return SetTimer(stream, timer.name, max(0, due_us), is_delay, chunks, labels)
 
 

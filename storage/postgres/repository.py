@@ -207,7 +207,13 @@ class PostgresEventStreamRepository(EventStreamRepository):
         )
         self.freshness = Freshness(self._pool, self.target)
         self._scavenging = Scavenging(
-            self._pool, self.target, self._policies, self._transact, clock_us, self._appends.notify
+            self._pool,
+            self.target,
+            self._policies,
+            self._transact,
+            clock_us,
+            self._appends.notify,
+            self._remove_snapshots,
         )
         self._scavenger.turn = self._scavenging.turn
         self._firing_lease: Lease | None = None

@@ -1,4 +1,4 @@
-"""One scavenging run of a repository: retention, stored errors, forgetting ids, and purging the files.
+"""One scavenging run of a repository: retention, derived data, forgetting ids, and purging the files.
 
 Any number of processes may run it at once. A truncation is skipped, under its partition's lock, if another
 process has made it, or if a consumer group may need the events again. A background run holds a lease
@@ -48,6 +48,7 @@ from allsource.storage.postgres.pool import Pool
 from allsource.storage.postgres.searching import LAST_POSITION
 from allsource.storage.postgres.stored_errors import UNPURGED, StoredErrors
 from allsource.storage.postgres.target import Target
+from allsource.storage.snapshot_removal import PROGRESS_KEY
 
 TRUNCATED_AT_ONCE = 20_000
 """The most events that retention deletes in one transaction, which holds the partition's lock."""
@@ -73,7 +74,8 @@ _RECORDS = """
            (SELECT value FROM meta WHERE name = 'purged')
 """
 """How many deletion records were ever stored, and how many of them are purged."""
-_PURGED = "INSERT INTO meta VALUES ('purged', $1) ON CONFLICT (name) DO UPDATE SET value = excluded.value"
+_CHECKED = f"SELECT coalesce((SELECT value FROM meta WHERE name = '{PROGRESS_KEY}'), '')"
+_STORE = "INSERT INTO meta VALUES ($1, $2) ON CONFLICT (name) DO UPDATE SET value = excluded.value"
 _UNPURGED_ERRORS = f"SELECT (SELECT value FROM meta WHERE name = '{UNPURGED}')"
 _ERRORS_PURGED = f"DELETE FROM meta WHERE name = '{UNPURGED}' AND value = $1"
 _TABLE_SIZE = "SELECT pg_total_relation_size('events')"
@@ -115,6 +117,7 @@ class Scavenging:
         transact: Callable[[Callable[[Any], Awaitable[int]]], Awaitable[int]],
         clock_us: Callable[[], int],
         notify: Callable[[], None],
+        remove_snapshots: Callable[[Run, bytes], Awaitable[bytes]],
     ) -> None:
         """`transact` runs an append's transaction, and `notify` wakes the subscriptions after one."""
         self._pool = pool
@@ -123,6 +126,7 @@ class Scavenging:
         self._transact = transact
         self._clock_us = clock_us
         self._notify = notify
+        self._remove_snapshots = remove_snapshots
         self._planner = Planner(pool.fetch)
         self._errors = StoredErrors(pool)
         self._events = self._idle_intervals = 0
@@ -197,6 +201,9 @@ class Scavenging:
 
     async def _run(self, run: Run, start: Progress | None) -> ScavengeResult:
         expired = await self._expire(run, start)
+        ((checked,),) = await self._pool.fetch(_CHECKED)
+        if (progress := await self._remove_snapshots(run, checked)) != checked:
+            await self._pool.fetch(_STORE, PROGRESS_KEY, progress)
         ((records, purged),) = await self._pool.fetch(_RECORDS, DELETIONS, prefix_end(DELETIONS))
         await self._errors.remove(records, run.pause, is_thorough=run.is_thorough)
         forget = partial(deleting.forget, until_us=run.forget_until_us, now_us=run.now_us)
@@ -209,7 +216,7 @@ class Scavenging:
             return ScavengeResult(expired, 0)
         ((before,),) = await self._pool.fetch(_TABLE_SIZE)
         await self._pool.without_time_limit(self._purge)
-        await self._pool.fetch(_PURGED, b"%d" % records)
+        await self._pool.fetch(_STORE, "purged", b"%d" % records)
         await self._pool.fetch(_ERRORS_PURGED, errors)
         ((after,),) = await self._pool.fetch(_TABLE_SIZE)
         return ScavengeResult(expired, max(0, before - after))

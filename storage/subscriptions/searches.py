@@ -7,13 +7,11 @@ ends the search, so a result never lacks the events of an unavailable partition.
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
-from array import array
 from collections import Counter
-from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable, Iterable
+from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import TypeAlias
 
 from allsource.storage.concurrency.tasks import for_each
@@ -33,6 +31,7 @@ from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
     AccessDenied,
     AllsourceError,
+    ErasureIncomplete,
     MarkRefused,
     NotFound,
     OutcomeUnknown,
@@ -58,8 +57,6 @@ from allsource.storage.model.reads.whole import MemoryBound
 from allsource.storage.model.timers import PendingTimer
 
 PAGE_EVENTS = 1000
-ERASURE_LOG = logging.getLogger("allsource.erasure")
-_STREAMS_SHOWN = 5
 
 Fetch: TypeAlias = Callable[[Search], Awaitable[Found]]
 """Reads one page."""
@@ -111,21 +108,14 @@ async def read_matching(read: ReadTag, fetch: Fetch, bound: MemoryBound | None =
 class LabelErasure:
     """What `erase_by_label` has erased, or would erase in a dry run.
 
-    `streams` has the number of events for each stream. `is_restricted` means that the user may not read
-    all streams. The other streams were not searched, and may still have such events. `timers` is the
-    number of pending timers with the labels, which are cancelled. `skips_ended_timers` means that the data
-    of ended timers does not count as erased, because the user lacks the role `delete`. Repeat the
-    erasure as a user who has it.
-
-    `remaining_timers` has, for each affected stream, the number of pending timers that lack the labels.
-    They will fire, so cancel those that hold the erased data. The erasure logs a warning about them.
+    `streams` has the number of events for each stream, and `timers` that of the cancelled timers. In a dry
+    run, `is_restricted` means that the user may not read all streams, so the erasure would raise
+    `ErasureIncomplete`.
     """
 
     streams: dict[str, int]
     is_restricted: bool = False
     timers: int = 0
-    skips_ended_timers: bool = field(default=False, compare=False)
-    remaining_timers: dict[str, int] = field(default_factory=dict, compare=False)
 
     @property
     def events(self) -> int:
@@ -154,39 +144,9 @@ class _Removals:
             raise
 
 
-class _PendingTimers:
-    """The pending timers of a store, divided by whether they have all the labels."""
-
-    def __init__(self, labels: Iterable[str]) -> None:
-        self._labels = set(labels)
-        self.labelled: Counter[str] = Counter()
-        """By stream."""
-        self._others = array("q")
-        """The hash of each other timer's stream. A store can have too many to keep the names."""
-
-    async def read(self, timers: AsyncIterable[PendingTimer]) -> None:
-        async for timer in timers:
-            if self._labels.issubset(timer.labels):
-                self.labelled[timer.stream] += 1
-            else:
-                self._others.append(hash(timer.stream))
-
-    def remaining_in(self, streams: Iterable[str]) -> dict[str, int]:
-        """Count the other timers of these streams, and of those with a labelled timer."""
-        names = {hash(stream): stream for stream in (*streams, *self.labelled)}
-        return dict(sorted(Counter(filter(None, map(names.get, self._others))).items()))
-
-
-def remaining_timers_warning(remaining: dict[str, int]) -> str:
-    """The warning about `LabelErasure.remaining_timers`. It omits the labels, which are erased."""
-    streams = ", ".join(map(repr, list(remaining)[:_STREAMS_SHOWN]))
-    if len(remaining) > _STREAMS_SHOWN:
-        streams += f" and {pluralize(len(remaining) - _STREAMS_SHOWN, 'more stream')}"
-    return (
-        f"the erasure leaves {pluralize(sum(remaining.values()), 'pending timer')} without its labels in"
-        f" {streams}. A timer that holds the erased data will append it again. List the timers with"
-        " `allsource timers STREAM`, and cancel such a timer"
-    )
+async def _count_labelled(timers: AsyncIterable[PendingTimer], labels: set[str]) -> Counter[str]:
+    """By stream, the number of timers that have all the labels."""
+    return Counter([timer.stream async for timer in timers if labels.issubset(timer.labels)])
 
 
 async def erase_by_label(
@@ -204,10 +164,9 @@ async def erase_by_label(
 
     Nothing is erased until the search is complete and the user is known to have the grant for each stream.
     An erased event has no labels, so a repeated call finds exactly what an interrupted one has left.
+    Raises `ErasureIncomplete` at the end if the user's grants did not cover the search.
     """
-    all_timers = _PendingTimers(first.labels)
-    await all_timers.read(timers)
-    pending = all_timers.labelled
+    pending = await _count_labelled(timers, set(first.labels))
     versions, is_restricted = await _versions_found(first, partition_count, fetch)
     planned = {stream: len(versions[stream]) for stream in sorted(versions)}
 
@@ -216,10 +175,8 @@ async def erase_by_label(
             await remove(erasure(stream, [1], NEVER_MET))
 
     await for_each({*planned, *pending}, check_grant)
-    remaining = all_timers.remaining_in(planned)
     if dry_run:
-        return LabelErasure(planned, is_restricted, pending.total(), remaining_timers=remaining)
-    _warn_of_timers(remaining)  # now, because a repeated call does not find the streams that are done
+        return LabelErasure(planned, is_restricted, pending.total())
     erased: Counter[str] = Counter()
     refusals: list[AllsourceError] = []
     removals = _Removals(remove)
@@ -248,15 +205,31 @@ async def erase_by_label(
         raise _incomplete(sum(erased.values()), sum(planned.values()), error) from error
     if append is not None:
         await record_erasure(append)
-    is_covered = await erase_ended_timers(remove, partition_count)
-    return LabelErasure(
-        dict(sorted(erased.items())), is_restricted, pending.total(), not is_covered, remaining
+    done = LabelErasure(dict(sorted(erased.items())), timers=pending.total())
+    may_delete = await erase_ended_timers(remove, partition_count)
+    check_complete(done, may_read_all=not is_restricted, may_delete=may_delete)
+    return done
+
+
+def check_complete(done: LabelErasure, *, may_read_all: bool = True, may_delete: bool = True) -> None:
+    """Raise `ErasureIncomplete` if an erasure has `done` only what the user's grants allow. It cannot say
+    whether the other streams have the labels, because that would reveal their content."""
+    if may_read_all and may_delete:
+        return
+    lacks = {}
+    if not may_read_all:
+        lacks["read"] = "The streams that the user may not read were not searched, and keep their data"
+    if not may_delete:
+        lacks["delete"] = "The data of cancelled and replaced timers is left"
+    raise ErasureIncomplete(
+        f"the erasure is incomplete. It has erased {pluralize(done.events, 'event')} and cancelled"
+        f" {pluralize(done.timers, 'timer')}. {'. '.join(lacks.values())}. Repeat it as a user who has the"
+        " role read on all streams, and the role delete",
+        roles=list(lacks),
+        events=done.events,
+        streams=done.streams,
+        timers=done.timers,
     )
-
-
-def _warn_of_timers(remaining: dict[str, int]) -> None:
-    if remaining:
-        ERASURE_LOG.warning(remaining_timers_warning(remaining))
 
 
 async def record_erasure(append: Append) -> None:

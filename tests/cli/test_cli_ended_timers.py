@@ -39,7 +39,7 @@ def test_a_barrier_needs_the_role_delete(start):
     cluster = with_replaced_timer(start(**users))
     for cluster.user, count in (("reader", 0), ("eraser", 1)):
         status, printed = cluster.run("erase", "--label", "ada", "--yes")
-        assert (status, records(cluster), "Repeat" in printed) == (0, count, not count)
+        assert (status, records(cluster), "erasure_incomplete" in printed) == (1 - count, count, not count)
 
 
 def test_an_erasure_over_http_stores_a_barrier_that_a_first_import_omits(start):

@@ -1,5 +1,7 @@
-"""An erasure by label records its time, for `import --undelete`, and reports the timers that it leaves."""
+"""An erasure by label records its time, for `import --undelete`, and fails if it may have left data."""
 
+import asyncio
+from contextlib import nullcontext
 from datetime import timedelta
 from unittest.mock import AsyncMock
 
@@ -7,11 +9,12 @@ import aiohttp
 import pytest
 
 from allsource import NewEvent, Timer, open_repository
-from allsource.client import Client, MarkRefused, OutcomeUnknown, Unavailable
+from allsource.client import Client, ErasureIncomplete, MarkRefused, OutcomeUnknown, Unavailable
 from allsource.storage.model.deletion.deletions import LABEL_ERASURE_MARK
 from allsource.storage.subscriptions.searches import record_erasure
 from allsource.testing.node import MemoryNode
 from tests.node.users import grant, listed, token_of, write_users
+from tests.waiting import DEADLINE_S
 
 
 @pytest.mark.parametrize("role", ["delete", "append"])
@@ -20,7 +23,8 @@ async def test_only_a_user_who_may_delete_records_it(tmp_path, role):
     users = write_users(tmp_path / "users.yaml", listed("user", grants))
     with MemoryNode(partitions=2, users_file=users) as node:
         async with Client(node.address, secret=token_of("user").text) as user:
-            await user.erase_by_label(["customer:7"])
+            with nullcontext() if role == "delete" else pytest.raises(ErasureIncomplete):
+                await user.erase_by_label(["customer:7"])
             assert bool((await user.read_mark(0, LABEL_ERASURE_MARK)).position) == (role == "delete")
 
 
@@ -48,23 +52,26 @@ async def test_the_other_interfaces_record_it(through):
             assert (await client.read_mark(0, LABEL_ERASURE_MARK)).position
 
 
-async def test_it_warns_of_the_other_timers_in_the_affected_streams(caplog):
-    def timer(name, *labels):
-        return Timer(name, timedelta(days=1), NewEvent.json("T", "private"), labels)
+async def test_a_user_who_may_not_read_all_streams_erases_its_own_and_fails(tmp_path):
+    grants = [grant("read", streams="order-*"), grant("delete", streams="order-*")]
+    users = write_users(tmp_path / "users.yaml", listed("user", grants))
+    with MemoryNode(partitions=2, users_file=users) as node:
+        async with node.client() as admin, Client(node.address, secret=token_of("user").text) as user:
+            for stream in ("order-1", "invoice-1"):
+                await admin.append(stream, NewEvent.json("T"), labels=["ada"])
+            assert (await user.erase_by_label(["ada"], dry_run=True)).is_restricted
+            with pytest.raises(ErasureIncomplete) as raised:
+                await user.erase_by_label(["ada"])
+            assert not raised.value.definite
+            details = {"roles": ["read"], "events": 1, "streams": {"order-1": 1}, "timers": 0}
+            assert raised.value.details == details
+            assert (await admin.erase_by_label(["ada"])).streams == {"invoice-1": 1}
 
-    with MemoryNode(partitions=2) as node:
-        async with node.client() as client:
-            label = "customer:7"
-            await client.append(
-                "a", NewEvent.json("T"), labels=[label], timers=[timer("x"), timer("y", "z")]
-            )
-            await client.append("b", [], timers=[timer("x", label), timer("y")])
-            await client.append("covered", [], timers=[timer("x", label)])
-            await client.append("unrelated", [], timers=[timer("x")])
-            for dry_run in (True, False):
-                erased = await client.erase_by_label([label], dry_run=dry_run)
-                assert (erased.timers, erased.remaining_timers) == (2, {"a": 2, "b": 1})
-            assert len([each async for each in client.scan_timers()]) == 4
-    [warning] = [record.getMessage() for record in caplog.records if record.name == "allsource.erasure"]
-    assert "'a', 'b'" in warning
-    assert label not in warning
+
+async def test_it_finds_the_event_that_a_timer_of_a_labelled_append_has_fired():
+    async with open_repository("memory://") as events:
+        timer = Timer("now", timedelta(0), NewEvent.json("Due", "private"), ["own"])
+        await events.append("a", NewEvent.json("T"), labels=["ada"], timers=[timer])
+        async with asyncio.timeout(DEADLINE_S), events.subscribe(stream="a", types=["Due"]) as fired:
+            assert (await anext(aiter(fired))).labels == ("own", "ada")
+        assert (await events.erase_by_label(["ada"])).streams == {"a": 2}

@@ -44,6 +44,7 @@ SHORT_TIMERS = {
     "node.replica.scavenger._POLL_S": 0.02,
     "node.requests.read.long_polls.TICK_US": 50_000,
     "node.requests.read.long_polls.PASSED_OVER_US": 50_000,
+    "node.retention.rounds.PAUSE_US": 150_000,
     "node.retention.service.IDLE_PAUSE_US": 200_000,
     "node.retention.service.ROUND_INTERVAL_US": 20_000,
     "node.retention.service.PAUSE_US": 150_000,

@@ -57,12 +57,14 @@ class Stored:
     erased: bool = False
     deleted: bool = False
     expired: bool = False
-    """Whether a policy has allowed its deletion, now or earlier."""
+    """Whether a policy has allowed its deletion, now or earlier. So does a snapshot's outdated state."""
     labels: tuple[str, ...] = ()
     is_effect: bool = False
     """Whether its writer had read the events of all earlier steps."""
     cause: bytes = b""
     """The key of an event of the same step that its writer had appended."""
+    folded: tuple[tuple[bytes, bool], ...] = ()
+    """For a snapshot: the key of each event in its state, and whether that was erased already."""
 
     def __str__(self) -> str:
         return f"{self.stream} version {self.version}"
@@ -156,6 +158,15 @@ class Model:
     def has(self, places: dict[bytes, tuple[int, int]]) -> bool:
         """Whether this history has all these events at these places, even if they are deleted."""
         return all(key in self.events and self.events[key].place == at for key, at in places.items())
+
+    def outdated_snapshots(self, is_gone: Callable[[Stored], bool]) -> list[Stored]:
+        """The live snapshots with an event that has since been erased, or `is_gone` (rule 107)."""
+
+        def has_changed(key: bytes, was_erased: bool) -> bool:
+            event = self.events.get(key)
+            return event is not None and (event.erased > was_erased or is_gone(event))
+
+        return [one for one in self.live() if any(has_changed(*each) for each in one.folded)]
 
     def has_lost_only_snapshots(self, partition: int | None = None) -> bool:
         """Whether readers can tell that only snapshots were deleted, in this partition or in any. They

@@ -155,15 +155,15 @@ MUTANTS = {
         "is not what its events fold to",
     ),
     "erasure-keeps-snapshots": Mutant(
-        "typed.Aggregate.discard",
+        "storage.snapshot_removal._truncate",
         AsyncMock(),
         "load_states('log-1', 2); remove_snapshots(0, 'erase')",
-        "leaves the snapshots",
+        "leaves the snapshot",
     ),
     "removed-snapshot-stops-a-group": Mutant(
         "storage.model.reads.notices.is_snapshot_stream",
         lambda stream: False,
-        "load_states('log-1', 2); remove_snapshots(0, 'discard'); start_member('mailer', 'all')",
+        "load_states('log-1', 2); remove_snapshots(0, 'erase'); start_member('mailer', 'all')",
         "is stopped by a removed snapshot",
     ),
     "apply-accepts-an-empty-cluster": Mutant(

@@ -18,7 +18,7 @@ from tests.lifecycle.conditions import conditions_are_true
 from tests.lifecycle.labels import labels_are_found, no_file_holds_removed_labels
 from tests.lifecycle.model import Stored
 from tests.lifecycle.ordering import causes_come_first, ordered_scan_is_true
-from tests.lifecycle.snapshots import states_are_true
+from tests.lifecycle.snapshots import snapshots_go_with_their_events, states_are_true
 from tests.lifecycle.stored_errors import errors_go_with_their_events, no_file_holds_removed_errors
 from tests.lifecycle.timers import final_states_hold, no_file_holds_removed_timers, timers_fire_when_due
 from tests.lifecycle.world import NotYet, Violation, World, expect, require
@@ -37,6 +37,7 @@ async def check(world: World) -> None:
         await final_states_hold(world)
         await events_are_readable(world)
         await states_are_true(world, note_expired)
+        snapshots_go_with_their_events(world)
         await labels_are_found(world)
         await conditions_are_true(world)
         await ordered_scan_is_true(world, note_expired)
@@ -58,6 +59,7 @@ async def events_are_readable(world: World) -> None:
     model = world.model
     found = await asyncio.gather(*[read(world, stream) for stream in model.streams])
     note_expired(world)
+    outdated = model.outdated_snapshots(lambda event: event.deleted)
     for (name, stream), (state, version, events) in zip(model.streams.items(), found, strict=True):
         require(state == stream.state, f"{name} is {state}, and should be {stream.state}")
         require(
@@ -69,7 +71,7 @@ async def events_are_readable(world: World) -> None:
             oldest = expected.pop(0)
             require(oldest.expired, f"{oldest} is gone, but was neither deleted nor free to expire")
             oldest.deleted = True
-            world.seen["event expired"] += 1
+            world.seen["snapshot removed" if oldest in outdated else "event expired"] += 1
         got = [(one.id, one.version, one.type, one.data, one.erased) for one in events]
         wanted = [(e.id, e.version, e.type, b"" if e.erased else e.data, e.erased) for e in expected]
         versions = [[one[1] for one in side] for side in (got, wanted)]
@@ -123,6 +125,8 @@ def must_expire(world: World, *, at_once: bool = False) -> list[Stored]:
 def note_expired(world: World) -> None:
     for event in () if world.model.suspended else may_expire(world):
         event.expired = True
+    for snapshot in world.model.outdated_snapshots(lambda event: event.deleted or event.expired):
+        snapshot.expired = True
 
 
 def policies_are_applied(world: World) -> None:

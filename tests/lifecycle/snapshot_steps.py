@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.lifecycle import oracle, timers
 from tests.lifecycle.model import Stream
-from tests.lifecycle.snapshots import CLASSES, aggregate_of, check_load, prefix_of
+from tests.lifecycle.snapshots import CLASSES, check_load, prefix_of
 from tests.lifecycle.steps import STREAMS, append, only_if, step
 from tests.lifecycle.world import World, require
 
@@ -26,29 +26,24 @@ async def load_states(world: World, stream: str, count: int) -> None:
     require(len(taken) == len(CLASSES) or not is_due, f"{stream} gets {len(taken)} snapshots")
 
 
-@step(5, which=range(3), how=("erase", "delete", "discard"))
+@step(5, which=range(3), how=("erase", "delete", "truncate"))
 async def remove_snapshots(world: World, which: int, how: str) -> None:
-    """Call this method of one class's `Aggregate`. No snapshot of the stream is left, of any class."""
-    model, aggregate = world.model, aggregate_of(world, CLASSES[0], every=EVERY)
+    """Remove events of a stream that has snapshots. The oracle waits until the store has removed those."""
+    model, client = world.model, world.client
     streams = [stream for stream in LOADED_STREAMS if model.live(prefix_of(stream))]
     only_if(streams)
     stream = streams[which % len(streams)]
     events = model.live(stream)
-    only_if(events or how == "discard")
+    only_if(events)
     if how == "erase":
-        await aggregate.erase(stream, [events[-1].version])
-        events[-1].erased = True
-    elif how == "delete":
-        await aggregate.delete(stream)
+        await client.erase(stream, [events[0].version])
+        events[0].erased = True
+    elif how == "truncate":
+        await client.truncate(stream, events[0].version + 1)
+        events[0].deleted = True
+    else:
+        await client.delete(stream)
         model.streams[stream].state = "deleted"
         timers.note_removed(world, stream)
         for event in events:
             event.deleted = True
-    else:
-        await aggregate.discard(stream)
-    left = [one.stream for one in await world.client.list_streams(prefix=prefix_of(stream))]
-    require(not left, f"`Aggregate.{how}` leaves the snapshots in {left}")
-    for snapshot in model.events.values():
-        if snapshot.stream.startswith(prefix_of(stream)):
-            world.seen["snapshot removed"] += not snapshot.deleted
-            snapshot.deleted, model.streams[snapshot.stream].state = True, "deleted"

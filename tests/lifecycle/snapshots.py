@@ -18,7 +18,7 @@ from allsource.client import StreamDeleted
 from allsource.typed import Aggregate, Typed, loading
 from tests.lifecycle.applications import binary_types
 from tests.lifecycle.model import Stored, Stream
-from tests.lifecycle.world import World, require
+from tests.lifecycle.world import World, expect, require
 
 PREFIX = "snapshots-"
 
@@ -82,7 +82,7 @@ async def check_load(
         require(known.state == "closed", f"{stream} cannot be loaded, but was not deleted forever")
         return
     if every:
-        await note_snapshots(world, aggregate.stream_of(stream))
+        await note_snapshots(world, stream, aggregate.stream_of(stream))
     note_expired(world)
     events = [event for event in world.model.live() if event.stream == stream]
     expired = max((n for n, event in enumerate(events, 1) if event.expired), default=0)
@@ -93,8 +93,8 @@ async def check_load(
     world.seen["state loaded from a snapshot"] += len(applied) < counts[state]
 
 
-async def note_snapshots(world: World, name: str) -> None:
-    """Add the new events of a snapshot stream to the model."""
+async def note_snapshots(world: World, stream: str, name: str) -> None:
+    """Add the new events of one of the snapshot streams of `stream` to the model."""
     model = world.model
     if not await world.client.list_streams(prefix=name):
         return
@@ -102,8 +102,15 @@ async def note_snapshots(world: World, name: str) -> None:
     for event in page.events:
         place = event.partition, event.position, world.now_us(), world.step
         stored = Stored(event.id, name, event.version, event.type, event.data, *place)
+        stored.folded = tuple((one.key, one.erased) for one in model.live() if one.stream == stream)
         model.events[stored.key], model.streams[name] = stored, Stream(event.version)
         world.seen["snapshot taken"] += 1
+
+
+def snapshots_go_with_their_events(world: World) -> None:
+    """A user's removal takes the snapshots that have its events (rule 107). Retention may leave them."""
+    for snapshot in world.model.outdated_snapshots(lambda event: event.deleted and not event.expired):
+        expect(False, f"a removal leaves the snapshot {snapshot}")
 
 
 async def states_are_true(world: World, note_expired: Callable[[World], None]) -> None:

@@ -306,6 +306,22 @@ async def set_timer(world: World, stream: str, hours: float) -> None:
     model.ended.pop(stream, None)
 
 
+@step(3, stream=timers.TIMED_STREAMS, erases=YES_NO)
+async def append_with_timer(world: World, stream: str, erases: bool) -> None:
+    """The timer gets the labels of its append, so an erasure by label cancels it (rule 125)."""
+    model = world.model
+    only_if(model.streams.get(stream, Stream()).state != "closed" and not model.may_be_postdated)
+    due, event = (new_event(world, TYPES[0], world.random.randbytes(16)) for _ in range(2))
+    timer = Pending(world.now_us() + HOUR_S * 500_000, due.data, (due.id[::-1].hex(),))
+    new = Timer(timers.NAME, as_datetime(timer.due_us), due)
+    result = await world.client.append(stream, event, labels=timer.labels, timers=[new])
+    note_stored(world, stream, [event], result, timer.labels)
+    model.timers[stream] = timer
+    model.ended.pop(stream, None)
+    if erases:
+        await erase_by_label(world, -1, False)
+
+
 @step(3, stream=timers.TIMED_STREAMS)
 async def cancel_timer(world: World, stream: str) -> None:
     """Append an event that cancels the timer, unless that has fired."""
@@ -422,10 +438,6 @@ async def erase_by_label(world: World, which: int, is_shared: bool) -> None:
     only_if(labelled)
     label = labelled[which % len(labelled)].labels[-1 if is_shared else 0]
     events = [event for event in labelled if label in event.labels]
-    others = {stream for stream, timer in world.model.timers.items() if label not in timer.labels}
-    planned = await world.client.erase_by_label([label], dry_run=True)
-    left = planned.remaining_timers.keys()
-    require(left == others & planned.streams.keys(), f"the erasure warns of the timers of {sorted(left)}")
     await remove(world, events, "erase", "--label", label)
     for stream in [stream for stream, timer in world.model.timers.items() if label in timer.labels]:
         timers.note_removed(world, stream)
@@ -491,6 +503,9 @@ async def scavenge(world: World) -> None:
             world.seen["checkpoint named by scavenge"] += 1
             await world.run("checkpoint", "remove", name, may_fail=True)  # a newer node lacks it
         await world.run("scavenge", "--wait")
+    for snapshot in world.model.outdated_snapshots(lambda event: event.deleted):
+        snapshot.deleted = snapshot.expired = True
+        removed.append(snapshot)
     oracle.no_file_holds_removed_data(world, await world.cluster.stored_bytes(), removed)
     require(not resolved & await resolved_quotations(world), "a resolved error still quotes its event")
     world.seen["resolved error removed"] += len(resolved)

@@ -11,6 +11,7 @@ pytestmark = pytest.mark.long
 
 EVERY_STEP = parse("""
     append_everywhere(); start_member('ledger', 'payments'); start_member('search', 'logs');
+    append_with_timer('order-1', True);
     set_timer('order-1', 0.5); set_timer('order-2', 1.5); set_timer('log-1', 1.5);
     use_quota(False); use_quota(True); widen_filter('search'); subscribe('several');
     take_seat('order-a-{hall}', 'erase'); take_seat('order-b-{hall}', 'keep');
@@ -153,7 +154,7 @@ def test_snapshots_are_used_in_every_copy_until_they_are_removed(how: str) -> No
 
 def test_removed_snapshots_are_not_deleted_events() -> None:
     steps = """
-        load_states('log-1', 2); remove_snapshots(0, 'discard'); set_policy('snapshots-', 'age', False);
+        load_states('log-1', 2); remove_snapshots(0, 'erase'); set_policy('snapshots-', 'age', False);
         load_states('log-1', 2); pass_time(); pass_time(); subscribe('everything');
         start_member('ledger', 'all'); start_member('search', 'all'); rebuild_table('ledger');
         load_states('log-1', 0)

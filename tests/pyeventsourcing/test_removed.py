@@ -115,6 +115,9 @@ async def test_a_snapshot_brings_nothing_back(events, bank, remove):
     assert await versions(snapshots, events, desc=True, most=1) == [6]
     await getattr(events, remove)(A)
     assert await versions(snapshots, events, desc=True, most=1) == []
+    async with asyncio.timeout(DEADLINE_S):
+        while await events.read_tag("Bank/snapshots"):  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
 
 
 async def test_an_aggregate_from_before_a_deletion_is_not_saved_onto_its_successor(events, bank):
@@ -133,4 +136,4 @@ async def test_the_snapshot_of_a_successor_does_not_fail_its_save(events, bank):
     await bank.insert_events(events, [stored("a", 1), stored("a", 2)])
     for snapshot in (stored("a", 2), stored("b", 2)):
         await snapshots.insert_events(events, [snapshot])
-    assert len(await events.read_tag("Bank/snapshots")) == 1
+    assert (await events.stream_info("{Bank/snapshots}/a")).current_version == 1

@@ -37,6 +37,7 @@ from allsource.storage.subscriptions.subscription import Subscription
 from tests.seeds import draw_seed
 from tests.storage.following_contract import PATIENCE_S, numbers, payloads, take
 from tests.storage.repository_backend import Clock, RepositoryBackend
+from tests.support.snapshots import snapshots_of
 
 A, B = "a{t}", "b{t}"
 """Two streams with one tag, and therefore in one partition."""
@@ -536,6 +537,24 @@ class DeletionContract:
             await events.save_stream(reopened)
             assert (reopened.first_version, reopened.watermark, reopened.pending) == (8, version, [])
         assert versions(await events.read_stream(A)) == [8, 9]
+
+    # -- snapshots
+
+    @pytest.mark.parametrize("removal", ["erase", "erase_by_label", "truncate", "delete"])
+    async def test_a_removal_takes_the_snapshots_of_its_stream(
+        self, store: Store, scavenge: Scavenge, removal: str
+    ) -> None:
+        events, stream, other = store.events, "{Bank}/a", "{Bank}/ab"
+        for each in (stream, other):
+            await events.append(each, numbers(1, 2), labels=[each])
+            for name, snapshot in snapshots_of(each).items():
+                await events.append(name, snapshot)
+        arguments = {"erase": (stream, [1]), "erase_by_label": ([stream],), "truncate": (stream, 2)}
+        await getattr(events, removal)(*arguments.get(removal, (stream,)))
+        await scavenge(events)
+        left = {event.stream async for event in events.scan() if event.type.endswith("Snapshot")}
+        assert left == snapshots_of(other).keys()
+        await catch_up(events.subscribe(prefix="{Bank/", on_deleted="raise"))
 
     # -- subscriptions
 

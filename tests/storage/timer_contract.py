@@ -448,11 +448,12 @@ class TimerContract:
         await api.append(
             order, event(), labels=[label], timers=[timer("a", labels=[label, "x"]), timer("b")]
         )
+        await api.append(order, event(), labels=["x"], timers=[timer("of another append")])
         await api.append(other, [], timers=[timer("a", labels=[label]), timer("c", labels=["x"])])
         planned = await api.erase_by_label([label], dry_run=True)
-        assert (planned.streams, planned.timers, await names(api, other)) == ({order: 1}, 2, ["a", "c"])
+        assert (planned.streams, planned.timers, await names(api, other)) == ({order: 1}, 3, ["a", "c"])
         assert await api.erase_by_label([label]) == planned
-        assert (await names(api, order), await names(api, other)) == (["b"], ["c"])
+        assert (await names(api, order), await names(api, other)) == (["of another append"], ["c"])
         assert (await api.append(other, event(), "no_stream")).streams[0].first_version == 1
 
     async def test_invalid_timers_are_rejected(self, api: Any, order: str) -> None:

@@ -12,8 +12,8 @@ from allsource.node.replica import scavenger
 from allsource.node.replica.clock_marks import ClockMarks
 from allsource.node.replica.member import ServingNode
 from allsource.node.replica.scrub import Scrub
+from allsource.node.retention.rounds import Rounds
 from allsource.node.retention.service import Retention
-from allsource.node.retention.stored_errors import StoredErrors
 from allsource.testing.node import MemoryNode
 from tests.waiting import until
 
@@ -58,7 +58,7 @@ def without_background_work() -> Iterator[None]:
         patch.setattr(Scrub, "start", lambda _: None)
         patch.setattr(ClockMarks, "poll", lambda _: None)
         patch.setattr(Retention, "poll", lambda _: None)
-        patch.setattr(StoredErrors, "poll", lambda _: None)
+        patch.setattr(Rounds, "poll", lambda _: None)
         patch.setattr(controller.Eraser, "poll", lambda _: None)
         patch.setattr(scavenger.Scavenger, "_background", skip_round)
         patch.setattr(controller, "STEP_EVERY_S", 0.05)  # the first map would take a second

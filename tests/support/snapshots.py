@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from hashlib import sha256
 
 from allsource.client import NewEvent
+from allsource.storage.model.stream_names.snapshots import SNAPSHOT, stream_of_snapshots
 from allsource.typed import Typed
 from tests.typed.orders import OrderEvent, OrderPaid
 
@@ -17,6 +19,18 @@ class Sum:
 
     def after(self, event: OrderEvent) -> Sum:
         return replace(self, paid=self.paid + event.amount) if isinstance(event, OrderPaid) else self
+
+
+def snapshots_of(stream: str) -> dict[str, NewEvent]:
+    """By stream, a snapshot of an intact `stream` under each kind of name that a release has used."""
+    names = [stream_of_snapshots(stream, "State", is_scoped=each) for each in (False, True)]
+    digest = sha256(stream.encode()).hexdigest()
+    names += [f"snapshots-{digest}", names[1][:-24] + digest[:24]]
+    snapshots = {name: NewEvent.json(SNAPSHOT, "state", {"stream": stream, "version": 1}) for name in names}
+    if "}/" in stream:
+        of_library = NewEvent.json("bank:Account.Snapshot", "state", {"originator_version": 1})
+        snapshots[stream.replace("}/", "/snapshots}/")] = of_library
+    return snapshots
 
 
 @contextmanager

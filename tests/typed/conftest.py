@@ -16,7 +16,8 @@ __all__ = ["allsource_node"]
 
 
 @pytest.fixture(params=["client", "cluster", "memory"])
-async def base(request: pytest.FixtureRequest) -> AsyncIterator[Base]:
+async def base(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Base]:
+    monkeypatch.setattr("allsource.node.retention.rounds.PAUSE_US", 50_000)
     if request.param == "client":
         node: MemoryNode = request.getfixturevalue("allsource_node")
         async with node.client(timeout_s=60) as client:

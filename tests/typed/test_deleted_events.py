@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from allsource.client import (
     EventsDeleted,
     InvalidRequest,
-    NotFound,
     Notice,
     StreamDeleted,
     WrongExpectedVersion,
@@ -15,6 +16,7 @@ from allsource.client import (
 from allsource.typed import ErasedEvent, Loaded, Snapshots, Typed, bases
 from tests.support.snapshots import Sum, counting
 from tests.typed.orders import OrderPaid, order_types
+from tests.waiting import DEADLINE_S
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("no_stream_is_short")]
 
@@ -100,10 +102,9 @@ async def test_one_call_removes_a_stream_and_its_snapshots(orders, operation):
     await orders.base.stream_info(new.stream_of("s"))
     for _ in range(2):
         await getattr(new, operation)("s")
-    for sums in (old, new):
-        with pytest.raises(NotFound):
-            await orders.base.read_stream(sums.stream_of("s"))
-    assert [event async for event in orders.base.scan() if event.data] == []
+    async with asyncio.timeout(DEADLINE_S):
+        while [event async for event in orders.base.scan() if event.data]:  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
 
 
 async def test_snapshots_are_taken_again_after_they_were_removed(orders):
@@ -111,7 +112,7 @@ async def test_snapshots_are_taken_again_after_they_were_removed(orders):
     await sums.take("s")
     await orders.base.truncate(sums.stream_of("s"), 2)
     assert await sums.take("s") == Loaded(Sum(15), 4)
-    await sums.discard("s")
+    await orders.base.delete(sums.stream_of("s"))
     assert await sums.take("s") == Loaded(Sum(15), 4)
     assert (await orders.base.stream_info(sums.stream_of("s"))).current_version == 3
 

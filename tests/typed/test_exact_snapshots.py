@@ -17,12 +17,8 @@ from zoneinfo import ZoneInfo
 import pydantic
 import pytest
 
-from allsource import NewEvent, RetentionPolicy, WrongExpectedVersion, open_repository
-from allsource.storage.model.stream_names.snapshots import (
-    is_snapshot_stream,
-    scoped_snapshot_stream,
-    snapshot_stream,
-)
+from allsource import NewEvent, RetentionPolicy, open_repository
+from allsource.storage.model.stream_names.snapshots import is_snapshot_stream
 from allsource.typed import Aggregate, Typed
 from tests.releases.builds import PREVIOUS, build_of
 from tests.support.snapshots import Sum, counting
@@ -341,8 +337,8 @@ def test_a_shape_is_the_same_in_every_process():
     assert "parent" in first
 
 
-def of_release_0_6(naming=snapshot_stream):
-    return naming(f"{Sum.__module__}.Sum.1", "s")
+def of_release_0_6():
+    return f"snapshots-{Sum.__module__}.Sum.1-s"
 
 
 async def test_a_snapshot_of_an_earlier_release_is_ignored_and_left_alone(orders):
@@ -364,26 +360,11 @@ async def test_a_removal_finds_the_snapshots_of_every_class_and_no_others(base, 
         for each in aggregates:
             await each.take(name)
     await getattr(Aggregate(orders, Sum, Sum.after), operation)(stream)
-    left = {event.stream for event in await snapshots_in(base)}
+    async with asyncio.timeout(DEADLINE_S):
+        while len(left := {event.stream for event in await snapshots_in(base)}) > len(classes):  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
     assert left == {each.stream_of(neighbour) for each in aggregates}
     assert all(map(is_snapshot_stream, left))
-
-
-@pytest.mark.parametrize("forever", [False, True])
-async def test_a_repeated_deletion_removes_the_snapshots_that_the_first_one_left(orders, forever):
-    sums = Aggregate(orders, Sum, Sum.after, schema_version=1)
-    await sums.take("s")
-    await orders.base.delete("s", forever=forever, expected_version=2)
-    with pytest.raises(WrongExpectedVersion):
-        await sums.delete("s", forever=forever, expected_version=2)
-    assert await snapshots_in(orders.base) == []
-
-
-@pytest.mark.parametrize("naming", [snapshot_stream, scoped_snapshot_stream])
-async def test_an_erasure_finds_this_classs_snapshots_of_an_earlier_release(orders, naming):
-    await orders.base.append(of_release_0_6(naming), NewEvent.json("Snapshot", {"paid": 3}))
-    await Aggregate(orders, Sum, Sum.after).erase("s")
-    assert await snapshots_in(orders.base) == []
 
 
 @pytest.mark.parametrize("operation", ["erase", "delete"])

@@ -62,8 +62,6 @@ async def test_a_changed_evolve_takes_effect_without_a_schema_version(orders: Ty
     assert seen == []
     for after in (Snapshots(orders, Sum, doubled), Snapshots(orders, Sum, doubled, schema_version=2)):
         assert await after.load("s") == Loaded(Sum(2 * count), count)
-    await before.erase("s")
-    assert not await orders.base.list_streams(prefix="snapshots-")
 
 
 async def test_two_aggregates_of_one_class_share_no_snapshot(orders: Typed[OrderEvent]) -> None:

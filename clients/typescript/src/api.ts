@@ -191,7 +191,7 @@ export interface paths {
         put?: never;
         /**
          * Remove the data, metadata and labels of all events that have all the labels
-         * @description The streams are changed one at a time. After `outcome_unknown`, repeat the request. If the cluster has a users file, this requires the roles `read` and `delete` on the streams.
+         * @description The streams are changed one at a time. After `outcome_unknown`, repeat the request. With a users file, this needs `read` on all streams, and `delete` on those found.
          */
         post: operations["eraseByLabel"];
         delete?: never;
@@ -698,14 +698,8 @@ export interface components {
              * @description The number of events.
              */
             events: number;
-            /** @description For each affected stream, the number of pending timers that lack the labels. */
-            remaining_timers?: {
-                [key: string]: number;
-            };
             /** @description The caller may not read all streams, and the others were not searched. */
             restricted?: boolean;
-            /** @description Ended timers are not covered, because the caller may delete nothing. */
-            skips_ended_timers?: boolean;
             /** @description The number of events for each stream. */
             streams: {
                 [key: string]: number;
@@ -773,7 +767,7 @@ export interface components {
              * @description The error code, for programs.
              * @enum {string}
              */
-            error: "access_denied" | "cross_site" | "host_refused" | "not_signed";
+            error: "access_denied" | "cross_site" | "erasure_incomplete" | "host_refused" | "not_signed";
             /** @description What happened, and what to do. */
             message: string;
         } & {

@@ -18,12 +18,8 @@ export interface LabelErasure {
   streams: Record<string, number>;
   /** The number of pending timers with the labels, which are cancelled. */
   timers: number;
-  /** Whether the user may not read all streams. The others were not searched. */
+  /** In a dry run: the user may not read all streams, so the erasure would throw `ErasureIncompleteError`. */
   restricted: boolean;
-  /** Present if ended timers are not covered, because the user may delete nothing. */
-  skipsEndedTimers?: true;
-  /** Present if affected streams keep pending timers that lack the labels: their number for each stream. */
-  remainingTimers?: Record<string, number>;
 }
 
 export async function eraseByLabel(transport: Transport, labels: string[], options: EraseByLabelOptions) {
@@ -44,7 +40,5 @@ export async function eraseByLabel(transport: Transport, labels: string[], optio
 
 function erasureOf(erased: Schemas["ErasedByLabel"]): LabelErasure {
   const { events, streams, timers = 0, restricted = false } = erased;
-  const erasure: LabelErasure = { events, streams, timers, restricted };
-  if (erased.remaining_timers) erasure.remainingTimers = erased.remaining_timers;
-  return erased.skips_ended_timers ? { ...erasure, skipsEndedTimers: true } : erasure;
+  return { events, streams, timers, restricted };
 }

@@ -108,6 +108,11 @@ export class HandlerFailedError extends AllsourceError {
   readonly definite = false;
 }
 
+/** An erasure has done what the user's grants allow, and may have left data. `details.roles` are missing. */
+export class ErasureIncompleteError extends AllsourceError {
+  readonly definite = false;
+}
+
 /** A minifier renames classes, but not the keys of an object. */
 const NAMES = new Map<{ prototype: object }, string>(
   Object.entries({
@@ -131,6 +136,7 @@ const NAMES = new Map<{ prototype: object }, string>(
     WaitTimeoutError,
     EventNotHandledError,
     HandlerFailedError,
+    ErasureIncompleteError,
   }).map(([name, kind]) => [kind, name]),
 );
 for (const [kind, name] of NAMES) recognizeCopies(kind, name);
@@ -139,6 +145,7 @@ const CLASSES = new Map<ErrorCode, typeof RejectedError | typeof HandlerFailedEr
   ["access_denied", AccessDeniedError],
   ["condition_failed", ConditionFailedError],
   ["disk_full", UnavailableError],
+  ["erasure_incomplete", ErasureIncompleteError],
   ["event_id_conflict", EventIdConflictError],
   ["event_not_handled", EventNotHandledError],
   ["events_deleted", EventsDeletedError],

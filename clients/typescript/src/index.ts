@@ -7,6 +7,7 @@ export {
   AllsourceError,
   type CallOptions,
   ConditionFailedError,
+  ErasureIncompleteError,
   type ErrorCode,
   EventIdConflictError,
   EventNotHandledError,

@@ -3,7 +3,14 @@
 import { answerOf, type JsonRoute } from "./answers.js";
 import { type Attempt, Batcher, type BatchRequest, type BatchResponse } from "./batches.js";
 import { Clock, isTooFarAhead } from "./clock.js";
-import { type CallOptions, invalid, OutcomeUnknownError, RejectedError, UnavailableError } from "./errors.js";
+import {
+  type CallOptions,
+  ErasureIncompleteError,
+  invalid,
+  OutcomeUnknownError,
+  RejectedError,
+  UnavailableError,
+} from "./errors.js";
 import { rejectUnknown } from "./events.js";
 import {
   asOutage,
@@ -187,6 +194,7 @@ export class Transport {
         const { value, status } = await this.#send(request, options, reader(route));
         return convert(value, status === 200 && !request.mayHaveArrived);
       } catch (error) {
+        if (error instanceof ErasureIncompleteError) throw error; // its outcome is known
         const isSettled = write.hasEvents && error instanceof RejectedError && settlesAppend(error);
         throw request.mayHaveArrived && !isSettled
           ? new OutcomeUnknownError(error, write.eventIds, retry)

@@ -20,21 +20,24 @@ from allsource.storage.model.stream_names.prefixes import Prefix, each_prefix
 
 SNAPSHOT = "Snapshot"
 """The event type of all snapshots. A subscription can exclude them with `not_types`."""
-_USUAL = "snapshots-"
+USUAL = "snapshots-"
 _SCOPED = "~snapshots-"
 _DIGITS = 12
 """The hex digits of one hash. A name ends with two hashes: of the stream, and of the kind."""
+_HASH = f"[0-9a-f]{{{_DIGITS}}}"
 _NAME = re.compile(
-    rf"(.*{_SCOPED}|{_USUAL}.*~)[0-9a-f]{{{2 * _DIGITS}}}"
-    rf"|{_USUAL}([0-9a-f]{{64}}|[\w.]+\.[\w.<>]+(\[.*\])?\.\d+-.+)"  # those of `snapshot_stream`
+    rf"(?P<scoped>.*{_SCOPED}){_HASH}{_HASH}|(?P<usual>{USUAL}.*~{_HASH}){_HASH}"
+    rf"|{USUAL}([0-9a-f]{{64}}|[\w.]+\.[\w.<>]+(\[.*\])?\.\d+-.+)"  # the former usual names
 )
-_OF_EVENTSOURCING = re.compile(r"\{[^{}]+/snapshots\}/")
+_OF_EVENTSOURCING = re.compile(r"(\{[^{}]+)/snapshots(\}/.*)")
 """The snapshot streams of the `eventsourcing` library. Their event types are topics: `module:Snapshot`."""
+_OF_AGGREGATE = re.compile(r"(\{[^{}]+)(\}/.*)")
+"""The streams of that library's aggregates."""
 
 
 def snapshots_prefix(stream: str, *, is_scoped: bool) -> str:
     """What the names of all snapshot streams of `stream` begin with."""
-    start, end = ("", _SCOPED) if is_scoped else (_USUAL, "~")
+    start, end = ("", _SCOPED) if is_scoped else (USUAL, "~")
     return _shortened(start + stream, len(end) + 2 * _DIGITS) + end + _hash(stream, _DIGITS)
 
 
@@ -43,27 +46,34 @@ def stream_of_snapshots(stream: str, kind: str, *, is_scoped: bool) -> str:
     return snapshots_prefix(stream, is_scoped=is_scoped) + _hash(kind, _DIGITS)
 
 
-def snapshot_stream(kind: str, stream: str) -> str:
-    """The former usual name of a snapshot stream. Such streams are only found and deleted.
+def prefixes_for(stream: str) -> list[str]:
+    """The results of `prefix_in` for the snapshot streams that `stream` can have."""
+    scoped = snapshots_prefix(stream, is_scoped=True)[:-_DIGITS]  # a former name has another hash
+    prefixes = [snapshots_prefix(stream, is_scoped=False), scoped]
+    if match := _OF_AGGREGATE.fullmatch(stream):
+        name = "/snapshots".join(match.groups())
+        prefixes += [name] if len(name.encode()) <= STREAM_ID_BYTES_MAX else []
+    return prefixes
 
-    `kind` names the state's class and its version.
-    """
-    name = f"{_USUAL}{kind}-{stream}"
-    if "{" not in stream and len(name.encode()) <= STREAM_ID_BYTES_MAX:
-        return name
-    return _USUAL + _hash(name, 64)
+
+def prefix_in(snapshots: str) -> str | None:
+    """The part of a snapshot stream's name that does not depend on the kind of state. None for a former
+    usual name, which begins with the kind."""
+    if aggregate_stream(snapshots) or not (match := _NAME.fullmatch(snapshots)):
+        return snapshots
+    return match["scoped"] or match["usual"]
 
 
-def scoped_snapshot_stream(kind: str, stream: str) -> str:
-    """The former scoped name of a snapshot stream."""
-    suffix = _SCOPED + _hash(f"{kind}-{stream}", 2 * _DIGITS)
-    return _shortened(stream, len(suffix)) + suffix
+def aggregate_stream(snapshots: str) -> str:
+    """The stream of the `eventsourcing` aggregate that has its snapshots in this one; empty if none has."""
+    match = _OF_EVENTSOURCING.fullmatch(snapshots)
+    return "".join(match.groups()) if match else ""
 
 
 def is_snapshot_stream(stream: str) -> bool:
     """Whether a snapshot stream can have this name. Only the name is used, because deleted
     events have no type to check."""
-    return _NAME.fullmatch(stream) is not None
+    return "snapshots" in stream and bool(_NAME.fullmatch(stream) or aggregate_stream(stream))
 
 
 def is_unselected_snapshot(stream: str, event_type: str, types: Collection[str], prefix: Prefix) -> bool:

@@ -288,18 +288,19 @@ def test_find_and_erase_by_label(shop: Shop) -> None:
     assert shop.run("erase --label ada --dry-run --json") == 0
     assert (json.loads(shop.out)["events"], shop.err, shop.left()) == (3, "", before)
 
-    assert shop.run("erase --label ada --yes --json", "tagged") == 0
-    assert (json.loads(shop.out)["events"], json.loads(shop.out)["restricted"]) == (2, True)
-    assert "warning" in shop.err
+    for _ in range(2):  # the second run finds nothing
+        assert shop.run("erase --label ada --yes --json", "tagged") == 1
+        assert "[erasure_incomplete]" in shop.err
+        assert [event.stream for event in shop.client.find(["ada"])] == ["a-1"]
     shop.answer(lambda: shop.client.append("b-t", NewEvent.json("L", "late"), labels=["ada"]))
     assert shop.run("erase --label ada") == 0
     assert (shop.out.splitlines()[-1], shop.left()) == ("erased 2 events of 2 streams", INTACT)
 
 
-def test_an_erasure_by_label_warns_once_of_the_timers_that_it_leaves(shop: Shop) -> None:
+def test_an_erasure_by_label_cancels_the_timers_of_its_appends(shop: Shop) -> None:
     event = NewEvent.json("T", "private")
     shop.client.append("parcel", event, labels=["ada"], timers=[Timer("t", timedelta(days=1), event)])
     for flag in ("--dry-run", "--yes"):
         assert shop.run(f"erase --label ada --json {flag}") == 0
-        assert json.loads(shop.out)["remaining_timers"] == {"parcel": 1}
-        assert shop.err.count("'parcel'") == 1
+        assert json.loads(shop.out)["timers"] == 1
+    assert shop.client.timers("parcel") == []

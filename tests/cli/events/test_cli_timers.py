@@ -67,8 +67,7 @@ def test_timers_are_listed_counted_and_erased(start):
         lambda: cluster.db.cluster()["timers"] == {"pending": 3, "overdue": 0, "late_ms": 0, "waiting": ""}
     )
     assert "3 pending" in cluster.run("status")[1]
-    result, _warning = cluster.run("erase", "--label", "ada", "--yes", "--json")[1].splitlines()
-    assert (json.loads(result)["timers"], json.loads(result)["remaining_timers"]) == (1, {"a": 1})
+    assert json.loads(cluster.run("erase", "--label", "ada", "--yes", "--json")[1])["timers"] == 1
     assert [each.name for each in cluster.db.timers("a")] == ["early"]
 
 

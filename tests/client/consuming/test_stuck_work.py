@@ -10,7 +10,7 @@ import pytest
 from allsource import Backoff, HandlerFailed, NewEvent, NotFound, Notice, SqliteTable, StreamDeleted
 from allsource.client.consuming import parking, retry_reports
 from allsource.client.consuming.attempts import PLACEHOLDER
-from allsource.node.retention import stored_errors
+from allsource.node.retention import rounds
 from allsource.storage.groups import listing
 from allsource.storage.model.deletion.stored_errors import REMOVED
 from allsource.storage.model.stream_names.groups import retries_stream
@@ -26,7 +26,7 @@ EMAIL = "ada@marker.example"
 async def client(new_store, monkeypatch):
     monkeypatch.setattr(retry_reports, "QUIET_S", 0.02)
     for name in ("PAUSE_US", "IDLE_PAUSE_US"):
-        monkeypatch.setattr(stored_errors, name, 20_000)
+        monkeypatch.setattr(rounds, name, 20_000)
     monkeypatch.setattr("allsource.storage.embedded.scavenging.INTERVAL_S", 0.05)
     with new_store(partitions=2) as node:
         async with node.client() as client:

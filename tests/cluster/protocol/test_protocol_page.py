@@ -160,7 +160,12 @@ def test_rejection_codes() -> None:
 
 def test_error_codes() -> None:
     rows = table("| error | is a kind of | meaning, and keys of `details` |")
-    never_sent = (errors.StorageFault, errors.MapChanged, errors.CheckpointsUnsupported)
+    never_sent = (
+        errors.StorageFault,
+        errors.MapChanged,
+        errors.CheckpointsUnsupported,
+        errors.ErasureIncomplete,
+    )
     classes = [cls for cls in vars(errors).values() if isinstance(cls, type)]
     assert {row[0].strip("`"): row[1].partition("|")[0].strip("`") for row in rows} == {
         cls.code: base.code if issubclass(base := cls.__bases__[0], errors.Rejected) else ""

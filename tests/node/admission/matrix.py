@@ -297,7 +297,7 @@ ROUTES = [
     ),
     Route("GET /v1/ids/{event_id}/events", f"/v1/ids/{UUID(int=1)}/events", READ_ORDERS | OPS),
     Route("GET /v1/events", "/v1/events?label=customer:7", READ_ORDERS),
-    Route("POST /v1/erasures", "/v1/erasures", READ_ORDERS, {"labels": ["unused"]}),  # it finds nothing
+    Route("POST /v1/erasures", "/v1/erasures", READ_ORDERS, {"labels": ["unused"], "dry_run": True}),
     Route("POST /v1/erasures/receipt", "/v1/erasures/receipt", DELETE_ORDERS, {}),
     Route("GET /v1/erasures/receipt", "/v1/erasures/receipt", DELETE_ORDERS),
     Route("GET /v1/log", "/v1/log", READ_ALL),

@@ -176,16 +176,18 @@ async def test_bad_native_requests_are_rejected(shop: Shop) -> None:
     assert await shop.found() == STREAMS
 
 
-async def test_the_copy_of_a_restricted_erasure_is_restricted(shop: Shop, monkeypatch) -> None:
+async def test_the_copy_of_a_restricted_erasure_fails_too(shop: Shop, monkeypatch) -> None:
     monkeypatch.setattr("allsource.node.http.labels.identity_of", lambda request: Identity(b"key"))
     for events in (3, 0):
-        _, result = await shop.ask("/v1/erasures", {"labels": [LABEL]}, "orders")
-        assert (result["events"], result["restricted"]) == (events, True)
+        status, result = await shop.ask("/v1/erasures", {"labels": [LABEL]}, "orders")
+        assert (status, result["error"], result["events"]) == (403, "erasure_incomplete", events)
 
 
-async def test_an_erasure_counts_the_pending_timers_that_it_leaves(shop: Shop) -> None:
-    await shop.client.append("order-1", [], timers=[Timer("t", timedelta(days=1), NewEvent.json("T"))])
-    assert (await shop.ask("/v1/erasures", {"labels": [LABEL]}))[1]["remaining_timers"] == {"order-1": 1}
+async def test_an_erasure_cancels_the_timers_of_its_appends(shop: Shop) -> None:
+    timer = Timer("t", timedelta(days=1), NewEvent.json("T", "private"))
+    await shop.client.append("order-1", NewEvent.json("T"), labels=["ada"], timers=[timer])
+    assert (await shop.ask("/v1/erasures", {"labels": ["ada"]}))[1]["timers"] == 1
+    assert await shop.client.timers("order-1") == []
 
 
 @pytest.mark.regression
@@ -219,10 +221,10 @@ async def test_a_reader_of_all_streams_does_not_pay_for_a_count_by_prefix(shop: 
     assert (await shop.ask("/v1/log", user="ada", prefix="order-"))[1]["deleted"] == 2
 
 
-async def test_an_erasure_says_if_it_leaves_ended_timers(shop: Shop) -> None:
+async def test_an_erasure_fails_if_it_leaves_ended_timers(shop: Shop) -> None:
     body = {"labels": ["unused"]}
-    assert (await shop.ask("/v1/erasures", body, "tagged"))[1]["skips_ended_timers"] is True
-    assert "skips_ended_timers" not in (await shop.ask("/v1/erasures", body))[1]
+    assert (await shop.ask("/v1/erasures", body, "tagged"))[1]["roles"] == ["read", "delete"]
+    assert (await shop.ask("/v1/erasures", body))[0] == 200
 
 
 @pytest.mark.regression
@@ -240,7 +242,7 @@ async def test_an_erasure_follows_the_grants_and_is_audited_without_the_label(
     assert await shop.found() == STREAMS
 
     _, result = await shop.ask("/v1/erasures", body, "orders")
-    assert (result["events"], result["restricted"]) == (3, True)
+    assert (result["events"], result["error"], result["definite"]) == (3, "erasure_incomplete", False)
     assert await shop.found() == ["invoice-1", "seat-{t}", "invoice-2"]
     assert (await shop.ask("/v1/erasures", body))[1]["events"] == 3
     assert await shop.found() == []

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from allsource.cluster.protocol.requests import ReadStream
-from allsource.node.retention import stored_errors
+from allsource.node.retention import rounds, stored_errors
 from allsource.storage.model.appends.append import (
     AppendRequest,
     append_part,
@@ -135,7 +135,7 @@ async def test_an_error_about_an_erased_event_stays_until_the_next_removal(remov
 
 async def test_the_errors_go_in_the_background(monkeypatch):
     for name in ("PAUSE_US", "IDLE_PAUSE_US"):
-        monkeypatch.setattr(stored_errors, name, 20_000)
+        monkeypatch.setattr(rounds, name, 20_000)
     async with Cluster(3) as cluster, asyncio.timeout(DEADLINE_S):
         await append(cluster, STREAM, "T", 1, 2)
         await store_errors(cluster)
@@ -189,8 +189,8 @@ async def test_the_error_of_an_event_that_a_recovery_has_lost_goes_too():
 
 
 async def test_a_store_with_deletions_removes_resolved_errors_in_the_background(monkeypatch):
-    for name in ("PAUSE_US", "RESOLVED_EVERY_US"):
-        monkeypatch.setattr(stored_errors, name, 20_000)
+    monkeypatch.setattr(rounds, "PAUSE_US", 20_000)
+    monkeypatch.setattr(stored_errors, "RESOLVED_EVERY_US", 20_000)
     async with Cluster(3) as cluster, asyncio.timeout(DEADLINE_S):
         await append(cluster, STREAM, "T", 1, 2)
         await store_errors(cluster)

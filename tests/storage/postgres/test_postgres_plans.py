@@ -44,8 +44,8 @@ Operations = dict[str, Callable[[], Awaitable[Any]]]
 ROWS = 12_000
 PAGES_MAX = 140
 """Enough for an append of two events. An index of `ROWS` names has more than 200 pages."""
-REMOVAL_PAGES = 60
-"""What a deletion may read in addition, because it also changes or deletes an event."""
+REMOVAL_PAGES = 75
+"""What a deletion may read in addition, because it changes or deletes an event, and looks for snapshots."""
 PARTITION = partition_of_tag("t")
 END = 1 << 62
 PAGES = """

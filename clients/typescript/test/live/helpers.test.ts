@@ -48,7 +48,7 @@ describe("helpers", { concurrency: true }, () => {
 
   test("an erasure by label covers events and timers, and arrives as a notice", async () => {
     const name = newEventId();
-    const timers = [{ name: "t", delayMs: 3_600_000, event: EVENT, labels: [name] }];
+    const timers = [{ name: "t", delayMs: 3_600_000, event: EVENT }];
     await client.append(name, EVENT);
     await client.append(name, [EVENT, EVENT], { labels: [name], timers });
     const expected = { events: 2, streams: { [name]: 2 }, timers: 1, restricted: false };

@@ -2,6 +2,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import {
   derivedEventId,
+  ErasureIncompleteError,
   InvalidRequestError,
   newEventId,
   OutcomeUnknownError,
@@ -102,6 +103,12 @@ test("a second copy of the package recognizes the errors of the first", async ()
   );
   const { Park } = await import(new URL("../../src/groups.js?copy", import.meta.url).href);
   assert(new Park() instanceof (await import("../../src/groups.js")).Park);
+});
+
+test("an incomplete erasure is reported as such, and not repeated", async () => {
+  const incomplete = refusal(403, "erasure_incomplete", { definite: false, roles: ["read"] });
+  const { client } = scripted([incomplete]);
+  assert.deepEqual((await failure(client.eraseByLabel("l"), ErasureIncompleteError)).details.roles, ["read"]);
 });
 
 test("an erasure by label that has begun is repeated, and never reported as without effect", async () => {
