@@ -14,7 +14,7 @@ from allsource.cli.output import to_type
 from allsource.cli.transfer.exporter.erasing import ExportedErasures
 from allsource.client import Client, DataCopy, ErasureReceipt
 from allsource.storage.model.deletion.erasure_receipt import ReceiptId
-from allsource.storage.model.errors import AllsourceError
+from allsource.storage.model.errors import AccessDenied, AllsourceError
 from allsource.storage.model.printable import pluralize
 
 _BACKUP, _EXPORT = "backup", "export"
@@ -94,8 +94,11 @@ async def _in_export(export: ExportedErasures, client: Client) -> DataCopy:
     if not await export.is_of(client):
         problem = "it is an export of another store, which this erasure has not reached"
         return DataCopy(_EXPORT, name, problem, "delete it")
-    if not await export.holds_erased(client):
-        return DataCopy(_EXPORT, name)
+    try:
+        if not await export.holds_erased(client):
+            return DataCopy(_EXPORT, name)
+    except AccessDenied as error:
+        return DataCopy(_EXPORT, name, error.message, "ask for the receipt as a user who may export it")
     step = (
         f"continue it with `{to_type('export', name, *export.options())}`, or replace it with a new export"
     )

@@ -19,7 +19,8 @@ from msgspec import Raw
 from allsource.cli.transfer.export_format.lines import TimerLine, deletion_in_line, event_key_in
 from allsource.cli.transfer.export_format.sections import COMPRESSED, sink_for, sync
 from allsource.storage.files.durable import FILE_MODE, fsync_directory
-from allsource.storage.model.deletion.deletions import DeletionState, merged
+from allsource.storage.model.deletion.deletions import DeletionState, Ranges, merged
+from allsource.storage.model.stream_names.snapshots import is_snapshot_stream, prefix_in, prefixes_for
 
 _DELETION, _TIMER, _SECTION_END = b'{"deletion":', b'{"timer":', b'{"cursor"'
 _CONTENT = frozenset(
@@ -33,12 +34,22 @@ Erased = Mapping[str, DeletionState]
 """By stream, a state that `blanks` exactly the erased versions."""
 
 
-def erased_in(ranges: Iterable[tuple[str, Iterable[tuple[int, int]]]]) -> Erased:
-    """Combine the streams' ranges of erased versions."""
-    by_stream: dict[str, list[tuple[int, int]]] = {}
-    for stream, versions in ranges:
-        by_stream.setdefault(stream, []).extend(versions)
-    return {stream: DeletionState(erased=merged(each)) for stream, each in by_stream.items() if each}
+def erased_in(deletions: Iterable[tuple[str, int, Ranges]]) -> Erased:
+    """Combine deletions, each a stream with its first version and erased ranges. The deleted snapshots of a
+    stream with an erasure count as erased, because the store removes them by a truncation (rule 107)."""
+    ranges: dict[str, list[tuple[int, int]]] = {}
+    first_versions: dict[str, int] = {}
+    for stream, first_version, erased in deletions:
+        if erased:
+            ranges.setdefault(stream, []).extend(erased)
+        if first_version > 1 and is_snapshot_stream(stream):
+            first_versions[stream] = max(first_version, first_versions.get(stream, 1))
+    if ranges and first_versions:
+        prefixes = {None, *(prefix for stream in ranges for prefix in prefixes_for(stream))}
+        for stream, first_version in first_versions.items():
+            if prefix_in(stream) in prefixes:  # None: the name does not tell its stream
+                ranges.setdefault(stream, []).append((1, first_version - 1))
+    return {stream: DeletionState(erased=merged(each)) for stream, each in ranges.items()}
 
 
 def draft_of(path: Path) -> Path:
@@ -57,17 +68,17 @@ def require_blanking(path: Path) -> None:
 def blank(path: Path) -> int:
     """Rewrite a complete export without the events that its lines erase, and without the data of the timers
     that have ended. Returns the number of changed lines."""
-    draft, ranges = draft_of(path), list[tuple[str, Any]]()
+    draft, deletions = draft_of(path), list[tuple[str, int, Ranges]]()
     pending, listed = set[bytes](), set[bytes]()
     for line in lines_in(path):
         if line.startswith(_DELETION):
             deletion = deletion_in_line(line)
-            ranges.append((deletion.stream, deletion.erased))
+            deletions.append((deletion.stream, deletion.first_version, deletion.erased))
         elif line.startswith(_TIMER):
             listed.add(line)
         elif line.startswith(_SECTION_END):
             pending, listed = listed, set()
-    erased, changed = erased_in(ranges), 0
+    erased, changed = erased_in(deletions), 0
 
     def blanked(line: bytes) -> bytes:
         if line.startswith(_TIMER):

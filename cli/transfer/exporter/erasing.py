@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
+from contextlib import suppress
 from pathlib import Path
 
 from allsource.cli.transfer.export_format.blanking import (
@@ -17,13 +18,24 @@ from allsource.cli.transfer.export_format.blanking import (
 from allsource.cli.transfer.export_format.lines import Header, SectionEnd, founding_digest, is_export_of
 from allsource.cli.transfer.export_format.sections import what_is_in
 from allsource.cli.transfer.records import DeletionRecord, read_records
-from allsource.client import Client, InvalidRequest
+from allsource.client import Client, InvalidRequest, NotFound
 from allsource.storage.model.partition import partition_of
 
 
 def erased_by(records: Iterable[DeletionRecord]) -> Erased:
     """What these records erase."""
-    return erased_in((each.stream, (*each.state.erased, *each.erased_deleted)) for each in records)
+    return erased_in(
+        (each.stream, each.state.first_version, (*each.state.erased, *each.erased_deleted))
+        for each in records
+    )
+
+
+async def has_erased_any(client: Client, partitions: int, snapshots: Collection[str]) -> bool:
+    """Whether any of these snapshot streams has lost the snapshots of a stream with an erasure."""
+    if not snapshots:
+        return False
+    found = [await read_records(client, partition, partitions) for partition in range(partitions)]
+    return not erased_by(record for each in found for record in each.records).keys().isdisjoint(snapshots)
 
 
 def options_of(filters: dict[str, object]) -> list[str]:
@@ -66,10 +78,22 @@ class ExportedErasures:
         is_same_founding = is_export_of(header, view["founding_id"]) or not founding_digest(header.export)
         return header.cluster_id == view["cluster_id"] and is_same_founding
 
+    async def _check_readable(self, client: Client) -> None:
+        """The store silently leaves out the deletion records of the streams that a user may not read."""
+        filters = self._header.events
+        if tag := filters.get("tag"):
+            with suppress(NotFound):
+                await client.read_tag(tag, limit=1)
+            return
+        prefixes = filters.get("prefix") or ""
+        for prefix in [prefixes] if isinstance(prefixes, str) else prefixes:
+            await client.list_streams(prefix=prefix, partition=0, limit=1)
+
     async def holds_erased(self, client: Client) -> bool:
         """Whether it has the data of an erased event, or of a timer that may have been
-        erased. It covers the streams that the user may read."""
+        erased. Raises `AccessDenied` unless the user may read the exported streams."""
         count = self._header.partitions
+        await self._check_readable(client)
         found = [await read_records(client, partition, count) for partition in range(count)]
         erased = erased_by(record for each in found for record in each.records)
         if (end := self._end) is None:

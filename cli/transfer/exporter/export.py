@@ -51,7 +51,7 @@ from allsource.cli.transfer.export_format.sections import (
     what_is_in,
 )
 from allsource.cli.transfer.exporter.deleted_ids import DeletedIds
-from allsource.cli.transfer.exporter.erasing import erased_by, options_of
+from allsource.cli.transfer.exporter.erasing import erased_by, has_erased_any, options_of
 from allsource.cli.transfer.exporter.selection import EndPositions, subscribed, type_options
 from allsource.cli.transfer.progress import ProgressLine, reporting_outages
 from allsource.cli.transfer.records import (
@@ -76,6 +76,7 @@ from allsource.storage.model.partition import SYSTEM_PREFIX, is_unlisted
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.reads.subscriptions import Selection, selection_of
 from allsource.storage.model.stream_names.groups import is_group_event
+from allsource.storage.model.stream_names.snapshots import is_snapshot_stream
 from allsource.storage.subscriptions.subscription import Start
 
 if TYPE_CHECKING:  # it needs pyarrow
@@ -528,7 +529,14 @@ class Export:
         """Write the deletions that the file lacks. Returns the streams in which a deletion may have
         cancelled some of the `timers` after they were read."""
         cancelled: set[str] = set()
-        async for partition, (records, _, removals) in self._new_deletions(client, header.partitions):
+        new = [each async for each in self._new_deletions(client, header.partitions)]
+        # The store removes snapshots after their stream's erasure, which an earlier run may have exported.
+        snapshots = {
+            one.stream for _, each in new for one in each.records if is_snapshot_stream(one.stream)
+        }
+        if self._path is not None and await has_erased_any(client, header.partitions, snapshots):
+            require_blanking(self._path)
+        for partition, (records, _, removals) in new:
             barrier = self._barriers.get(partition)
             self._update_barrier(partition, removals, timers)
             has_erasure = any(each.state.erased or each.erased_deleted for each in records)

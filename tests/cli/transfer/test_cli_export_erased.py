@@ -12,6 +12,8 @@ from allsource import NewEvent, Timer
 from allsource.cli.transfer.export_format.blanking import lines_in
 from allsource.cli.transfer.exporter import export
 from allsource.storage.model.events import BINARY
+from allsource.storage.model.stream_names.snapshots import stream_of_snapshots
+from tests.node.users import grant
 from tests.support.transfers import starting
 
 pytestmark = pytest.mark.long
@@ -82,6 +84,36 @@ def test_a_continued_export_loses_the_data_of_erased_timers(start, is_cancelled)
     assert is_clear(source)
     target.load()
     assert [(timer.stream, timer.event.data) for timer in target.db.scan_timers()] == [("other", b'"kept"')]
+
+
+def test_the_snapshots_of_an_erased_stream_go_also_if_a_later_run_gets_their_removal(start):
+    source = start()
+    names = {stream: stream_of_snapshots(stream, "a kind", is_scoped=False) for stream in ("s", "other")}
+    source.add("s", 1)
+    source.add(names["s"], MARKER)  # without a snapshot's metadata, so the store leaves it
+    source.add(names["other"], "kept")
+    source.export()
+    source.db.erase("s")
+    source.export()
+    for name in names.values():
+        source.db.truncate(name, 2)
+    assert not is_clear(source)
+    source.export()
+    assert [word in text_of(source.file) for word in (MARKER, "kept")] == [False, True]
+
+
+@pytest.mark.parametrize("options", [(), ("--prefix", "s"), ("--tag", "t")])
+def test_only_a_user_who_may_read_an_export_can_clear_it(start, options):
+    eraser = [grant("delete"), grant("read", streams="other")]
+    source = start(eraser=eraser, reader=[grant("delete", "read")])
+    source.add("s{t}", MARKER)
+    source.export(*options)
+    source.db.erase("s{t}")
+    source.user = "eraser"
+    assert not is_clear(source)
+    source.user = "reader"
+    source.export(*options)
+    assert is_clear(source)
 
 
 def test_the_next_run_removes_what_an_interrupted_one_has_left(start, monkeypatch):
