@@ -424,6 +424,9 @@ WRONG = {
     "schedule type": Wrong(lambda c, v: c.schedule("s", "0 0 * * *", type=v), "type", ["", 5, None]),
     "schedule event": Wrong(lambda c, v: c.schedule("s", "0 0 * * *", event=v), "event", ["T", 5]),
     "group name": Wrong(lambda c, v: c.group(v), "group", ["a/b", "", None]),
+    "erasure_receipt receipt_id": Wrong(lambda c, v: c.erasure_receipt(v), "receipt", ["", "monday", 5]),
+    "erasure_receipt scavenge": Wrong(lambda c, v: c.erasure_receipt(scavenge=v), "scavenge", [None, 1]),
+    "erasure_receipt timeout": Wrong(lambda c, v: c.erasure_receipt(timeout_s=v), "timeout_s", NO_TIMEOUT),
     "cluster timeout": Wrong(lambda c, v: c.cluster(timeout_s=v), "timeout_s", NO_TIMEOUT),
 }
 
