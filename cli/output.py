@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import json
+import os
 import shlex
 import shutil
+import stat
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -39,6 +42,13 @@ def echo_json(value: Any) -> None:
 def note(text: str) -> None:
     """Print progress or an error to standard error, so that standard output contains only results."""
     click.echo(printable_lines(text), err=True)
+
+
+def keep_output_private() -> None:
+    """Call this before printing a token. If standard output is a file, it becomes private to its owner."""
+    with suppress(OSError):  # it has no descriptor, or belongs to another user
+        if stat.S_ISREG(os.fstat(sys.stdout.fileno()).st_mode):
+            os.fchmod(sys.stdout.fileno(), 0o600)
 
 
 def require_terminal(otherwise: str) -> None:

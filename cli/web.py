@@ -124,6 +124,11 @@ async def ask_together(
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
+def sign_in_link(url: str, token: str) -> str:
+    """The link that signs in to the console at `url`. A browser sends no fragment, so no proxy logs it."""
+    return f"{url.removesuffix('/')}/ui/#token={token}"
+
+
 def web_of(settings: Settings) -> Web:
     """The HTTP settings for the cluster with this configuration."""
     return Web(trust_of(settings), settings.secret, previous_secret=settings.previous_secret)

@@ -10,6 +10,9 @@ cluster_name: eight-nodes
 secret: change-me-eight-nodes                     # the cluster secret
 client_secret: change-me-clients-of-eight-nodes   # the client secret; derived if omitted
 
+auth:
+  anonymous: allow   # HTTP needs no credential, so every account on this machine can read and delete
+
 replication_factor: 3
 heartbeat_interval: 200ms
 suspicion_timeout: 1s

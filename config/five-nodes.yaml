@@ -9,6 +9,9 @@ cluster_name: five-nodes
 secret: change-me-five-nodes                     # the cluster secret
 client_secret: change-me-clients-of-five-nodes   # the client secret; derived if omitted
 
+auth:
+  anonymous: allow   # HTTP needs no credential, so every account on this machine can read and delete
+
 replication_factor: 5
 
 nodes:

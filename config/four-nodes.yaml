@@ -9,6 +9,9 @@ cluster_name: four-nodes
 secret: change-me-four-nodes                     # the cluster secret
 client_secret: change-me-clients-of-four-nodes   # the client secret; derived if omitted
 
+auth:
+  anonymous: allow   # HTTP needs no credential, so every account on this machine can read and delete
+
 # The default for three or more nodes. 4 would need a larger quorum and survive no more failures.
 replication_factor: 3
 

@@ -108,6 +108,6 @@ def exposure_of(settings: Settings) -> str:
     if settings.tls.is_optional:
         clauses.append(_PARTLY_ENCRYPTED)
     is_http_local = all(is_loopback(http_listen_address(settings, node)[0]) for node in settings.nodes)
-    if (not settings.auth.users_file or settings.auth.is_optional) and not is_http_local:
+    if settings.allows_anonymous and not is_http_local:
         clauses.append(_NOT_AUTHENTICATED)
     return "; ".join(clauses)

@@ -10,10 +10,13 @@
 
 cluster_name: one-node
 
-# Nodes authenticate with the first secret, native clients with the second. These values are only for a
+# Nodes authenticate with the first secret, clients with the second. These values are only for a
 # trial on one machine. Otherwise use `secret: {file: /etc/allsource/secret}` or `secret: {env: NAME}`.
 secret: change-me-one-node                     # the cluster secret
 client_secret: change-me-clients-of-one-node   # the client secret; derived if omitted
+
+auth:
+  anonymous: allow   # HTTP needs no credential, so every account on this machine can read and delete
 
 nodes:
   - id: n1

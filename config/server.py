@@ -21,14 +21,14 @@ from allsource.config.document import (
 )
 from allsource.config.fields import NODES, SECTIONS, fields_of, keys_of
 from allsource.config.load import EXTENSION, ConfigReader, folder_of, unknown_key
-from allsource.config.rules import Contradiction, auth_contradictions, size_contradictions
+from allsource.config.rules import Contradiction, size_contradictions
 from allsource.config.schema import AuthSettings, HttpSettings, Limits, LogSettings, Settings, TlsSettings
 from allsource.config.text_file import trimmed
 
 NAME = "serve"
 """A server's name in its log and in the names of its group members, where a node uses its id."""
 
-_SCALARS = ("cluster_name", "client_secret")
+_SCALARS = ("cluster_name", "client_secret", "insecure")
 _SECTIONS = ("auth", "http", "limits", "log", "tls")
 NODES_ONLY = (
     "limits.checkpoints_max",
@@ -50,12 +50,26 @@ class ServerSettings:
     """The name that client certificates must have in their URI."""
     client_secret: str = field(default="", repr=False)
     """Empty: only users can authenticate."""
+    insecure: bool = False
     auth: AuthSettings = field(default_factory=AuthSettings)
     http: HttpSettings = field(default_factory=HttpSettings)
     limits: Limits = field(default_factory=Limits)
     log: LogSettings = field(default_factory=LogSettings)
     tls: TlsSettings = field(default_factory=TlsSettings)
     warnings: tuple[str, ...] = ()
+
+    @property
+    def has_credentials(self) -> bool:
+        """Whether there is anything for a caller to authenticate with."""
+        return bool(self.client_secret or self.auth.users_file)
+
+    @property
+    def allows_anonymous(self) -> bool:
+        """Whether a request without a credential is served. Unlike a node, a server needs a client secret
+        only for HTTP, so `insecure` does not waive it."""
+        if self.auth.anonymous:
+            return self.auth.anonymous == "allow"
+        return self.insecure and not self.has_credentials
 
 
 def lists_nodes(path: Path) -> bool:
@@ -64,9 +78,9 @@ def lists_nodes(path: Path) -> bool:
 
 
 def is_server_file(path: Path) -> bool:
-    """Whether the file has a section of a server, and none of the keys that a cluster requires."""
+    """Whether the file has a setting of a server, and none of the keys that a cluster requires."""
     keys = _keys_in(path)
-    return not keys.isdisjoint(_SECTIONS) and keys.isdisjoint((NODES, "secret"))
+    return not keys.isdisjoint((*_SECTIONS, "client_secret")) and keys.isdisjoint((NODES, "secret"))
 
 
 def _keys_in(path: Path) -> set[str]:
@@ -94,10 +108,12 @@ class _ServerReader(ConfigReader):
                 is_known = key in keys_of(Settings)
                 self._fault(line, key, _ONLY_FOR_NODES if is_known else unknown_key(key, Settings))
         scalars = {
-            key: trimmed(self._setting(fields_of(Settings)[key], top, key))
+            key: self._setting(fields_of(Settings)[key], top, key)
             for key in _SCALARS
             if key in top.values or key in self._outside
         }
+        if "client_secret" in scalars:
+            scalars["client_secret"] = trimmed(scalars["client_secret"])
         sections = {
             key: SECTIONS[key](**self._settings_of(SECTIONS[key], self._section(top, key), key))
             for key in _SECTIONS
@@ -113,10 +129,9 @@ class _ServerReader(ConfigReader):
 
 def _contradictions(settings: ServerSettings) -> Iterator[Contradiction]:
     yield from size_contradictions(settings.limits)
-    yield from auth_contradictions(settings.auth)
-    if settings.client_secret and not settings.auth.users_file:
-        message = "missing, so callers would not need the `client_secret`; `allsource users add` creates it"
-        yield Contradiction(("auth.users_file", "client_secret"), message)
+    if settings.client_secret and settings.allows_anonymous and not settings.auth.users_file:
+        message = "found allow, so callers would not need the `client_secret`; allowed: one of the two"
+        yield Contradiction(("auth.anonymous", "client_secret"), message)
     tls = settings.tls
     if tls != TlsSettings(peer_ca=tls.peer_ca) and not (tls.cert and tls.key):
         keys = ("tls.key", "tls.cert") if tls.cert else ("tls.cert", "tls.key")

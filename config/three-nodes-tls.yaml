@@ -12,6 +12,9 @@ cluster_name: three-nodes-tls
 secret: change-me-three-nodes-tls                     # the cluster secret, also required with TLS
 client_secret: change-me-clients-of-three-nodes-tls   # the client secret; derived if omitted
 
+auth:
+  anonymous: allow   # HTTP needs no credential, so every account on this machine can read and delete
+
 tls:                                                  # paths are relative to this file
   cert: certs/three-nodes-tls/{node}.pem              # n1.pem, n2.pem, n3.pem: each node needs only its own
   key: certs/three-nodes-tls/{node}.key               # the matching private key

@@ -16,6 +16,9 @@ cluster_name: three-nodes
 secret: change-me-three-nodes                     # the cluster secret
 client_secret: change-me-clients-of-three-nodes   # the client secret; derived if omitted
 
+auth:
+  anonymous: allow   # HTTP needs no credential, so every account on this machine can read and delete
+
 # These are the defaults, written out for reference.
 partitions: 32                # cannot change later
 replication_factor: 3         # survives one node failure; 5 (with five nodes) survives two

@@ -10,6 +10,9 @@ cluster_name: two-nodes
 secret: change-me-two-nodes                     # the cluster secret
 client_secret: change-me-clients-of-two-nodes   # the client secret; derived if omitted
 
+auth:
+  anonymous: allow   # HTTP needs no credential, so every account on this machine can read and delete
+
 # The only even factor that is allowed, and the default for two nodes. With 1, each partition would
 # have a single replica, and losing a node would lose half of the events.
 replication_factor: 2

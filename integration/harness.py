@@ -72,6 +72,7 @@ class Clusters:
         settings.setdefault("limits", {"request_timeout": f"{int(DEADLINE_S)}s"})
         settings.setdefault("suspicion_timeout", SUSPICION)
         settings.setdefault("partitions", PARTITIONS)
+        settings.setdefault("insecure", True)  # without users, HTTP then needs no credential
         ids = [f"n{number}" for number in range(1, nodes + 1)]
         return write_config(
             directory, ids, cluster_name=name, secret=SECRET, client_secret=CLIENT_SECRET, **settings

@@ -170,11 +170,12 @@ def check_server(installation: Installation, database: str) -> None:
     ) as server:
         try:
             log = ""
-            while not (url := re.search(r"http://127\.0\.0\.1:\d+", log)):
+            while not (url := re.search(r"(http://127\.0\.0\.1:\d+)/ui/#token=(\S+)", log)):
                 line = server.stdout.readline()
                 assert line, log
                 log += line
-            with httpx.Client(base_url=url[0], trust_env=False, timeout=DEADLINE_S) as http:
+            token = {"Authorization": f"Bearer {url[2]}"}
+            with httpx.Client(base_url=url[1], headers=token, trust_env=False, timeout=DEADLINE_S) as http:
                 assert "<script" in http.get("/ui/").raise_for_status().text
                 path = "/v1/streams/order-2/events"
                 http.post(path, json={"events": [{"type": "Paid", "data": 7}]}).raise_for_status()

@@ -91,8 +91,10 @@ async def test_the_tutorial(clusters: Clusters, tmp_path: Path) -> None:
     cluster = await clusters.adopt(tmp_path / "allsource.yaml")
     text = page("tutorial")
     launch, status, variables, curls, again, bank, balances, after_the_kill = fenced(text, "sh")
-    addresses = {node.id.upper(): f"{node.host}:{node.http_port}" for node in cluster.settings.nodes}
-    here = {name: addresses[name] for name, _, _ in (one.partition("=") for one in variables.split())}
+    here = {node.id.upper(): f"{node.host}:{node.http_port}" for node in cluster.settings.nodes}
+    addresses, credential = variables.splitlines()
+    assert {one.partition("=")[0] for one in addresses.split()} <= here.keys()
+    here["AUTH"] = (await shell(f'{credential}; echo "$AUTH"', tmp_path)).strip()
     raced, shown = fenced(text, "text")
     for program in fenced(text, "python"):
         (tmp_path / program.partition("\n")[0].removeprefix("# ")).write_text(program)

@@ -9,8 +9,10 @@ import json
 import subprocess
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 
+import httpx
 import pytest
 
 from allsource.cli.control.cluster import ClusterProcess
@@ -121,6 +123,31 @@ async def test_a_cluster_with_deletions_is_upgraded_and_rolled_back_node_by_node
                     await append_and_remove(cluster)
     assert await faults(cluster, writers.history) == []
     assert await what_remains(cluster) == {((8, None), (9, 2))}
+
+
+async def test_http_callers_that_send_the_client_secret_outlast_the_upgrade_of_a_cluster_without_users(
+    clusters: Clusters, release: Build
+) -> None:
+    cluster = await clusters.adopt(clusters.config(3, partitions=3, insecure=False))
+    release.put_into(cluster)
+    await cluster.start_all()
+    secret = {"Authorization": f"Bearer {CLIENT_SECRET}"}
+    async with httpx.AsyncClient(headers=secret, timeout=PATIENCE_S, trust_env=False) as http:
+        for count, upgraded in enumerate(cluster.ids, 1):
+            assert await end(cluster, upgraded) == 0
+            upgrade(cluster, upgraded)
+            cluster.start(upgraded)
+            await cluster.settled()
+            for node_id, other in zip(cluster.ids, [*cluster.ids[1:], "n1"], strict=True):
+                url = partial(cluster.url, node_id)
+                (await http.post(url("/v1/streams/a/events"), json=append_body("x"))).raise_for_status()
+                (await http.get(url("/metrics"))).raise_for_status()
+                joined = await http.post(url("/v1/groups/g/members"), json={})
+                member = f"/v1/groups/g/members/{joined.raise_for_status().json()['member']}"
+                (await http.delete(cluster.url(other, member))).raise_for_status()  # it is forwarded
+                anonymous = await http.send(httpx.Request("GET", url("/v1/streams/a/events")))
+                assert anonymous.status_code == (401 if node_id in cluster.ids[:count] else 200)
+            await asyncio.to_thread(release.allsource, "status", "--security", "--config", cluster.config)
 
 
 @pytest.mark.parametrize(

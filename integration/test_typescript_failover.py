@@ -229,7 +229,9 @@ async def test_a_worker_outlasts_a_kill_of_serve_and_a_crash_of_postgresql(
 ) -> None:
     """The handler waits for each fault, so that it happens within a batch, and with a backlog."""
     (port,) = free_ports(1)
+    (config := project / "serve.yaml").write_text("auth: {anonymous: allow}")
     command = [sys.executable, "-m", "allsource", "serve", "--node", server.dsn, "--port", str(port)]
+    command += ["--config", str(config)]
     serve, journal = NodeProcess("serve", command, output=project / "serve.log"), project / "journal"
     options = {"urls": f"http://127.0.0.1:{port}", "journal": str(journal), "pauseAfter": [105, 305]}
 

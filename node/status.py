@@ -230,7 +230,7 @@ class NodeStatus:
         return status
 
     def _view(self) -> ClusterView:
-        tls, auth = self._settings.tls, self._settings.auth
+        tls, auth, is_open = self._settings.tls, self._settings.auth, self._settings.allows_anonymous
         promise, newest, member = guarantee_of(self._settings), self._map(), self._member()
         holds = member.tasks.retention.holds if member is not None else ()
         rebalance = member.monitors.moves.progress() if member is not None else None
@@ -247,7 +247,7 @@ class NodeStatus:
             durability_means=promise.meaning,
             open_to_others=exposure_of(self._settings),
             tls_mode=(tls.mode or "require") if tls.is_on else "off",
-            auth_mode=("optional" if auth.is_optional else "required") if auth.users_file else "off",
+            auth_mode="optional" if auth.is_optional else "off" if is_open else "required",
             transition=transition_of(self._settings),
             insecure_calls=self.ports.insecure_callers.metrics(),
             warnings=tuple(self.warnings()),

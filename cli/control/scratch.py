@@ -94,6 +94,8 @@ def copy_config(
     del keys["nodes"]
     for section in ("tls", "auth"):
         keys.pop(section, None)  # no other clients, and the certificates name other hosts
+    if settings.auth.anonymous and not settings.auth.users_file:
+        keys["auth"] = {"anonymous": settings.auth.anonymous}
     for key in ("previous_secret", "previous_client_secret", "listen", "http_listen"):
         keys.pop(key, None)
     keys["secret"] = {"literal": settings.secret}  # a secret file's path may be relative to `source`

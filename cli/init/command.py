@@ -166,6 +166,8 @@ def _first_append(plan: Plan, token: str, command: str) -> Iterator[str]:
         yield f"  export {SECRET_VARIABLE}={shlex.quote(token)}"
         curl += f' --cacert {TLS_FILES["peer_ca"]} -H "authorization: Bearer ${SECRET_VARIABLE}"'
         scheme = "https"
+    else:
+        curl += f' -H "authorization: Bearer $({command} config client-secret)"'
     url = f"{scheme}://{written_address(first.host, first.http_port)}/v1/streams/hello/events"
     yield from (
         "",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
+import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -12,11 +13,13 @@ from allsource.cli.config_file import CONFIG_VARIABLE, LOCAL_CONFIG
 from allsource.cli.control.status import merge_statuses
 from allsource.cli.init.command import EXAMPLE_APPEND, EXAMPLE_BODY
 from allsource.cli.launch.supervisor import Child
-from allsource.cli.output import echo_json, note, our_command, say
+from allsource.cli.output import echo_json, keep_output_private, note, our_command, say
 from allsource.cli.targets import SECRET_VARIABLE
+from allsource.cli.web import sign_in_link
 from allsource.config.durability import guarantee_of
 from allsource.config.listening import exposure_of, local_http_address, transition_of
 from allsource.config.schema import Settings
+from allsource.config.sign_in import LIFETIME_S, sign_in_token
 from allsource.config.values import file_of, written_address
 from allsource.node.replica.exit import NOT_AGAIN
 from allsource.storage.model.printable import pluralize
@@ -75,6 +78,9 @@ def welcome(settings: Settings, config: Path, seconds: float, ready: Sequence[st
         curl += f" --cacert {shlex.quote(str(file_of(settings.tls.peer_ca, settings.nodes[0].id)))}"
     if settings.auth.users_file:
         curl += f' -H "authorization: Bearer ${SECRET_VARIABLE}"'
+    elif not settings.allows_anonymous:
+        file = f" {shlex.quote(str(config))}" if _config_option(config) else ""
+        curl += f' -H "authorization: Bearer $({our_command()} config client-secret{file})"'
     return [
         f"cluster {settings.cluster_name!r} is ready after {seconds:.1f} s:"
         f" {pluralize(len(nodes), 'node')}, {pluralize(settings.partitions, 'partition')}."
@@ -85,9 +91,17 @@ def welcome(settings: Settings, config: Path, seconds: float, ready: Sequence[st
         f"  {our_command()} {EXAMPLE_APPEND}{_config_option(config)}",
         f"  {our_command()} read hello{_config_option(config)}",
         f"  {our_command()} status{_config_option(config)}",
-        *([f"web console: {urls[0]}/ui/"] if settings.http.console else []),
+        *([f"web console: {_console_link(settings, urls[0])}"] if settings.http.console else []),
         *warnings,
     ]
+
+
+def _console_link(settings: Settings, url: str) -> str:
+    """The link signs in, unless that is unnecessary, or people have tokens of their own."""
+    if settings.allows_anonymous or settings.auth.users_file:
+        return f"{url}/ui/"
+    keep_output_private()
+    return sign_in_link(url, sign_in_token(settings.client_secret, int(time.time()) + LIFETIME_S))
 
 
 def unlaunched(children: Sequence[Child], config: Path) -> str:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import secrets
+from dataclasses import replace
 from pathlib import Path
 
 import click
@@ -17,8 +19,6 @@ from allsource.config.file_permissions import exposures
 from allsource.config.server import ServerSettings, lists_nodes, load_server_settings
 from allsource.config.values import EXAMPLE_SECRET, is_loopback
 from allsource.storage.platform import require_posix
-
-_NOT_ENCRYPTED = "other machines can connect without TLS; set `tls`, unless a proxy encrypts their traffic"
 
 
 @click.command()
@@ -37,7 +37,7 @@ _NOT_ENCRYPTED = "other machines can connect without TLS; set `tls`, unless a pr
     "--host",
     default="127.0.0.1",
     show_default=True,
-    help="The address to listen on. Any but a loopback address needs users.",
+    help="The address to listen on. Any but a loopback address needs TLS, and users or a client secret.",
 )
 @click.option(
     "--port", type=click.IntRange(0, 65535), default=8101, show_default=True, help="The port to listen on."
@@ -50,7 +50,7 @@ def serve(
     """Serve the HTTP API and the console of a database.
 
     It also serves health probes and metrics, fires timers and runs retention. SIGTERM or Ctrl-C shuts it
-    down gracefully.
+    down gracefully. Without users or a client secret, it prints a link with a token for this run.
     """
     require_posix("`allsource serve`")
     if not (url := database_of(nodes_in_environment() if node is None else (node,))):
@@ -64,14 +64,14 @@ def serve(
     settings = load_server_settings(file)
     warnings = [*settings.warnings, *(exposures(file) if file else ())]
     if not is_loopback(host):
-        _require_users(settings, host)
-        if settings.tls.is_optional or not settings.tls.is_on:
-            warnings.append(_NOT_ENCRYPTED)
+        _require_protection(settings, host)
+    token = "" if settings.has_credentials or settings.allows_anonymous else secrets.token_hex(16)
+    settings = replace(settings, client_secret=settings.client_secret or token)
     if not create:
         run_loop(require_store(url, advice="To create a store there, pass --create"))
     from allsource.cli.serve.server import run_server  # large, and only for POSIX
 
-    run_server(url, settings, host, port, read_only=read_only, warnings=warnings)
+    run_server(url, settings, host, port, read_only=read_only, warnings=warnings, token=token)
 
 
 def _default_config() -> Path | None:
@@ -83,11 +83,16 @@ def _default_config() -> Path | None:
     return None
 
 
-def _require_users(settings: ServerSettings, host: str) -> None:
-    if not settings.auth.users_file or settings.auth.is_optional:
+def _require_protection(settings: ServerSettings, host: str) -> None:
+    if settings.allows_anonymous or not settings.has_credentials:
         raise click.UsageError(
-            f"--host {host} needs users, or anyone who reaches the port could read and delete events. Set"
-            " `auth.users_file` in a config file, without `auth.anonymous`, and run `allsource users add`"
+            f"--host {host} needs users or a client secret. Set `auth.users_file` or `client_secret` in a"
+            " config file, without `auth.anonymous: allow`"
         )
     if settings.client_secret.startswith(EXAMPLE_SECRET):
         raise click.UsageError(f"--host {host} needs a `client_secret` of your own; the example is public")
+    if (settings.tls.is_optional or not settings.tls.is_on) and not settings.insecure:
+        raise click.UsageError(
+            f"--host {host} needs TLS, or others on the network could read tokens and events. Set `tls` in"
+            " the config file, or `insecure: true` if a proxy ends TLS or nobody else uses the network"
+        )

@@ -12,8 +12,10 @@ from functools import partial
 from aiohttp import web
 from structlog.typing import FilteringBoundLogger
 
+from allsource.cli.output import keep_output_private, say
 from allsource.cli.serve.service import DatabaseService
 from allsource.cli.serve.status import SERVER_METRICS, ServerStatus
+from allsource.cli.web import sign_in_link
 from allsource.cluster.budgets.descriptors import caps_for
 from allsource.cluster.budgets.fair_share import FairShares
 from allsource.cluster.protocol.certificate_names import CertificateSubject
@@ -153,9 +155,16 @@ def _certificates(settings: ServerSettings, log: FilteringBoundLogger) -> Server
 
 
 def run_server(
-    url: str, settings: ServerSettings, host: str, port: int, *, read_only: bool, warnings: Sequence[str]
+    url: str,
+    settings: ServerSettings,
+    host: str,
+    port: int,
+    *,
+    read_only: bool,
+    warnings: Sequence[str],
+    token: str,
 ) -> None:
-    """Serve until a stop signal. `warnings` are logged first."""
+    """Serve until a stop signal. `warnings` are logged first. A `token` is printed, and not logged."""
 
     async def run(log: FilteringBoundLogger) -> None:
         server = Server(url, settings, host, port, log, read_only=read_only)
@@ -167,6 +176,13 @@ def run_server(
                 f"{'https' if settings.tls.is_on else 'http'}://{written_address(host, server.http.port)}/"
             )
             log.info("serving", url=address, database=server.service.description, read_only=read_only)
+            if token:
+                keep_output_private()
+                say(
+                    f"web console: {sign_in_link(address, token)}"
+                    if settings.http.console
+                    else f"token: {token}"
+                )
             tune_memory()
             gc.set_threshold(*_GC_THRESHOLDS)
             notify_ready()

@@ -215,8 +215,9 @@ def _print_token(token: AccessToken | None, place: UsersFiles) -> None:
         note(
             "If HTTP clients without tokens are running, first read"
             " docs/operating/secure-running-cluster.md (`auth.anonymous`).\n"
-            f"Add these lines to {place.cluster} and restart its nodes one at a time. Until then, the"
-            f" nodes ignore the users file:\nauth:\n  users_file: {place.unwritten}"
+            f"Put these lines in {place.cluster}, in place of any `auth` section, and restart its nodes one"
+            " at a time. Until then, the nodes ignore the users file:\n"
+            f"auth:\n  users_file: {place.unwritten}"
         )
     if token is not None:
         note("Access token (shown only once):")

@@ -143,6 +143,7 @@ def running(directory: Path, count: int, *, uses_tls: bool = False, **settings: 
     ids = [f"n{number}" for number in range(1, count + 1)]
     settings = {"cluster_name": "console", "secret": SECRET, "client_secret": CLIENT_SECRET, **settings}
     settings.setdefault("partitions", PARTITIONS)
+    settings.setdefault("insecure", True)  # without users, the console needs no token
     config = write_config(directory, ids, suspicion_timeout=SUSPICION_TIMEOUT, **settings)
     if uses_tls:
         with ThreadPoolExecutor() as pool:  # Playwright occupies this thread's event loop

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Page, expect
 
+from allsource.cli.launch.lines import welcome
 from integration.console.events import append, expect_numbers, open_view, run
 from integration.console.nodes import USERS_FILE, Nodes, running
 
@@ -41,6 +42,20 @@ def test_a_token_stays_in_the_tab_until_the_user_signs_out(
     page.get_by_role("button", name="Sign out").click()
     expect(field).to_be_visible()
     assert page.evaluate("sessionStorage.length") == 0
+
+
+def test_the_link_of_launch_signs_in(page: Page, tmp_path: Path, allowed_errors: list[str]) -> None:
+    allowed_errors.append(r"status of 401 .*/v1/me$")
+    with running(tmp_path, 1, insecure=False) as nodes:
+        lines = welcome(nodes.process.settings, nodes.process.config, 1.0, ["n1"])
+        (link,) = (line.split()[-1] for line in lines if "/ui/" in line)
+        for _ in ("in a new tab", "pasted over the form"):
+            page.goto(link)
+            expect(page.get_by_role("link", name="Operations")).to_be_visible()
+            assert "token" not in page.url
+            page.get_by_role("button", name="Sign out").click()
+            expect(page.get_by_label("Access token")).to_be_visible()
+        page.close()
 
 
 def test_a_revoked_token_returns_to_the_form_and_keeps_the_route(

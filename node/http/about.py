@@ -17,9 +17,9 @@ from msgspec import Meta
 from allsource.cluster.protocol.user_proof import CERTIFICATE
 from allsource.config.schema import Limits
 from allsource.node.admission.grants import ROLES, Grant, Role
-from allsource.node.admission.users import WITH_CLIENT_SECRET, WITH_CLUSTER_SECRET
+from allsource.node.admission.users import WITH_CLUSTER_SECRET
 from allsource.node.http import schemas, shapes
-from allsource.node.http.callers import Caller, Callers, caller_of
+from allsource.node.http.callers import CLIENT_SECRET, Caller, Callers, caller_of
 from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.errors import RETRY_AFTER_S
 from allsource.node.http.openapi import asyncapi
@@ -203,9 +203,10 @@ def _describe(caller: Caller, mode: AuthMode) -> Me:
     credential: Credential
     if not user.is_superuser:
         credential = "certificate" if caller.credential == CERTIFICATE else "token"
-    elif user is WITH_CLIENT_SECRET:
+    elif caller.credential == CLIENT_SECRET:
         credential = "client_secret"
-        roles -= {"admin"} if mode == "optional" else {"admin", "ops"}  # `Callers.admits_anonymously`
+        has_ops = user.has("ops") or mode == "optional"  # `Callers.admits_anonymously`
+        roles -= {"admin"} if has_ops else {"admin", "ops"}
     else:
         credential = "cluster_secret" if user is WITH_CLUSTER_SECRET else "none"
     return {

@@ -207,7 +207,7 @@ def make_app(
     workers = WorkerRoutes(*shared, node_id, peers)
     app[DRAIN] = workers.drain
     app.on_shutdown.append(workers.close)
-    if callers is not None:
+    if callers is not None and callers.users is not None:
         callers.users.on_change.append(workers.end_revoked)
     top = TopRoutes(health.load, peers, limits)
     app.cleanup_ctx.append(top.recording)

@@ -1,23 +1,23 @@
-"""Authenticates HTTP requests if the cluster has a users file, before the handler reads the body, and
-audits what administrators do.
+"""Authenticates HTTP requests before the handler reads the body, and audits what administrators do.
 
 The first of these credentials that is present decides::
 
     X-Allsource-Signature: ...      signed with the cluster secret (`config.admin_key`): may do everything
-    Authorization: Bearer TOKEN     a user's token, or the client secret, which may read, append,
-                                    consume and delete everything
+    Authorization: Bearer TOKEN     a user's token, or the client secret (or `config.sign_in`), which may
+                                    read, append, consume and delete everything
     the connection's certificate    names a user
 
 Of the routes, only the probes need no credential. A route's `Operation` gives the role that it requires;
 `node.admission.authorization` decides on requests to the service.
 
-With `auth.anonymous: allow`, a request with none of the three is treated as in a cluster without users. A
-request with an invalid credential is always rejected.
+Without a users file, the client secret also has the role `ops`. With `auth.anonymous: allow`, a request
+with none of the three has those same rights. A request with an invalid credential is always rejected.
 """
 
 from __future__ import annotations
 
 import hmac
+import time
 from collections.abc import Awaitable, Sequence
 from typing import NamedTuple, NoReturn, TypeVar
 
@@ -26,6 +26,7 @@ from aiohttp import web
 from allsource.cluster.budgets.unauthenticated import origin_of
 from allsource.cluster.protocol.user_proof import CERTIFICATE, digest_of, read_access_token
 from allsource.config.admin_key import SIGNATURE_HEADER, fault_of
+from allsource.config.sign_in import is_sign_in_token
 from allsource.node.admission.accounts import Accounts
 from allsource.node.admission.authorization import MissingGrant, denied
 from allsource.node.admission.grants import Grant
@@ -74,7 +75,9 @@ class Caller(NamedTuple):
 
 _CALLER = web.RequestKey("caller", Caller)
 _ANYBODY = Caller(User("", grants=(Grant(frozenset(("ops",))),), is_superuser=True))
-"""The caller if there is no users file, and an anonymous one. Membership changes must still be signed."""
+"""An anonymous caller. Membership changes must still be signed."""
+CLIENT_SECRET = "client secret"
+"""The `credential` of a caller that has presented it."""
 
 
 def caller_of(request: web.BaseRequest) -> Caller:
@@ -139,22 +142,25 @@ async def audited(
 
 class Callers:
     """Authenticates requests. `client_secrets` and `secrets` hold the current and previous client and
-    cluster secrets. `accounts` counts the users' connections."""
+    cluster secrets. `accounts` counts the users' connections. `advice` tells a caller where to get a
+    credential if there is no users file."""
 
     def __init__(
         self,
-        users: UsersWatcher,
+        users: UsersWatcher | None,
         client_secrets: Sequence[str],
         secrets: Sequence[str],
         audit: Audit,
         accounts: Accounts | None = None,
         *,
         allows_anonymous: bool = False,
+        advice: str = "",
     ) -> None:
         self.users = users
         self.allows_anonymous = allows_anonymous
         self._accounts = accounts
-        self._client_secrets = [secret.encode() for secret in client_secrets if secret]
+        self._client_secrets = [secret for secret in client_secrets if secret]
+        self._advice = advice if users is None else "`allsource users add` creates a token"
         self._secrets = secrets
         self._audit = audit
 
@@ -208,17 +214,23 @@ class Callers:
         if "Authorization" in request.headers:
             return self._with_token(_bearer_in(request))
         certified = connection_context_of(request).certified
-        if self.users.is_certified(certified) and (user := self.users.named(certified)) is not None:
+        if self.users and self.users.is_certified(certified) and (user := self.users.named(certified)):
             return Caller(user, CERTIFICATE, self.users)
         return None
 
     def _is_client_secret(self, text: str) -> bool:
         given = text.encode(errors="replace")
-        return any(hmac.compare_digest(given, secret) for secret in self._client_secrets)
+        return any(
+            hmac.compare_digest(given, secret.encode()) or is_sign_in_token(text, secret, time.time())
+            for secret in self._client_secrets
+        )
 
     def _with_token(self, text: str) -> Caller | None:
         if self._is_client_secret(text):
-            return Caller(WITH_CLIENT_SECRET)
+            # Event ids derive from the user's name, so it must be the same on a node that requires nothing.
+            return Caller(WITH_CLIENT_SECRET if self.users else _ANYBODY.user, CLIENT_SECRET)
+        if self.users is None:
+            return None
         user = self.users.now.with_token(text)
         return None if user is None else Caller(user, digest_of(text), self.users)
 
@@ -233,10 +245,9 @@ class Callers:
             "wrong key or token" if is_given else "no token",
         )
         raise Unauthorized(
-            why or "the token is not valid for this cluster: it is wrong, or was revoked"
+            why or f"the token is not valid: it is wrong, has expired or was revoked; {self._advice}"
             if is_given
-            else "this cluster requires authentication: send 'Authorization: Bearer TOKEN' (`allsource "
-            "users add` creates a token)"
+            else f"authentication is required: send 'Authorization: Bearer TOKEN'; {self._advice}"
         )
 
 

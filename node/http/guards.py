@@ -1,6 +1,6 @@
 """Request guards: against foreign web pages, unsigned membership changes and a wrong founding id.
 
-Without a users file (`callers`), the HTTP API requires no credentials. A page on the web must still not be
+The HTTP API may be configured to require no credential (`callers`). A page on the web must still not be
 able to make a browser append events or create checkpoints on a local or internal node:
 
 * A **cross-origin** request is recognized by `Origin` and `Sec-Fetch-Site`, which scripts cannot change.

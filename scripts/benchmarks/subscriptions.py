@@ -100,7 +100,8 @@ async def beside_frozen_readers(client: Client, cluster: ClusterProcess) -> Row:
             url = URL(cluster.url(cluster.ids[number % len(cluster.ids)], "/v1/subscribe"))
             reader, writer = await asyncio.open_connection(url.host, url.port)
             stack.callback(writer.transport.abort)
-            writer.write(f"GET {url.path} HTTP/1.1\r\nHost: {url.authority}\r\n\r\n".encode())
+            headers = f"Host: {url.authority}\r\nAuthorization: Bearer {cluster.settings.client_secret}"
+            writer.write(f"GET {url.path} HTTP/1.1\r\n{headers}\r\n\r\n".encode())
             await reader.readuntil(b"data:")  # read no more: its buffer fills, then the socket's
         await asyncio.sleep(2)
         grown = sum(resident_bytes(cluster)) - before

@@ -218,7 +218,7 @@ class MemoryNode:
             partitions=self._partitions,
             replication_factor=1,
             storage=StorageSettings(backend="memory"),
-            auth=AuthSettings(self._users_file),
+            auth=AuthSettings(self._users_file, "refuse" if self._users_file else "allow"),
             nodes=(NodeSettings(_ID, LOOPBACK, port, http_port, Path("in memory")),),
         )
 

@@ -8,6 +8,7 @@ import json
 import os
 import subprocess
 import sys
+import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -35,6 +36,7 @@ from allsource.cli.targets import DEFAULT_CONFIG
 from allsource.cli.web import PLAIN
 from allsource.config.load import load_settings
 from allsource.config.schema import AuthSettings, StorageSettings
+from allsource.config.sign_in import is_sign_in_token
 from allsource.config.version import VERSION
 from allsource.node.replica.exit import EXIT_LEFT, EXIT_SYNC_FAILED
 from tests.support.status import completed
@@ -383,6 +385,19 @@ def test_suggested_requests_include_a_token_when_there_are_users() -> None:
     known = replace(settings, auth=AuthSettings("users.yaml"))
     for one, expected in ((settings, 0), (known, 3)):
         assert sum("authorization: Bearer" in line for line in welcome(one, CONFIG, 1.0, IDS)) == expected
+
+
+def test_the_console_link_signs_in_and_only_its_owner_can_read_it(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    settings, output = replace(load_settings(CONFIG), auth=AuthSettings()), tmp_path / "launch.log"
+    with output.open("w") as file:
+        output.chmod(0o644)
+        monkeypatch.setattr(sys, "stdout", file)
+        text = "\n".join(welcome(settings, CONFIG, 1.0, IDS))
+    assert is_sign_in_token(text.partition("/ui/#token=")[2], settings.client_secret, time.time())
+    assert settings.client_secret not in text
+    assert output.stat().st_mode & 0o777 == 0o600
 
 
 def test_suggested_commands_can_be_typed_as_shown(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

@@ -22,7 +22,6 @@ def test_the_suggested_commands_secure_an_open_cluster(
     told = capsys.readouterr().err
     assert "insecure" in told
     assert "`allsource certs init FILE`" in told
-    assert "`allsource users add`" in told
 
     assert app.run(["certs", "init", str(file)]) == 0
     tls = capsys.readouterr().out.partition("\ntls:\n")[2]

@@ -70,11 +70,10 @@ def test_a_transitional_mode_is_reported_and_counts_as_insecure(tmp_path, settin
         assert [fault.key for fault in caught.value.faults] == ["insecure"]
 
 
-@pytest.mark.parametrize("settings", [{"tls": {"mode": "require"}}, {"auth": {"anonymous": "refuse"}}])
-def test_a_mode_without_its_files_is_an_error(tmp_path, settings) -> None:
+def test_a_mode_without_its_files_is_an_error(tmp_path) -> None:
     """Otherwise the file would say that something is required although it is off."""
     with pytest.raises(ConfigFault, match="missing"):
-        load_settings(config_in(tmp_path, **settings))
+        load_settings(config_in(tmp_path, tls={"mode": "require"}))
 
 
 async def test_a_running_launch_follows_the_tls_mode(tmp_path) -> None:

@@ -62,4 +62,4 @@ def test_the_three_node_example_shows_the_defaults(tmp_path: Path) -> None:
     assert [CONFIG / node.data_dir.relative_to(tmp_path) for node in loaded.nodes] == [
         node.data_dir for node in written.nodes
     ]
-    assert replace(loaded, nodes=written.nodes) == written
+    assert replace(loaded, nodes=written.nodes, auth=written.auth) == written

@@ -72,8 +72,9 @@ def test_a_loopback_listener_exposes_nothing(load):
 
 def test_a_local_http_port_needs_no_users(load, faults):
     tls = {"cert": "c", "key": "k", "peer_ca": "p"}
-    assert not exposure_of(load(file_of({}, tls=tls, http_listen="127.0.0.1"), whole=True))
-    assert [fault.key for fault in faults(file_of({}, tls=tls), whole=True)] == ["insecure"]
+    auth = {"anonymous": "allow"}
+    assert not exposure_of(load(file_of({}, tls=tls, auth=auth, http_listen="127.0.0.1"), whole=True))
+    assert [fault.key for fault in faults(file_of({}, tls=tls, auth=auth), whole=True)] == ["insecure"]
 
 
 def test_nodes_behind_one_host_may_share_a_listen_address_and_a_path(load, faults):

@@ -146,7 +146,9 @@ AUTH = "auth: {users_file: users.yaml}\n"
     ("more", "told"),
     [
         ("", ["nothing is encrypted", "no authentication"]),
-        (TLS, ["no authentication"]),
+        ("auth: {anonymous: refuse}\n", ["nothing is encrypted"]),
+        (TLS + "auth: {anonymous: allow}\n", ["no authentication"]),
+        (TLS, []),
         (AUTH, ["nothing is encrypted"]),
         (TLS + AUTH, []),
     ],
@@ -163,8 +165,8 @@ def test_insecure_exposure_requires_an_explicit_setting(
     assert (fault.line, fault.key) == (5, "insecure")
     assert "n2 can be reached from other machines (10.0.0.2)" in fault.message
     means = exposure_of(load(text + "insecure: true\n", whole=True))
-    assert means in fault.message
-    assert [one.split(",")[0].startswith(start) for one, start in zip(means.split("; "), told, strict=True)]
+    assert means.split("; ")[0] in fault.message
+    assert all(words in one for one, words in zip(means.split("; "), told, strict=True))
 
 
 # publicly known secrets

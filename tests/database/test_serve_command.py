@@ -44,6 +44,10 @@ def _directory(tmp_path, monkeypatch):
         (f"{UNUSED} --host ::", "auth: {users_file: u.yaml, anonymous: allow}", "needs users"),
         (f"{UNUSED} --host ::", USERS + "client_secret: change-me-please", "of your own"),
         (f"{UNUSED} --host ::", USERS + "nodes: []", "needs users"),
+        (f"{UNUSED} --host ::", "insecure: true", "needs users"),
+        (f"{UNUSED} --host ::", USERS, "needs TLS"),
+        (f"{UNUSED} --host ::", "client_secret: a-long-secret", "needs TLS"),
+        (f"{UNUSED} --host ::", USERS + "tls: {cert: a, key: b, mode: allow}", "needs TLS"),
         (UNUSED, "auht: {users_file: users.yaml}", "did you mean auth"),
     ],
 )
@@ -57,6 +61,35 @@ def test_it_refuses_before_it_connects(options, file, says, capsys):
 
 
 @pytest.mark.parametrize(
+    "file",
+    [USERS + "insecure: true", USERS + "tls: {cert: a, key: b}", "client_secret: long-one\ninsecure: true"],
+)
+def test_other_machines_may_connect_with_a_credential_and_tls_or_its_waiver(file, monkeypatch):
+    started = []
+    monkeypatch.setattr("allsource.cli.serve.server.run_server", lambda *given, **_: started.append(given))
+    Path("allsource.yaml").write_text(file)
+    assert run(["serve", *UNUSED.split(), "--host", "::", "--create"]) == 0
+    [(_, settings, *_)] = started
+    assert not settings.allows_anonymous
+
+
+@pytest.mark.postgres
+@pytest.mark.process
+def test_without_a_file_only_the_holder_of_the_printed_link_is_served(own_url):
+    command = [*ALLSOURCE, "serve", "--node", own_url, "--port", "0", "--create"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as server:
+        try:
+            url, token = re.search(r"(http://\S+)/ui/#token=(\S+)", server.stdout.readline()).groups()
+            with httpx.Client(base_url=url, timeout=DEADLINE_S, trust_env=False) as http:
+                assert http.get("/v1/streams").status_code == 401
+                assert http.get("/v1/streams", headers={"Authorization": f"Bearer {token}"}).is_success
+        finally:
+            server.terminate()
+            _, log = server.communicate()
+    assert token not in log
+
+
+@pytest.mark.parametrize(
     ("text", "key"),
     [
         ("nodes: []", "nodes"),
@@ -64,7 +97,7 @@ def test_it_refuses_before_it_connects(options, file, says, capsys):
         ("limits: {event_bytes_max: 9MiB}", "limits.append_bytes_max"),
         ("tls: {cert: a.pem}", "tls.key"),
         ("tls: {ca: a.pem}", "tls.cert"),
-        ("client_secret: a-long-secret", "auth.users_file"),
+        ("client_secret: a-long-secret\nauth: {anonymous: allow}", "auth.anonymous"),
     ],
 )
 def test_a_setting_that_cannot_take_effect_is_an_error(text, key):

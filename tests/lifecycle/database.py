@@ -40,7 +40,7 @@ class Database(Cluster):
     async def start(self) -> None:
         """Start the server, which creates the store."""
         log = self._machines.log_to(self.directory / "serve.log")
-        settings = ServerSettings(limits=Limits(request_timeout_ms=TIMEOUT_S * 1000))
+        settings = ServerSettings(insecure=True, limits=Limits(request_timeout_ms=TIMEOUT_S * 1000))
         server, self._serving = Server(self._dsn, settings, "127.0.0.1", 0, log), AsyncExitStack()
         await self._serving.enter_async_context(server.running())
         self._url = f"http://127.0.0.1:{server.http.port}"

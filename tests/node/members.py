@@ -30,7 +30,7 @@ from allsource.cluster.protocol.message_codec import (
 )
 from allsource.cluster.protocol.payload import batch_prefix, unpack
 from allsource.cluster.protocol.requests import Request, Result
-from allsource.config.schema import Limits, NodeSettings, Settings, StorageSettings
+from allsource.config.schema import AuthSettings, Limits, NodeSettings, Settings, StorageSettings
 from allsource.node.http_access import port_monitors
 from allsource.node.observe.audit import Audit
 from allsource.node.observe.instruments import Instruments
@@ -69,6 +69,7 @@ def settings_for(
         heartbeat_interval_ms=20,
         suspicion_timeout_ms=150,
         limits=limits or Limits(),
+        auth=others.pop("auth", AuthSettings(anonymous="allow")),
         storage=StorageSettings(backend="memory"),
         nodes=tuple(
             NodeSettings(f"n{i}", "127.0.0.1", i, 100 + i, Path("unused")) for i in range(1, nodes + 1)

@@ -50,6 +50,7 @@ class Store:
         cluster = {
             "cluster_name": name,
             "secret": "not a secret",
+            "auth": {"anonymous": "allow"},
             "partitions": self._partitions,
             "nodes": [node],
         }

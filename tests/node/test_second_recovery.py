@@ -27,6 +27,7 @@ async def test_a_node_serves_nothing_of_the_replica_that_it_has_replaced(tmp_pat
         ["n1", "n2", "n3"],
         cluster_name="twice",
         secret="a-secret-of-this-test",
+        insecure=True,
         partitions=1,
         suspicion_timeout="4s",
     )
@@ -72,7 +73,7 @@ async def test_a_node_serves_nothing_of_the_replica_that_it_has_replaced(tmp_pat
 
 async def test_a_recovery_is_refused_while_a_majority_is_there(tmp_path, capsys):
     config = write_config(
-        tmp_path, ["n1", "n2", "n3"], cluster_name="c", secret="a-test-secret", partitions=1
+        tmp_path, ["n1", "n2", "n3"], cluster_name="c", secret="a-test-secret", partitions=1, insecure=True
     )
     nodes = Nodes(load_settings(config))
 

@@ -31,6 +31,7 @@ from tests.waiting import DEADLINE_S, until
 CONFIG = """
 cluster_name: {name}
 secret: a-secret-for-this-test
+insecure: true
 partitions: 1
 nodes: [{{id: n1, host: 127.0.0.1, port: {port}, http_port: {http_port}, data_dir: data}}]
 """

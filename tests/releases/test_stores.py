@@ -320,7 +320,7 @@ async def test_a_migrated_cluster_replaces_a_member_and_is_restored(tmp_path):
 
 async def test_streams_with_reserved_names_are_delivered_exported_and_imported(tmp_path):
     recorded = Recorded(FORMAT_1, "cluster-1", in_cluster=True)
-    config = write_config(unpack(FORMAT_1, "cluster-1", tmp_path), CLUSTERS[1], **SETTINGS)
+    config = write_config(unpack(FORMAT_1, "cluster-1", tmp_path), CLUSTERS[1], **SETTINGS, insecure=True)
     export, handled = tmp_path / "events.jsonl", []
 
     async def handle(event, context):

@@ -44,7 +44,8 @@ class OnDatabase:
 
     @contextmanager
     def in_thread(self, *, partitions=32, users_file="", secret="the clients' secret"):
-        settings = settings_in(Path("unused"), 1, partitions=partitions, auth=AuthSettings(str(users_file)))
+        auth = AuthSettings(str(users_file), "refuse" if users_file else "allow")
+        settings = settings_in(Path("unused"), 1, partitions=partitions, auth=auth)
         served = self.in_loop(replace(settings, client_secret=secret))
         store, thread = served.database, LoopThread()
         thread.start()

@@ -37,6 +37,7 @@ def config(directory, name, nodes):
         ids,
         cluster_name=name,
         secret="long enough",
+        auth={"anonymous": "allow"},
         partitions=PARTITIONS,
         suspicion_timeout="2s",
         storage={"write_buffer_bytes": 1 << 20},

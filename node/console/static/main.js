@@ -4,7 +4,7 @@ import { h } from "./lib/dom.js";
 import { renderMasthead, startMasthead } from "./lib/masthead.js";
 import { sleep } from "./lib/poll.js";
 import { current, href, leave, leaving, onNavigate } from "./lib/router.js";
-import { allowsAnonymous, isDatabase, me, outage, signOut, start } from "./lib/session.js";
+import { allowsAnonymous, isDatabase, me, outage, signOut, start, takeTokenOfLink } from "./lib/session.js";
 import { card, empty, errorBox, loading, page } from "./lib/ui.js";
 import * as database from "./views/database.js";
 import * as events from "./views/events.js";
@@ -52,6 +52,7 @@ function renderNotFound(root) {
 }
 
 function navigate() {
+  if (takeTokenOfLink()) return location.reload(); // pasted into an open console
   main.focus({ preventScroll: true }); // before the view, which may focus one of its controls
   scrollTo(0, 0);
   render();

@@ -159,7 +159,7 @@ def document(
                 _TOKEN: {
                     "type": "http",
                     "scheme": "bearer",
-                    "description": "A user's access token. Required if the cluster has a users file.",
+                    "description": "A user's access token, or the client secret.",
                 },
             },
         },

@@ -103,7 +103,7 @@ class Subscriptions:
         self._admission = admission
         self._service = service
         self._partitions = partitions
-        if callers is not None:
+        if callers is not None and callers.users is not None:
             callers.users.on_change.append(self._end_revoked)
         self._open: dict[asyncio.Task[None], Caller] = {}
 

@@ -50,6 +50,7 @@ async def nodes(tmp_path, monkeypatch):
         cluster_name="shop",
         secret="a cluster secret",
         client_secret="a client secret",
+        insecure=True,
         partitions=2,
     )
     nodes = Nodes(load_settings(config))

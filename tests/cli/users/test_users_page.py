@@ -46,8 +46,7 @@ def test_the_sections_can_be_followed(tmp_path: Path) -> None:
     first, *others = fenced(SECTION, "sh")
     lines, made = fenced(SECTION, "yaml")
     assert lines in shell(first, tmp_path)
-    with file.open("a") as opened:
-        opened.write(lines)
+    file.write_text(re.sub(r"(?m)^auth:\n(  .*\n)+", lines, file.read_text()))
     users = Path(load_settings(file).auth.users_file)
     digests = re.compile("sha256:[0-9a-f]+")
     assert made in digests.sub("sha256:...", users.read_text())

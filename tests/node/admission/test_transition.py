@@ -52,7 +52,7 @@ class Running:
             1,
             cluster_name=CLUSTER,
             tls=TlsSettings(*map(str, self.authorities.files("n1")), mode),
-            auth=AuthSettings() if anonymous is None else AuthSettings(str(users), anonymous),
+            auth=AuthSettings("", "allow") if anonymous is None else AuthSettings(str(users), anonymous),
         )
         self.tls = tls_context(self.authorities.place / "nodes-ca.pem")
         self.address = f"127.0.0.1:{self.settings.nodes[0].port}"

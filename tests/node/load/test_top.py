@@ -22,6 +22,7 @@ from allsource.cli.admin import UNREACHABLE, AdminClient, AdminError
 from allsource.cli.app import run
 from allsource.cli.nodes import top
 from allsource.client import Client, NewEvent
+from allsource.config.schema import AuthSettings
 from allsource.node.load import sampler
 from allsource.node.load.report import ClusterLoad, LoadRates, LoadRow
 from allsource.node.peer_requests import PeerRequests
@@ -45,7 +46,7 @@ async def nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
     roles = {"shop": grant("read", "append", "consume"), "ops": grant("ops"), "admin": grant("admin")}
     users = write_users(tmp_path / "users.yaml", *(listed(name, [one]) for name, one in roles.items()))
     settings = settings_in(tmp_path, 3)
-    nodes = Nodes(replace(settings, auth=replace(settings.auth, users_file=str(users))))
+    nodes = Nodes(replace(settings, auth=AuthSettings(str(users))))
     try:
         await nodes.start()
         await nodes.ready()

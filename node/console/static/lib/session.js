@@ -98,12 +98,22 @@ export function nodeColor(id) {
  */
 export async function start(callback) {
   onChange = callback;
+  takeTokenOfLink();
   try {
     await begin(sessionStorage.getItem(TOKEN_KEY));
   } catch (error) {
     if (error.status !== 401) throw error;
     await end();
   }
+}
+
+/** Move the token of a link, `#token=...`, from the address bar to this tab. Returns whether there was one. */
+export function takeTokenOfLink() {
+  const token = location.hash.match(/^#token=([\w-]+)$/)?.[1];
+  if (!token) return false;
+  sessionStorage.setItem(TOKEN_KEY, token);
+  history.replaceState(null, "", "#/");
+  return true;
 }
 
 /** Sign in. Throws an ApiError, and changes nothing, if the node rejects the token. */

@@ -30,7 +30,10 @@ export function renderSignIn(root, { reason, cancel }) {
         card(null,
           h("form", { class: "stack", onsubmit },
             message,
-            field("Access token", input, [h("code", null, "allsource users add"), " creates a user and prints its token."]),
+            field("Access token", input, [
+              h("code", null, "allsource users add"), " creates a user and prints its token. Without users, enter the client secret, or open the link that ",
+              h("code", null, "launch"), " or ", h("code", null, "serve"), " printed.",
+            ]),
             submit,
             cancel && button("Continue without a token", cancel, { kind: "quiet" }))))));
   input.focus();
