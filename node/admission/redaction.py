@@ -6,6 +6,8 @@ are blanked. They keep their positions, because subscribers to a partition count
 
 Deletion records stay visible. They name only streams that the reader may read, and a projection needs them
 to purge its own copy. A read of a deletion stream itself is filtered in the same way.
+
+A handler's error may quote its event, so a group's records show it only to those who may read that event.
 """
 
 from __future__ import annotations
@@ -35,11 +37,12 @@ from allsource.cluster.protocol.requests import (
 from allsource.node.admission.authorization import may_append, refusal
 from allsource.node.admission.grants import Rights
 from allsource.node.admission.users import User
-from allsource.storage.model.chunks import Chunk, pack_events
+from allsource.storage.model.chunks import Chunk, pack_chunks, pack_events, unpack_chunk
 from allsource.storage.model.deletion.deletions import record_in
+from allsource.storage.model.deletion.stored_errors import HIDDEN, error_in, without_error
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.events import NewEvent
-from allsource.storage.model.partition import DELETIONS, SYSTEM_PREFIX, tag_of
+from allsource.storage.model.partition import DELETIONS, GROUPS, SYSTEM_PREFIX, tag_of
 
 HIDDEN_STREAM, HIDDEN_TYPE = "$hidden", "Hidden"
 """The placeholders for a hidden stream's name and its event types."""
@@ -61,6 +64,8 @@ Reply = Callable[[Result | AllsourceError], None]
 
 def redacting(user: User, request: Request, reply: Reply) -> Reply:
     """Wrap `reply` to redact the response, or return it unchanged if nothing needs hiding."""
+    if not user.is_superuser and _may_have_errors(request) and not user.rights.read_streams.covers_all():
+        reply = partial(_reply_without_errors, user.rights, reply)
     if type(request) is ReadStream and request.stream.startswith(DELETIONS):
         if user.is_superuser or user.has("ops"):
             return reply
@@ -111,6 +116,40 @@ def _reply_with_quota(tag_bytes: int, reply: Reply, outcome: Result | AllsourceE
     if isinstance(outcome, ClusterView):
         outcome = ClusterView({**outcome.value, "tag_bytes": tag_bytes})
     reply(outcome)
+
+
+def _may_have_errors(request: Request) -> bool:
+    """Whether the response can have events of a group's streams. They have no tag, and a search finds only
+    readable streams."""
+    if isinstance(request, ReadStream):
+        return request.stream.startswith(GROUPS)
+    return isinstance(request, ReadPartition | FindEventId)
+
+
+def _reply_without_errors(rights: Rights, reply: Reply, outcome: Result | AllsourceError) -> None:
+    if isinstance(outcome, StreamPage | PartitionPage):
+        outcome = outcome._replace(slices=tuple([_without_errors(rights, each) for each in outcome.slices]))
+    reply(outcome)
+
+
+def _without_errors(rights: Rights, piece: ChunkSlice) -> ChunkSlice:
+    """It covers the whole chunk, since a native client also gets the events outside the slice."""
+    events = unpack_chunk(piece.chunk) if piece.stream.startswith(GROUPS) else []
+    errors = [error_in(kind, data) for _, kind, data, _, _ in events]
+    hidden = [at for at, error in enumerate(errors) if error and not _may_read(rights, error.stream)]
+    if not hidden:
+        return piece
+
+    def packed(*, may_grow: bool) -> tuple[Chunk, ...]:
+        shown = list(events)
+        for at in hidden:
+            event_id, kind, data, metadata, encoding = events[at]
+            data = without_error(kind, data, may_grow=may_grow, text=HIDDEN)
+            shown[at] = event_id, kind, data, metadata, encoding
+        return pack_chunks(shown)
+
+    chunks = packed(may_grow=True)
+    return piece._replace(chunk=chunks[0] if len(chunks) == 1 else packed(may_grow=False)[0])
 
 
 def _readable_records(rights: Rights, outcome: Result | AllsourceError) -> Result | AllsourceError:

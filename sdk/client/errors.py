@@ -44,7 +44,7 @@ class HandlerFailed(AllsourceError):
 
     code = "handler_failed"
     stored_message = ""
-    """The message without the event's data, if it has any (`attempts.without_data`)."""
+    """The text that the group stores, if it is not the message."""
 
 
 class PartitionLost(AllsourceError):

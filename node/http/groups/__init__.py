@@ -13,4 +13,6 @@ A worker in any language joins a group through a member that a node runs for it:
     member    the life of such a member, and its lease
     memory    charges the events that it has prefetched to the memory budget
     batches   turns its handler calls into the batches that the worker fetches and settles
+
+`quotations` removes the other events of a batch from the error of one.
 """

@@ -20,7 +20,6 @@ import aiohttp
 from aiohttp import web
 from msgspec import UNSET, msgpack, structs
 
-from allsource.client.consuming.attempts import redact
 from allsource.client.consuming.options import Backoff, Options
 from allsource.client.consuming.parking import ERROR_CHARACTERS_MAX
 from allsource.client.consuming.prefetch import size_of
@@ -42,6 +41,7 @@ from allsource.node.http.groups.batches import Batches, Outcome
 from allsource.node.http.groups.joins import JoinReceipt, new_nonce
 from allsource.node.http.groups.member import POLL_S, STOPPING_S, HostedMember
 from allsource.node.http.groups.memory import MemberFeed, MemberMemory
+from allsource.node.http.groups.quotations import without_data
 from allsource.node.http.groups.routes import GROUP_NAME, check_empty
 from allsource.node.http.groups.store import MemberAdmission, MemberStore, ServiceStore
 from allsource.node.http.idempotency import KEY_HEADER, identity_of, key_of
@@ -456,11 +456,13 @@ async def _fetch(request: web.Request, wait_s: float, seen_us: int, member: Host
 
 
 async def _without_quotations(batches: Batches, body: _B) -> _B:
-    """An error can quote any event of its batch. The member removes only those of the event that failed."""
-    if isinstance(body, shapes.FailedBatch) and body.error:
+    """Without an index, only the error of a batch with one event is stored."""
+    if isinstance(body, shapes.FailedBatch) and body.error and body.index is not UNSET:
         with suppress(BatchLost):  # the request may be a repetition
-            if len(events := batches.current(body.batch).events) > 1:
-                body = structs.replace(body, error=await redact(body.error, *events))
+            events = batches.current(body.batch).events
+            if others := events[: body.index] + events[body.index + 1 :]:
+                error = await asyncio.to_thread(without_data, body.error, others)
+                body = structs.replace(body, error=error)
     return body
 
 

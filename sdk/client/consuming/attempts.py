@@ -9,21 +9,19 @@ not wait for the culprit, and repeated kills from outside do not keep hitting on
 from __future__ import annotations
 
 import asyncio
-import json
 import time
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
-from itertools import groupby
 
 from allsource.client.consuming.claim import Claim
 from allsource.client.consuming.database_errors import kind_of
 from allsource.client.consuming.log import LOG, named
 from allsource.client.consuming.options import BatchContext, Context, Handle, Options, ReplayContext
 from allsource.client.consuming.outages import Allowance, Outage, wait_out
-from allsource.client.consuming.parking import ERROR_CHARACTERS_MAX, Parking
+from allsource.client.consuming.parking import Parking
 from allsource.client.consuming.positions import ClaimPosition
 from allsource.client.consuming.release import Reason
 from allsource.client.consuming.results import has_not_run
@@ -64,12 +62,6 @@ Record = Callable[[int | None], Awaitable[None]]
 (None: no change)."""
 RecordWait = Callable[[Event, HandlerFailed], Awaitable[None]]
 """Stores that the partition waits at an event which has used up its attempts."""
-QUOTED_MIN = 8
-"""The length from which a part of a value counts as a quotation."""
-PLACEHOLDER = "[event data]"
-INLINE_BYTES_MAX = 4096
-"""A larger event is searched for quotations in a thread. A megabyte takes seconds, and the event loop may
-be that of a node."""
 
 
 class ReportedError(Exception):
@@ -289,7 +281,7 @@ class Attempts:
         self.end_isolation()
         error = HandlerFailed(f"{crashes} {CRASHED} and no other event")
         if self._options.poison == "wait":  # the other work continues until the next crash
-            await self._record_wait(event, await self._failure_at(event, error, crashes))
+            await self._record_wait(event, self._failure_at(event, error, crashes))
             await self._delay(self._options.retry.most_s)
             return await self._handle_free([event], crashes)
         if self._options.poison == "stop":  # the next run calls the handler again
@@ -324,7 +316,7 @@ class Attempts:
                 attempts = (
                     error.attempts if isinstance(error, LastAttempt) else self._options.retry.attempts
                 )
-                await self._parking.failed_again(event, await _stored_text(error, event), attempts)
+                await self._parking.failed_again(event, _text_of(error), attempts)
             return event.position in self._parking.discarded or not self._parking.is_parked(event)
         await self._position.record_replay(event)
         return True
@@ -522,7 +514,7 @@ class Attempts:
         attempt = max(attempt, self._options.retry.attempts)
         delay = Delay(time.monotonic(), error.seconds if isinstance(error, RetryAfter) else None)
         report(_text_of(error), attempt, event, delay=delay)
-        await self._record_wait(event, await self._failure_at(event, error, attempt))
+        await self._record_wait(event, self._failure_at(event, error, attempt))
         await self._delay(self._left_of(delay, attempt))
         return attempt
 
@@ -580,17 +572,16 @@ class Attempts:
     async def _give_in(self, event: Event, error: BaseException, attempts: int) -> bool:
         attempts = error.attempts if isinstance(error, LastAttempt) else attempts
         if self._options.poison == "park" or self._asks_to_park(error):
-            stored = await _stored_text(error, event)
             if not await self._position.is_handled(event):
-                await self._position.park(event, stored, attempts)
+                await self._position.park(event, _text_of(error), attempts)
                 LOG.get().warning(
                     "group %s: %s is parked, and holds back its stream", self._options.group, named(event)
                 )
             return True
-        self._stopping.handler_failed(event, await self._failure_at(event, error, attempts))
+        self._stopping.handler_failed(event, self._failure_at(event, error, attempts))
         return False
 
-    async def _failure_at(self, event: Event, error: BaseException, attempts: int) -> HandlerFailed:
+    def _failure_at(self, event: Event, error: BaseException, attempts: int) -> HandlerFailed:
         what = (
             f"group {self._options.group!r}: the handler failed {pluralize(attempts, 'time')} at event "
             f"{event.version} of stream {event.stream!r}"
@@ -602,7 +593,7 @@ class Attempts:
             partition=event.partition,
             position=event.position,
         )
-        failure.stored_message = f"{what}: {await _stored_text(error, event)}"
+        failure.stored_message = f"{what}: {_text_of(error)}"
         failure.__cause__ = error
         return failure
 
@@ -651,64 +642,3 @@ def _failed_of(events: list[Event], error: BaseException) -> list[Event]:
 
 def _text_of(error: BaseException) -> str:
     return str(error) if isinstance(error, ReportedError | _ParkAsked) else repr(error)
-
-
-async def _stored_text(error: BaseException, event: Event) -> str:
-    text = _text_of(error)
-    return text if isinstance(error, HandlerFailed) else await redact(text, event)
-
-
-async def redact(text: str, *events: Event) -> str:
-    """`without_data`, in a thread if the events are large."""
-    size = sum(len(event.data) + len(event.metadata) + sum(map(len, event.labels)) for event in events)
-    if size <= INLINE_BYTES_MAX:
-        return without_data(text, *events)
-    return await asyncio.to_thread(without_data, text, *events)
-
-
-def without_data(text: str, *events: Event) -> str:
-    """The start of `text`, with a placeholder for each quotation of the events' data, metadata or labels.
-
-    Errors often quote their event, and users who may not read it can see them. Quotations are found by
-    comparing text, so short values and values that the handler has transformed stay until the event is
-    removed (`storage.model.deletion.stored_errors`).
-    """
-    text = text[: ERROR_CHARACTERS_MAX + QUOTED_MIN]
-    pieces = set(_pieces_of(text))
-    values = {
-        value for event in events for raw in (event.data, event.metadata) for value in _values_in(raw)
-    }
-    values.update(label for event in events for label in event.labels)
-    known = "\0".join({form for value in values for form in _forms_of(value) if len(form) >= QUOTED_MIN})
-    quoted_pieces = {piece for piece in _pieces_of(known) if piece in pieces}
-    is_quoted = [False] * len(text)
-    for at, piece in enumerate(_pieces_of(text)):
-        if piece in quoted_pieces:
-            is_quoted[at : at + QUOTED_MIN] = [True] * QUOTED_MIN
-    runs = groupby(range(min(len(text), ERROR_CHARACTERS_MAX)), is_quoted.__getitem__)
-    return "".join(PLACEHOLDER if quoted else "".join(text[at] for at in run) for quoted, run in runs)
-
-
-def _pieces_of(text: str) -> Iterator[str]:
-    return (text[at : at + QUOTED_MIN] for at in range(len(text) - QUOTED_MIN + 1))
-
-
-def _values_in(raw: bytes) -> Iterator[str]:
-    """The strings and numbers of JSON, or the whole text of other bytes. Keys name fields, so they stay."""
-    todo: list[object] = [raw.decode(errors="surrogateescape")]
-    with suppress(ValueError, RecursionError):
-        todo = [json.loads(raw, parse_int=str, parse_float=str)]
-    while todo:
-        value = todo.pop()
-        if isinstance(value, str):
-            yield value
-        elif isinstance(value, dict | list):
-            todo += value.values() if isinstance(value, dict) else value
-
-
-def _forms_of(value: str) -> set[str]:
-    """A value as text, JSON and bytes print it, and as the `repr` of an error then escapes those."""
-    forms = {value, repr(value)[1:-1], json.dumps(value)[1:-1]}
-    with suppress(UnicodeEncodeError):
-        forms.add(repr(value.encode(errors="surrogateescape"))[2:-1])
-    return forms | {repr(form)[1:-1] for form in forms}

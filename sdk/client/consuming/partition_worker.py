@@ -28,7 +28,7 @@ from traceback import clear_frames
 from typing import Any
 
 from allsource.client.consuming.attempts import AHEAD as AHEAD
-from allsource.client.consuming.attempts import CANCELLED_WITH, Attempts, PartlyHandled, redact, was_removed
+from allsource.client.consuming.attempts import CANCELLED_WITH, Attempts, PartlyHandled, was_removed
 from allsource.client.consuming.bound_store import BoundStore
 from allsource.client.consuming.claim import (
     AlreadyStarted,
@@ -389,7 +389,7 @@ class PartitionWorker:
         """A retry is stored some time after its failure, and its event may be gone by then."""
         if len(events) == 1 and await persist(lambda: was_removed(self._store, events)):
             return REMOVED
-        return await redact(text, *events)
+        return text
 
     async def _record_wait(self, event: Event, failure: HandlerFailed) -> None:
         """The advice is to skip the event, so it becomes a failure only after all earlier events."""

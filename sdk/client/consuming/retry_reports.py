@@ -37,7 +37,7 @@ INTERVAL_MAX_S = 30.0
 """The interval is a tenth of the time since the first failure, and at most this."""
 
 Redact = Callable[..., Awaitable[str]]
-"""Removes from a text the quotations of the events that follow it."""
+"""Replaces an error's text if the event that follows it has been removed."""
 
 
 class Delay(NamedTuple):

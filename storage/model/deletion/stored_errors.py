@@ -32,6 +32,7 @@ UNHANDLED_ERASURE = (
     " rebuild the read model"
 )
 _REMOVED_CRASH = f"{CRASHED}; {REMOVED}"
+HIDDEN = "the error is shown only to users who may read its stream"
 _WITHOUT_QUOTATIONS = frozenset(
     ("", CRASHED, HELD_UP, WHOLE_BATCH, LOST, REMOVED, UNHANDLED_ERASURE, _REMOVED_CRASH)
 )
@@ -105,14 +106,14 @@ def error_in(event_type: str, data: bytes) -> StoredError | None:
     return stored if has_event and stored.error not in _WITHOUT_QUOTATIONS else None
 
 
-def without_error(event_type: str, data: bytes, *, may_grow: bool = True) -> bytes:
-    """The data of an event in a group's stream, with a fixed text in place of its error. Without
+def without_error(event_type: str, data: bytes, *, may_grow: bool = True, text: str = REMOVED) -> bytes:
+    """The data of an event in a group's stream, with `text` in place of its error. Without
     `may_grow`, the text is the shortest possible, so that the event still fits into its chunk."""
     stored = error_in(event_type, data)
     if stored is None:
         return data
     record = msgspec.json.decode(data, type=dict[str, msgspec.Raw])
-    text, shortest = (_REMOVED_CRASH, CRASHED) if CRASHED in stored.error else (REMOVED, "")
+    text, shortest = (f"{CRASHED}; {text}", CRASHED) if CRASHED in stored.error else (text, "")
     return msgspec.json.encode({**record, "error": text if may_grow else shortest})
 
 

@@ -8,10 +8,9 @@ import pytest
 
 from allsource import Backoff, EventsDeleted, HandlerFailed, NewEvent, Notice, SqliteTable
 from allsource.client.client import uses_database
-from allsource.client.consuming.attempts import PLACEHOLDER, Attempts, without_data
+from allsource.client.consuming.attempts import Attempts
 from allsource.client.consuming.partition_worker import PartitionWorker
 from allsource.storage.model.deletion.stored_errors import REMOVED
-from allsource.storage.model.events import BINARY, JSON, Event
 from allsource.storage.model.partition import deletions_stream
 from allsource.storage.model.stream_names.groups import failures_stream
 from tests import waiting
@@ -363,7 +362,7 @@ async def test_a_parked_notice_can_be_replayed(client):
     assert calls == ["delete", "delete"]
 
 
-async def test_a_stored_failure_has_no_event_data(client):
+async def test_a_stored_failure_loses_its_text_with_its_event(client):
     await fill(client, "a", 1)
 
     @client.consumer("g", retry=ONCE)
@@ -372,25 +371,10 @@ async def test_a_stored_failure_has_no_event_data(client):
 
     with pytest.raises(HandlerFailed, match=MARKER):
         await asyncio.wait_for(handle.run(), 30)
+    assert MARKER in (await client.group("g").state()).last_error
     await client.erase("a")
-    assert "ValueError" in (await client.group("g").state()).last_error
-    assert not [event async for event in client.scan(prefix="$") if MARKER.encode() in event.data]
 
+    async def is_gone():
+        return not [event async for event in client.scan(prefix="$") if MARKER.encode() in event.data]
 
-@pytest.mark.parametrize(
-    "quote", [bytes.decode, repr, lambda raw: repr(raw[:30]), lambda raw: repr(raw * 99)]
-)
-@pytest.mark.parametrize(
-    ("data", "encoding"),
-    [
-        (b'{"a": ["Lovelace Street 1815"]}', JSON),
-        ('{"a": "L\u00f6ve Lovelace\\n\u00e9"}'.encode(), JSON),
-        (b"\x01Lovelace\x02", BINARY),
-    ],
-)
-def test_quotations_are_removed_however_they_are_printed(data, encoding, quote):
-    event = Event("a", 1, 0, 1, 1, bytes(16), "E", data, b"", encoding)
-    text = without_data(repr(KeyError(f"unknown customer {quote(data)}")), event)
-    assert "unknown customer" in text
-    assert PLACEHOLDER in text
-    assert "Lovelace" not in text
+    await until(is_gone)

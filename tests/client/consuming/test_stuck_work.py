@@ -9,7 +9,6 @@ import pytest
 
 from allsource import Backoff, HandlerFailed, NewEvent, NotFound, Notice, SqliteTable, StreamDeleted
 from allsource.client.consuming import parking, retry_reports
-from allsource.client.consuming.attempts import PLACEHOLDER
 from allsource.node.retention import rounds
 from allsource.storage.groups import listing
 from allsource.storage.model.deletion.stored_errors import REMOVED
@@ -51,7 +50,7 @@ async def test_a_retry_is_shown_until_it_succeeds(client, options):
         state = await until_state(client, lambda state: state.retries and state.retries[0].attempt > 2)
         (retry,) = state.retries
         assert (retry.stream, retry.version, retry.events) == ("order-1", 2, 1)
-        assert retry.error == f"ValueError('refused {PLACEHOLDER}')"
+        assert retry.error.startswith("ValueError('refused ")
         assert (state.status, state.failures) == ("running", ())
         fixed.set()
         state = await until_state(client, lambda state: not (state.retries or state.lag))

@@ -26,7 +26,7 @@ from allsource.client import (
     Overloaded,
     Unavailable,
 )
-from allsource.client.consuming import attempts, consumer, partition_worker, retry_reports
+from allsource.client.consuming import consumer, partition_worker, retry_reports
 from allsource.cluster.budgets.memory import MemoryAccount
 from allsource.cluster.consumer_groups import coordinator
 from allsource.node.http.connection import HttpConnection
@@ -367,7 +367,7 @@ async def test_a_failed_event_gets_its_attempts_and_is_parked_with_its_stream(cl
         assert (data_of(fetched), fetched["attempt"]) == (["a secret value", "after"], attempt)
         await member.send("retry", fetched, index=0, error="cannot bill a secret value")
     failed, later = await until_parked(client, 2)
-    assert (failed.version, failed.attempts, failed.error) == (2, 3, "cannot bill [event data]")
+    assert (failed.version, failed.attempts, failed.error) == (2, 3, "cannot bill a secret value")
     assert (later.version, later.attempts) == (3, 0)
     await client.group("g").replay()
     assert await member.take(2) == ["a secret value", "after"]
@@ -392,10 +392,10 @@ async def test_the_state_shows_the_event_that_a_worker_retries(client, http, mon
     monkeypatch.setattr(retry_reports, "QUIET_S", 0.02)
     await fill(client, "s-1", "first-value", "second-value")
     member = await join(http)
-    await member.send("retry", await member.next(), index=1, error="no first-value, no second-value")
+    await member.send("retry", await member.next(), index=1, error="no first-value, no other one")
     (retry,) = (await until_state(client, lambda state: state.retries)).retries
     assert (retry.stream, retry.version, retry.events, retry.attempt) == ("s-1", 2, 1, 1)
-    assert retry.error == "no [event data], no [event data]"
+    assert retry.error == "no [event data], no other one"
     assert await member.take(1) == ["second-value"]
     await until_state(client, lambda state: not state.retries)
 
@@ -476,14 +476,15 @@ async def test_a_member_does_not_keep_the_events_that_it_has_parked(client, http
 
 
 async def test_a_node_serves_while_it_removes_a_large_event_from_its_error(client, http, monkeypatch):
-    begun, go_on = block_calls(monkeypatch, attempts, "without_data")
-    await fill(client, "s-1", "x" * 100_000)
+    begun, go_on = block_calls(monkeypatch, workers, "without_data")
+    await fill(client, "s-1", "x" * 100_000, 1)
     member = await join(http)
-    await member.send("park", await member.next())
+    parking = asyncio.create_task(member.send("park", await member.next(), index=1, error="no"))
     assert await asyncio.to_thread(begun.wait, DEADLINE_S)
     async with asyncio.timeout(DEADLINE_S / 2):
         await fill(client, "t-1", 1)
     go_on.set()
+    await parking
     await until_parked(client, 1)
 
 
