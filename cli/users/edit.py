@@ -17,6 +17,7 @@ import click
 import yaml
 
 from allsource.config.yaml_loader import Loader
+from allsource.node.admission.file import REVOKED, revoked_in
 from allsource.node.admission.grants import NAMES_OF, ROLES, Grant, Names, Role
 from allsource.node.admission.users import User
 
@@ -47,6 +48,8 @@ class UsersDocument(NamedTuple):
             return UsersDocument(self.text, left)
         start = self.text.rfind("\n", 0, spans[number].start) + 1
         text = self.text[:start] + self.text[_end_of_line(self.text, spans[number].end) + 1 :]
+        if user.certificate and user.name not in revoked_in(text):
+            text = f"{REVOKED.format(user.name)}\n{text}"
         return UsersDocument(text if text.strip() else "# No users.\n", left)
 
     def with_tokens(self, user: User, digests: tuple[str, ...]) -> UsersDocument:
@@ -130,6 +133,8 @@ def _entry_of(user: User) -> dict[str, Any]:
         entry["tokens"] = _listed(user.tokens)
     if user.certificate:
         entry["certificate"] = True
+    if user.certificate_id:
+        entry["certificate_id"] = user.certificate_id
     if user.grants:
         entry["grants"] = [grant_in_file(grant) for grant in user.grants]
     return entry

@@ -22,7 +22,7 @@ from allsource.config.document import ConfigFault, Fault, read_text
 from allsource.config.load import load_unfinished
 from allsource.config.server import NAME, ServerSettings, is_server_file, load_server_settings
 from allsource.config.values import file_of
-from allsource.node.admission.file import ENCODED_MAX, users_in
+from allsource.node.admission.file import ENCODED_MAX, revoked_in, users_in
 from allsource.node.admission.users import User
 from allsource.storage.files.durable import FILE_MODE
 from allsource.storage.platform import IS_POSIX
@@ -76,6 +76,18 @@ class UsersFiles(NamedTuple):
                     " Start each user with a dash (`- name: ...`), or edit the file by hand"
                 )
             put(*[NewFile(path.resolve(), after.text.encode(), _mode_of(path)) for path in self.paths])
+
+    def certified_as(self, name: str) -> str:
+        """The name for a new certificate of this user. Raises `UsageError` if it could never be valid."""
+        document = self.read()
+        for user in document.users:
+            if user.name == name and user.certificate:
+                return user.certified_as
+        if name in revoked_in(document.text):
+            raise click.UsageError(
+                f"the certificates of {name} are revoked; first run `allsource users add --certificate`"
+            )
+        return name
 
     def named(self, document: UsersDocument, name: str) -> User:
         """The user of this name; raises `UsageError` if there is none."""

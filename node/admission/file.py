@@ -5,6 +5,7 @@
     - name: orders
       tokens: ["sha256:3de58269..."]       # two during a rotation; `allsource users` writes them
       certificate: true                    # a client certificate with this name also authenticates
+      certificate_id: 5f0c9e1b             # only one that has this id too
       grants:
         - roles: [read, append]
           streams: ["order-*"]
@@ -12,6 +13,10 @@
         - roles: [consume]
           groups: [billing]
       limits: {connections: 50, inflight: 1024, bytes_per_s: 20MiB, events_per_s: 50000, tag_bytes: 10GiB}
+
+`allsource users remove` leaves the comment `REVOKED` for a user with certificates. A later user of that
+name needs a `certificate_id`. It is a comment because the previous release rejects a file with an unknown
+key, and would then keep the removed user.
 """
 
 from __future__ import annotations
@@ -48,8 +53,10 @@ ENCODED_MAX = 4 * BYTES_MAX
 """The size of a file of that many characters in the widest encoding."""
 _EXPANDED_MAX = 16 * BYTES_MAX
 
+REVOKED = "# Revoked: the certificates of {}. Keep this line."
+
 _DIGEST = re.compile("sha256:([0-9a-f]{64})")
-_USER_KEYS = ("name", "tokens", "certificate", "grants", "limits")
+_USER_KEYS = ("name", "tokens", "certificate", "certificate_id", "grants", "limits")
 _GRANT_KEYS = ("roles", "streams", "tags", "groups")
 
 
@@ -79,11 +86,17 @@ def users_in(text: str, faults: list[Fault]) -> Users:
     return users
 
 
+def revoked_in(text: str) -> set[str]:
+    """The names of removed users who had certificates."""
+    before, _, after = map(re.escape, REVOKED.partition("{}"))
+    return set(re.findall(rf"{before}(\S+){after}", text))
+
+
 def _users_in(text: str, faults: list[Fault]) -> Users:
     if len(text) > BYTES_MAX:
         faults.append(Fault(0, "", f"has {len(text)} characters; allowed: {BYTES_MAX}"))
         return Users()
-    reader = _UsersReader(faults)
+    reader = _UsersReader(faults, revoked_in(text))
     top = read_item(text, faults, "users")
     if isinstance(top, Text) and top.text is None:
         return Users()
@@ -98,8 +111,8 @@ def _users_in(text: str, faults: list[Fault]) -> Users:
 class _UsersReader:
     """Reads one users file. After an error it continues with an empty value."""
 
-    def __init__(self, faults: list[Fault]) -> None:
-        self._faults = faults
+    def __init__(self, faults: list[Fault], revoked: set[str]) -> None:
+        self._faults, self._revoked = faults, revoked
         self._taken: dict[str, str] = {}
         """The names and digests seen so far, each with the key that uses it."""
 
@@ -109,7 +122,7 @@ class _UsersReader:
         if keys is None:
             return User("")
         certificate = keys.values.get("certificate")
-        return User(
+        user = User(
             self._name(keys, key),
             tuple(self._tokens(keys.values.get("tokens"), f"{key}.tokens")),
             certificate is not None and self._boolean(certificate, f"{key}.certificate"),
@@ -118,7 +131,21 @@ class _UsersReader:
                 for i, grant in enumerate(self.items(keys.values.get("grants"), f"{key}.grants"))
             ),
             self._limits(keys.values.get("limits"), f"{key}.limits"),
+            certificate_id=self._certificate_id(keys.values.get("certificate_id"), f"{key}.certificate_id"),
         )
+        if user.certificate and user.name in self._revoked and "certificate_id" not in keys.values:
+            message = f"missing, so the revoked certificates of {user.name} would work; allowed: a new id"
+            self._faults.append(Fault(keys.line, f"{key}.certificate_id", message))
+        return user
+
+    def _certificate_id(self, item: Item | None, key: str) -> str:
+        if item is None:
+            return ""
+        try:
+            return Name().parse(_text(item))
+        except ValueError:
+            self._fault(item, key, Name().allowed)
+            return ""
 
     def items(self, item: Item | None, key: str) -> list[Item]:
         """The elements of a list; none if there is no list."""

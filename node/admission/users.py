@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Literal, NamedTuple
 
-from allsource.cluster.protocol.user_proof import CERTIFICATE, digest_of
+from allsource.cluster.protocol.user_proof import digest_of, user_and_credential
 from allsource.config.values import KIB, TIB, Count, Size, ValueKind
 from allsource.node.admission.grants import Grant, Rights, Role
 
@@ -60,6 +60,13 @@ class User:
     limits: UserLimits = NO_LIMITS
     is_superuser: bool = False
     """The caller presented the client secret or the cluster secret, and may make any request."""
+    certificate_id: str = ""
+    """Tells its certificates from those of an earlier user with this name."""
+
+    @property
+    def certified_as(self) -> str:
+        """The name in its certificates."""
+        return f"{self.name}/{self.certificate_id}" if self.certificate_id else self.name
 
     @cached_property
     def rights(self) -> Rights:
@@ -72,8 +79,10 @@ class User:
 
     @property
     def credentials(self) -> tuple[str, ...]:
-        """What authenticates as this user: the token digests, and `CERTIFICATE` if allowed."""
-        return (*self.tokens, CERTIFICATE) if self.certificate else self.tokens
+        """What authenticates as this user: the token digests, and the credential of its certificates."""
+        return (
+            (*self.tokens, user_and_credential(self.certified_as)[1]) if self.certificate else self.tokens
+        )
 
 
 WITH_CLIENT_SECRET = User("(the clients' key)", is_superuser=True)
@@ -124,9 +133,9 @@ class Users:
         return known.tokens if known is not None else ()
 
     def is_certified(self, user: str) -> bool:
-        """Whether a certificate authenticates as the user."""
-        known = self._by_name.get(user)
-        return known is not None and known.certificate
+        """Whether a certificate for `NAME` or `NAME/ID` authenticates a user."""
+        known = self._by_name.get(user_and_credential(user)[0])
+        return known is not None and known.certificate and known.certified_as == user
 
     def keeps(self, before: User, credential: str) -> bool:
         """Whether the credential is still valid and its user still has all the rights of `before`."""

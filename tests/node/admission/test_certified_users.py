@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import ssl
 import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -12,14 +13,19 @@ import click
 import pytest
 import structlog
 
+from allsource.cli.app import run
+from allsource.cli.control.cluster import write_config
 from allsource.cli.targets import TlsFiles, find_target
 from allsource.client import AccessDenied, Client, ConnectionRefused, NewEvent, tls_context
 from allsource.cluster.protocol.certificate_names import CertificateSubject
+from allsource.config.document import Fault
+from allsource.config.load import load_settings
 from allsource.config.schema import AuthSettings, NodeSettings, TlsSettings
+from allsource.node.admission.file import read_users, users_in
 from tests.cluster.certificates import CLUSTER, CertificateAuthorities
 from tests.node.users import grant, listed, token_of, write_users
 from tests.support.http_servers import Servers
-from tests.support.nodes import settings_in
+from tests.support.nodes import DEADLINE_S, Nodes, settings_in
 from tests.waiting import until
 
 ORDERS = [grant("read", "append", streams="order-*")]
@@ -121,3 +127,61 @@ async def test_a_certificate_of_an_unknown_user_gives_no_access(
                     pass
         async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=tls)) as http:
             assert (await http.get(f"https://127.0.0.1:{node.http_port}/v1")).status == 401
+
+
+async def test_the_certificate_of_a_removed_user_stays_revoked(tmp_path: Path) -> None:
+    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
+    files = {"cert": "n1.pem", "key": "n1.key", "peer_ca": "nodes.pem", "ca": "clients.pem"}
+    config = write_config(
+        tmp_path,
+        ["n1"],
+        cluster_name="shop",
+        secret="long enough",
+        partitions=1,
+        tls=files,
+        auth={"users_file": "users.yaml"},
+    )
+
+    def allsource(group: str, command: str, *words: str) -> int:
+        return run([group, command, str(config), *words])
+
+    def certify() -> ssl.SSLContext:
+        assert allsource("users", "add", "ada", "--role", "read", "--certificate") == 0
+        assert allsource("certs", "client", "ada", "--out", str(tmp_path)) == 0
+        return tls_context(tmp_path / "nodes.pem", tmp_path / "ada.pem", tmp_path / "ada.key")
+
+    async def is_accepted(tls: ssl.SSLContext) -> bool:
+        async with aiohttp.request(
+            "GET", f"https://127.0.0.1:{entry.http_port}/v1/me", ssl=tls
+        ) as response:
+            me = await response.json()
+        try:
+            async with Client(f"127.0.0.1:{entry.port}", secret="", tls=tls, timeout_s=DEADLINE_S):
+                assert (me["user"], me["credential"]) == ("ada", "certificate")
+        except ConnectionRefused:
+            assert me["error"] == "unauthorized"
+        return response.ok
+
+    assert allsource("certs", "init") == 0
+    issued, nodes = [certify()], Nodes(load_settings(config))
+    (entry,), path = nodes.settings.nodes, tmp_path / "users.yaml"
+    await nodes.start()
+    try:
+        parts = nodes.running["n1"].parts
+        await until(lambda: not parts.participation.waits_for())
+        assert await is_accepted(issued[0])
+        for _ in range(2):
+            before = parts.users.named("ada")
+            assert allsource("users", "remove", "ada") == 0
+            assert allsource("certs", "client", "ada", "--out", str(tmp_path)) == 2
+            assert allsource("users", "add", "ada") == allsource("users", "remove", "ada") == 0
+            by_hand: list[Fault] = []
+            users_in(path.read_text() + "- {name: ada, certificate: true}\n", by_hand)
+            assert [fault.key for fault in by_hand] == ["users[0].certificate_id"]
+            issued.append(certify())
+            parts.users.reload_now()
+            await until(lambda: parts.users.now.digest == read_users(path).digest)
+            assert [await is_accepted(tls) for tls in issued] == [tls is issued[-1] for tls in issued]
+            assert not parts.users.now.keeps(before, *before.credentials)  # which ends its connections
+    finally:
+        await nodes.stop()
