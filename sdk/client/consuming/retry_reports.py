@@ -36,7 +36,7 @@ interval between two records."""
 INTERVAL_MAX_S = 30.0
 """The interval is a tenth of the time since the first failure, and at most this."""
 
-Redact = Callable[..., Awaitable[str]]
+CurrentText = Callable[..., Awaitable[str]]
 """Replaces an error's text if the event that follows it has been removed."""
 
 
@@ -81,7 +81,7 @@ class RetryReports:
     """The failing calls of one claim. Call `open` before the handler's first call."""
 
     def __init__(
-        self, store: ConsumerStore, group: str, partition: int, partitions: int, redact: Redact
+        self, store: ConsumerStore, group: str, partition: int, partitions: int, current_text: CurrentText
     ) -> None:
         self.generation = 0
         self.inherited: dict[tuple[int, int], InheritedRetry] = {}
@@ -90,7 +90,7 @@ class RetryReports:
         self._stream = retries_stream(group, partition, partitions)
         self._may_be_continued = False
         """Whether a record of this claim's retries may be stored that a successor would continue."""
-        self._redact = redact
+        self._current_text = current_text
         self._failing: dict[object, _Failing] = {}
         self._writes = 0
         self._task: asyncio.Task[None] | None = None
@@ -208,7 +208,7 @@ class RetryReports:
 
     async def _record_of(self, failing: _Failing) -> RetryRecord:
         since, error, attempt, events, delay, is_overdue = failing
-        error = storable(await self._redact(error, *events))
+        error = storable(await self._current_text(error, *events))
         elapsed_ms = int(1000 * (time.monotonic() - since))
         record = RetryRecord(self.generation, attempt, error, elapsed_ms, len(events), self._partition)
         record.is_overdue = is_overdue

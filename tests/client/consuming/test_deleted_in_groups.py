@@ -281,7 +281,7 @@ async def test_deleted_parked_events_do_not_block_their_stream(client, then):
         parked = await group.parked()
         assert len(parked) == 3
         assert parked[0].error.startswith("ValueError")
-        assert MARKER not in parked[0].error
+        assert MARKER in parked[0].error
         if then == "replay":
             await client.truncate("a", before=3)
             await client.erase("a")

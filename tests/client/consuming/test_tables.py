@@ -24,7 +24,6 @@ from allsource.client import (
     PostgresTable,
     SqliteTable,
 )
-from allsource.client.consuming.attempts import redact
 from allsource.client.consuming.claim import claim
 from allsource.client.consuming.outages import Database
 from allsource.client.consuming.release import Release
@@ -332,7 +331,7 @@ async def test_a_role_that_may_not_add_the_lineage_column_needs_it_only_for_a_lo
 
     with closing(sqlite3.connect(":memory:")) as connection:
         table = Unalterable(connection)
-        reports = RetryReports(None, "totals", 0, 1, redact)
+        reports = RetryReports(None, "totals", 0, 1, None)
         shared = {
             "database": Database(table, "totals"),
             "last": LastCommit(),

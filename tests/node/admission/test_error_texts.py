@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import suppress
+from uuid import UUID
 
 import httpx
 import pytest
@@ -73,15 +74,15 @@ async def check(node, has_native_port, name, record, is_parked):
         "/v1/groups/g/parked" if is_parked else "/v1/groups/g",
         f"/v1/streams/{record.stream.replace('/', '%2F')}/events",
         "/v1/partitions/0/events?prefix=$group/g/",
-        *([f"/v1/ids/{record.id}/events"] if name in ("operator", "support") else []),
+        *([f"/v1/ids/{UUID(bytes=record.id)}/events"] if name in ("operator", "support") else []),
     ]
     headers = {"Authorization": f"Bearer {token}"}
     async with httpx.AsyncClient(base_url=node.http, headers=headers, timeout=60, trust_env=False) as http:
         seen = [(await http.get(path)).raise_for_status().text for path in paths]
     if has_native_port:
         async with Client(node.address, secret=token, timeout_s=DEADLINE_S) as client:
-            group = client.group("g")
-            seen.append(repr(await (group.parked() if is_parked else group.state())))
+            state = await client.group("g").state()
+            seen.append(repr([await client.group("g").parked(), state.failures, state.retries]))
     for text in seen:
         assert "card-{ada}" in text, (name, text)
         assert (PIN in text) == (name in READERS), (name, text)

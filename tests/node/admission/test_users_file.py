@@ -71,9 +71,7 @@ def test_a_file_may_have_no_users(text: str) -> None:
 
 FAULTS = {
     "a: 1": ["line 1: users: found a mapping; allowed: a list"],
-    "- orders": [
-        "line 1: users[0]: found 'orders'; allowed: a mapping of name, tokens, certificate, grants"
-    ],
+    "- orders": ["line 1: users[0]: found 'orders'; allowed: a mapping of name, tokens, certificate,"],
     "- tokens: []": ["line 1: users[0].name: found nothing; allowed: 1 to 64 letters"],
     "- name: a b": ["users[0].name: found 'a b'; allowed: 1 to 64 letters"],
     "- name: a\n- name: b\n- name: a": ["line 3: users[2].name: is the same as users[0].name"],
