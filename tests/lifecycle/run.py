@@ -20,7 +20,14 @@ from unittest.mock import patch
 import pytest
 
 from allsource.storage.concurrency.event_loop import new_event_loop
-from tests.lifecycle import oracle, repair_steps, schedule_steps, snapshot_steps, undo_steps  # noqa: F401 (they add to `STEPS`)
+from tests.lifecycle import (  # noqa: F401 (they add to `STEPS`)
+    oracle,
+    read_model_steps,
+    repair_steps,
+    schedule_steps,
+    snapshot_steps,
+    undo_steps,
+)
 from tests.lifecycle.database import Database, adjust_databases
 from tests.lifecycle.machines import Clocks, InProcess, Processes
 from tests.lifecycle.steps import STEPS, NotApplicable

@@ -38,7 +38,8 @@ EVERY_STEP = parse("""
     react(); subscribe('ordered'); migrate(True); subscribe('ordered'); subscribe('ordered');
     schedule('order-2', 'set cancel', 5, False); cancel_timer('log-1'); run_schedule();
     take_seat('order-b-{hall}', 'delete'); remove_policy(0); import_overlap('log-2', False, False);
-    apply_to_new_machines(); undo_deletion('order-4', 'delete', False); undo_prefix('log-', True)
+    apply_to_new_machines(); undo_deletion('order-4', 'delete', False); undo_prefix('log-', True);
+    erase_a_copied_event('order-1')
 """)
 
 
@@ -58,6 +59,7 @@ def test_a_run_of_every_step_holds(backend: str) -> None:
     assert outcome.seen["event erased while a disk was empty"]
     assert outcome.seen["restore that resumes"]
     assert outcome.seen["deletion undone"]
+    assert outcome.seen["notice parked"]
     assert outcome.seen["write rejected by the quota"]
     assert outcome.seen["change of a timer redelivered"]
     assert outcome.seen["timer fired"] == 3
