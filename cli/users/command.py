@@ -25,9 +25,9 @@ from allsource.cluster.protocol.user_proof import SECRET_BYTES, TOKENS_MAX, Acce
 from allsource.config.document import ConfigFault, Fault
 from allsource.config.file_permissions import exposure
 from allsource.config.server import is_server_file
-from allsource.node.admission.file import revoked_in, users_in
+from allsource.node.admission.file import users_in
 from allsource.node.admission.grants import ROLES, Role
-from allsource.node.admission.users import User
+from allsource.node.admission.users import User, revoked_in
 
 _PATTERN = "A name, or a prefix followed by '*'; repeatable."
 

@@ -17,9 +17,8 @@ import click
 import yaml
 
 from allsource.config.yaml_loader import Loader
-from allsource.node.admission.file import REVOKED, revoked_in
 from allsource.node.admission.grants import NAMES_OF, ROLES, Grant, Names, Role
-from allsource.node.admission.users import User
+from allsource.node.admission.users import REVOKED, User, revoked_in
 
 OPTIONS: Mapping[Names, str] = {"streams": "--stream", "tags": "--tag", "groups": "--group"}
 
@@ -47,9 +46,9 @@ class UsersDocument(NamedTuple):
         if number >= len(spans := _spans(self.text)):
             return UsersDocument(self.text, left)
         start = self.text.rfind("\n", 0, spans[number].start) + 1
-        text = self.text[:start] + self.text[_end_of_line(self.text, spans[number].end) + 1 :]
-        if user.certificate and user.name not in revoked_in(text):
-            text = f"{REVOKED.format(user.name)}\n{text}"
+        is_revoked = user.certificate and user.name not in revoked_in(self.text)
+        record = f"{REVOKED.format(user.name)}\n" if is_revoked else ""
+        text = self.text[:start] + record + self.text[_end_of_line(self.text, spans[number].end) + 1 :]
         return UsersDocument(text if text.strip() else "# No users.\n", left)
 
     def with_tokens(self, user: User, digests: tuple[str, ...]) -> UsersDocument:

@@ -22,8 +22,8 @@ from allsource.config.document import ConfigFault, Fault, read_text
 from allsource.config.load import load_unfinished
 from allsource.config.server import NAME, ServerSettings, is_server_file, load_server_settings
 from allsource.config.values import file_of
-from allsource.node.admission.file import ENCODED_MAX, revoked_in, users_in
-from allsource.node.admission.users import User
+from allsource.node.admission.file import ENCODED_MAX, users_in
+from allsource.node.admission.users import User, revoked_in
 from allsource.storage.files.durable import FILE_MODE
 from allsource.storage.platform import IS_POSIX
 

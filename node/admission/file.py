@@ -13,10 +13,6 @@
         - roles: [consume]
           groups: [billing]
       limits: {connections: 50, inflight: 1024, bytes_per_s: 20MiB, events_per_s: 50000, tag_bytes: 10GiB}
-
-`allsource users remove` leaves the comment `REVOKED` for a user with certificates. A later user of that
-name needs a `certificate_id`. It is a comment because the previous release rejects a file with an unknown
-key, and would then keep the removed user.
 """
 
 from __future__ import annotations
@@ -43,7 +39,7 @@ from allsource.config.document import (
 from allsource.config.text_file import has_typographic_quotes, padding_of, trimmed
 from allsource.config.values import Boolean, Name
 from allsource.node.admission.grants import NAMES_OF, ROLES, Grant, Role
-from allsource.node.admission.users import LIMIT_KINDS, User, UserLimits, Users
+from allsource.node.admission.users import LIMIT_KINDS, User, UserLimits, Users, revoked_in
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.partition import SYSTEM_PREFIX, check_beginning
 
@@ -52,8 +48,6 @@ BYTES_MAX = 1 << 20
 ENCODED_MAX = 4 * BYTES_MAX
 """The size of a file of that many characters in the widest encoding."""
 _EXPANDED_MAX = 16 * BYTES_MAX
-
-REVOKED = "# Revoked: the certificates of {}. Keep this line."
 
 _DIGEST = re.compile("sha256:([0-9a-f]{64})")
 _USER_KEYS = ("name", "tokens", "certificate", "certificate_id", "grants", "limits")
@@ -84,12 +78,6 @@ def users_in(text: str, faults: list[Fault]) -> Users:
         Fault(line, without_tokens(key), without_tokens(message)) for line, key, message in own_faults
     ]
     return users
-
-
-def revoked_in(text: str) -> set[str]:
-    """The names of removed users who had certificates."""
-    before, _, after = map(re.escape, REVOKED.partition("{}"))
-    return set(re.findall(rf"{before}(\S+){after}", text))
 
 
 def _users_in(text: str, faults: list[Fault]) -> Users:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -143,6 +144,17 @@ class Users:
         if now is None or credential not in now.credentials:
             return False
         return now is before or now.rights.include(before.rights)
+
+
+REVOKED = "# Revoked: the certificates of {}. Keep this line."
+"""Takes the place of a removed user with certificates, so that a later one of that name needs a certificate
+id. It is a comment because the previous release rejects an unknown key, and would then keep the user."""
+
+
+def revoked_in(text: str) -> set[str]:
+    """The names of removed users who had certificates."""
+    before, _, after = map(re.escape, REVOKED.partition("{}"))
+    return set(re.findall(rf"{before}(\S+){after}", text))
 
 
 def changes(before: Users, after: Users) -> str:

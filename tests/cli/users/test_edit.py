@@ -9,7 +9,7 @@ import pytest
 from allsource.cli.users.edit import UsersDocument
 from allsource.config.document import Fault
 from allsource.node.admission.file import users_in
-from allsource.node.admission.users import User
+from allsource.node.admission.users import REVOKED, User
 from tests.node.users import grant, token_of
 
 ONE, TWO, NEW = (f"sha256:{token_of('a', number).digest}" for number in (1, 2, 3))
@@ -75,7 +75,10 @@ CHANGES: dict[str, tuple[Callable[[UsersDocument], UsersDocument], str]] = {
         replaced("{name: c, ", f"{{name: c, tokens: ['{NEW}'], "),
     ),
     "the second user": (without("b"), replaced("- name: b\n  grants: *all\n", "")),
-    "the last user": (without("c"), replaced("- {name: c, certificate: true}  # short\n", "")),
+    "the last user": (
+        without("c"),
+        replaced("- {name: c, certificate: true}  # short", REVOKED.format("c")),
+    ),
 }
 
 
