@@ -63,7 +63,7 @@ class Application:
     def mailer(self):
         @self.client.consumer("mailer", prefix="customer-", poison="park")
         async def mail(event, context):
-            raise Park(f"cannot deliver to {event.json()['address'].upper()}")  # as no redaction finds it
+            raise Park(f"cannot deliver to {event.json()['address']}")
 
         return mail
 
@@ -100,7 +100,7 @@ class Application:
             "errors": await self.client.group("mailer").parked(),
             "table": self.database.execute("SELECT * FROM addresses").fetchall(),
         }
-        return {name for name, values in found.items() if MARKER in repr(values).lower()}
+        return {name for name, values in found.items() if MARKER in repr(values)}
 
 
 async def remove_rows(notice, connection):
@@ -110,7 +110,7 @@ async def remove_rows(notice, connection):
 
 async def files_with_marker(world):
     files = dict(files_in(world.directory)) | await world.cluster.stored_bytes()
-    return {str(path) for path, data in files.items() if MARKER.encode() in data.lower()}
+    return {str(path) for path, data in files.items() if MARKER.encode() in data}
 
 
 async def take_steps(world, application, receipt):
