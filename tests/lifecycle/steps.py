@@ -436,6 +436,8 @@ async def erase_by_label(world: World, which: int, is_shared: bool) -> None:
     """Erase one append by its own label, or all events that share another of its labels."""
     labelled = [event for event in world.model.live() if event.visible_labels]
     only_if(labelled)
+    # The model has concurrent appends in the order of their responses, which differs between runs.
+    labelled.sort(key=lambda event: (event.step, event.stream != STREAMS[0], event.stream))
     label = labelled[which % len(labelled)].labels[-1 if is_shared else 0]
     events = [event for event in labelled if label in event.labels]
     await remove(world, events, "erase", "--label", label)

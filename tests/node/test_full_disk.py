@@ -229,6 +229,8 @@ async def test_a_stuck_node_is_reported_as_full_with_its_traffic_and_not_as_too_
         leader = cluster.leader(0).core.node_id
         node, stream = next(one for one in cluster.members if one != leader), streams_in(0, 1)[0]
         recorders = [cluster.members[each].monitors.activity for each in (leader, node)]
+        # A recorder keeps no change from before it has seen all leaders.
+        await until(lambda: all(None not in each.report().initial.leaders for each in recorders))
         fill(cluster, node)
         while cluster.members[node].replica.stuck is None:
             await cluster.ask(leader, append((stream, events())))
