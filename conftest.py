@@ -7,6 +7,7 @@ import gc
 import os
 import signal
 import sys
+import tempfile
 from collections.abc import Generator
 from contextlib import nullcontext
 
@@ -83,6 +84,9 @@ def _survivors_frozen() -> None:
 def pytest_configure(config: pytest.Config) -> None:
     for name in ("ALLSOURCE_NODE", "ALLSOURCE_CONFIG"):  # no test may reach the developer's own store
         os.environ.pop(name, None)
+    state = tempfile.TemporaryDirectory(prefix="allsource-state-")  # for the records of stores
+    config.add_cleanup(state.cleanup)
+    os.environ["XDG_STATE_HOME"] = state.name
     terminal = config.pluginmanager.get_plugin("terminalreporter")
     if isinstance(terminal, pytest.TerminalReporter):
         config.pluginmanager.register(_FailuresAtOnce(terminal), "failures-at-once")

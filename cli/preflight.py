@@ -119,17 +119,16 @@ class MissingStore(click.ClickException):
     exit_code = 73  # EX_CANTCREAT
 
 
-def reject_missing_store(settings: Settings, file: Path, nodes: Sequence[NodeSettings]) -> None:
+def reject_missing_store(record: StoreRecord | None, nodes: Sequence[NodeSettings]) -> None:
     """Raise `MissingStore` if a store was founded on this machine, and none of its `nodes` has data."""
-    record = StoreRecord.of(settings, file)
-    if record is None or not os.path.exists(record.path):
+    if record is None or not (files := record.found()):
         return
     if not any(
         os.path.exists(node.data_dir / name) for node in nodes for name in (FORMAT, RESTORING, "db")
     ):
         raise MissingStore(
             f"{record.data_dir} had a store, but has none now. Mount its volume, or restore a backup. To"
-            f" start a new, empty store instead, run: rm {shlex.quote(str(record.path))}"
+            f" start a new, empty store instead, run: rm {shlex.join(map(str, files))}"
         )
 
 

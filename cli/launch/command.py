@@ -39,6 +39,7 @@ from allsource.config.machines import nodes_to_run, with_nodes
 from allsource.config.pipes import keeping_pipes
 from allsource.config.schema import Settings
 from allsource.config.values import written_address
+from allsource.node.bootstrap.store_record import StoreRecord
 from allsource.storage.concurrency.event_loop import keep_running
 
 RESTART_HELP = (
@@ -76,7 +77,7 @@ def launch(file: Path | None, restart: bool, as_json: bool, demo: bool = False) 
     require_driver(settings)
     read_pipes(settings, settings.nodes)
     reject_misplaced_data(settings, file, [node.id for node in settings.nodes])
-    reject_missing_store(settings, file, settings.nodes)
+    reject_missing_store(StoreRecord.of(settings, file, runs_all=True), settings.nodes)
     for sentence in exposures(file):
         note(f"allsource: warning: {sentence}")
     return asyncio.run(_launch(settings, file, restart=restart, as_json=as_json, demo=demo))
@@ -114,15 +115,26 @@ async def _launch(settings: Settings, config: Path, *, restart: bool, as_json: b
         watching = asyncio.create_task(
             keep_running(lambda: watch(children, display, web, config), "watching the nodes")
         )
+        recording = asyncio.create_task(_record_store(settings, config, children))
         try:
             status = await supervisor.run()
         finally:
-            for task in (watching, *demos):
+            for task in (watching, recording, *demos):
                 task.cancel()
-            await asyncio.gather(watching, *demos, return_exceptions=True)
+            await asyncio.gather(watching, recording, *demos, return_exceptions=True)
     if status:
         note(f"allsource: {all_exited_message(children)}")
     return status
+
+
+async def _record_store(settings: Settings, config: Path, children: Sequence[Child]) -> None:
+    """Record a store that a missing volume would take from all nodes at once. Without a volume, removing
+    the data is how a user starts again."""
+    if record := StoreRecord.of(settings, config, runs_all=True):
+        while not any(child.serves for child in children):  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
+        if record.is_on_own_volume():
+            record.keep()
 
 
 async def _demo(settings: Settings, children: Sequence[Child], display: Display) -> None:

@@ -84,9 +84,9 @@ def node(
     require_platform(settings.storage.traits)
     me = _node_named(settings, file, _id_of_this_machine(settings, file) if node_id is None else node_id)
     neighbours = nodes_to_run(settings, me.machine_id)
-    if not (join or me.machine):
-        reject_missing_store(settings, file, neighbours)
     record = None if me.machine else StoreRecord.of(settings, file)
+    if not join:
+        reject_missing_store(record, neighbours)
     # A parent starts many nodes from one file and prints the exposures once itself.
     exposed = [] if is_child else list(exposures(file))
     if len(neighbours) > 1 and not (single or me.machine):
