@@ -11,7 +11,7 @@ pytestmark = pytest.mark.long
 
 EVERY_STEP = parse("""
     append_everywhere(); start_member('ledger', 'payments'); start_member('search', 'logs');
-    append_with_timer('order-1', True);
+    append_with_timer('order-2', True);
     set_timer('order-1', 0.5); set_timer('order-2', 1.5); set_timer('log-1', 1.5);
     use_quota(False); use_quota(True); widen_filter('search'); subscribe('several');
     take_seat('order-a-{hall}', 'erase'); take_seat('order-b-{hall}', 'keep');

@@ -12,6 +12,7 @@ from tests.releases.builds import WITH_COMMANDS, WITH_DATABASE
 from tests.releases.programs import bank
 from tests.releases.stores import BRANCH_TOKEN, config_with_users, reach, running, unpack
 from tests.support.nodes import _quiet  # noqa: F401
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.long
 each_release = pytest.mark.parametrize("commit", WITH_COMMANDS)
@@ -110,13 +111,16 @@ async def test_a_wrong_snapshot_of_the_release_changes_no_state(released):
     assert (statement.lines, statement.total, version) == (VERSION, TOTAL, VERSION)
 
 
-async def test_an_erasure_deletes_the_snapshots_of_the_release(released):
+async def test_an_erasure_deletes_the_snapshots_of_the_release(released, monkeypatch):
+    monkeypatch.setattr("allsource.node.retention.rounds.PAUSE_US", 50_000)
     store, recorded, users = released
     for stream in users:
         name = recorded["accounts"][stream]["snapshots"]
-        assert name in await bank.contents(store)
-        await bank.aggregate(store).erase(stream)
-        assert name not in await bank.contents(store)
+        assert await bank.events_of(store, name)
+        await store.erase(stream)
+        async with asyncio.timeout(DEADLINE_S):
+            while await bank.events_of(store, name):  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
 
 
 async def test_a_command_with_a_stored_key_is_a_duplicate(released):
