@@ -11,7 +11,7 @@ from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.control.ports import free_ports
 from allsource.cli.drill.readback import read_back
 from integration.harness import Clusters, append_body, ask, end, shell, written_to
-from tests.examples import fenced, page
+from tests.examples import fenced, page, replaced
 from tests.support.checkpoint_commands import allsource, copy_of
 from tests.support.example_programs import EXAMPLE
 
@@ -66,7 +66,8 @@ async def test_a_cluster_with_tls_and_users_is_restored_as_documented(
     (tmp_path / "config").mkdir()
     old, ports = f"config/{EXAMPLE.name}", free_ports(6)
     text = re.sub(r"port: \d+", lambda _: f"port: {ports.pop()}", EXAMPLE.read_text())
-    (tmp_path / old).write_text(f"{text}partitions: 2\nauth:\n  users_file: users/three-nodes-tls.yaml\n")
+    text = replaced(text, {"anonymous: allow": "users_file: users/three-nodes-tls.yaml"})
+    (tmp_path / old).write_text(f"{text}partitions: 2\n")
     await shell(
         f"""set -e; umask 077
         allsource certs init {old}
