@@ -156,7 +156,7 @@ class Options(NamedTuple):
     handler_timeout_s: float | None = None
     clear: Callable[[Any], Any] | None = None
     needs_whole_history: bool = False
-    """Whether a table refuses to start at the beginning of streams that have lost events."""
+    """Whether a table refuses to start before events that its streams have lost."""
     on_erased: OnErased | None = None
     routes_notices: bool = False
     """Whether the selection has notices that the handler has not asked for."""

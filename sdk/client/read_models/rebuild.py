@@ -28,6 +28,7 @@ from allsource.storage.groups.group_control import ABOVE_CLAIMS
 from allsource.storage.groups.group_records import read_definition
 from allsource.storage.model.arguments import describe_value, is_async
 from allsource.storage.model.errors import EventsDeleted, InvalidRequest, NotFound
+from allsource.storage.model.history import current_history
 from allsource.storage.model.partition import SYSTEM_PREFIX, deletions_stream
 from allsource.storage.model.reads.notices import Notice, loss_in
 from allsource.storage.model.reads.subscriptions import EventSource
@@ -36,6 +37,7 @@ from allsource.storage.model.stream_names.prefixes import Prefix
 from allsource.storage.subscriptions.subscription import OnDeleted, check_on_deleted, first_of
 
 _POLL_S = 0.05
+_PAGE = 1000
 
 
 async def rebuild(
@@ -159,8 +161,8 @@ async def check_nothing_deleted(access: Access, options: Options) -> None:
 
 
 async def first_loss(access: Access, options: Options, partition: int, known: Prefix = ()) -> Notice | None:
-    """The notice of any of the group's streams in the partition that has lost events, and does not begin
-    with `known`."""
+    """The notice of any of the group's streams in the partition that may have lost events from the group's
+    `start` on, and does not begin with `known`."""
     name = deletions_stream(partition, access.feed.partition_count)
     records = access.store.stream(name, backward=True)  # the role `read` allows only this direction
     with suppress(NotFound):
@@ -170,5 +172,21 @@ async def first_loss(access: Access, options: Options, partition: int, known: Pr
                     break
                 notice = loss_in(record, options.selection.prefix)  # deleted events have no known types
                 if notice and not any(map(notice.stream.startswith, (SYSTEM_PREFIX, known))):
-                    return notice
+                    return notice if await _has_gap(access, options, partition) else None
     return None
+
+
+async def _has_gap(access: Access, options: Options, partition: int) -> bool:
+    """False if the partition's deleted events all precede a time in `start`, as under retention."""
+    if not isinstance(options.start, datetime):
+        return True
+    feed, source = access.feed, EventSource("partition", partition)
+    history, first = (
+        current_history(await feed.lineage(source)),
+        await first_of(feed, source, options.start),
+    )
+    while True:
+        span = await feed.follow(source, first, options.selection, _PAGE, waits=False, history=history)
+        if span.deleted or span.reaches_the_end:
+            return span.deleted > 0
+        first = span.next

@@ -281,6 +281,27 @@ async def test_a_rebuild_begins_at_the_time_in_start(client, view):
     assert view.counts == {"Paid": 6}
 
 
+@pytest.mark.parametrize(("before", "is_refused"), [(2, False), (4, True)])
+async def test_a_new_read_model_with_a_start_time_needs_only_the_later_events(
+    client, view, before, is_refused
+):
+    early = await client.append("order-0", [NewEvent.json("Refunded") for _ in "ab"])
+    start = datetime.fromtimestamp(early.timestamp_us / 1e6, UTC) + timedelta(milliseconds=1)
+    await until(lambda: datetime.now(UTC) > start)
+    await client.append("order-0", [NewEvent.json("Paid") for _ in "ab"])
+    await client.truncate("order-0", before=before)
+    member = view.read_model(client, start=start)
+    if is_refused:
+        with pytest.raises(EventsDeleted):
+            await asyncio.wait_for(member.run(), DEADLINE_S)
+        assert view.counts == {}
+    else:
+        await work(client, member)
+        await member.rebuild()
+        await work(client, member)
+        assert view.counts == {"Paid": 2}
+
+
 # -- a handler without `advance`
 
 
