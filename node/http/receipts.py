@@ -36,6 +36,13 @@ def receipt_key(identity: Identity, content: bytes) -> ReceiptKey:
     return ReceiptKey(identity.number("ring") % RINGS, identity.number("key"), check)
 
 
+def ids_key(identity: Identity, first_id: bytes) -> ReceiptKey:
+    """The key of the receipt that ties a request to its caller's ids. These receipts have rings of their
+    own, so that they replace no rejection."""
+    key = receipt_key(identity, first_id)
+    return key._replace(ring=RINGS + key.ring)
+
+
 def with_receipt(request: AppendRequest, identity: Identity) -> AppendRequest:
     """An append to one stream, with the key of its receipt if it may get a rejection that `can_change`."""
     expected = [part.expected for part in request.parts] + [check.expected for check in request.checks]

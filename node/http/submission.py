@@ -25,12 +25,20 @@ from allsource.cluster.protocol.requests import (
     TimersPage,
 )
 from allsource.config.schema import Limits
+from allsource.node.admission.authorization import refusal
 from allsource.node.admission.pipeline import Admission, PortService
+from allsource.node.http.appends import first_event_id
 from allsource.node.http.callers import admission_of, caller_of
 from allsource.node.http.clock import advance_clock, clock_in
 from allsource.node.http.connection_context import connection_context_of
+from allsource.node.http.idempotency import STANDARD_KEY_HEADER
+from allsource.node.http.identity import Identity
 from allsource.node.http.queries import Query
+from allsource.node.http.receipts import ReceiptSlot, ids_key
 from allsource.node.requests.internal import PendingResult, SubmitSystem, within
+from allsource.node.requests.write.oversized import first_id_of
+from allsource.storage.model.appends.append import partition_of_append
+from allsource.storage.model.appends.receipts import Outcome, Receipt
 from allsource.storage.model.appends.stored_ids import IdsPage
 from allsource.storage.model.clock import newest_timestamp, with_after
 from allsource.storage.model.errors import AllsourceError, Overloaded
@@ -90,6 +98,19 @@ class ServiceRoutes:
         result = await pending.result(kind)
         advance_clock(request, max(seen_us, newest_timestamp(result)))
         return result
+
+    async def bind_key(self, request: web.Request, identity: Identity | None, asked: AppendRequest) -> None:
+        """Raise `EventIdConflict` if the request's `Idempotency-Key` came with another first id before. The
+        store knows an append only by its ids, so it would take that for a new one. Our own programs keep
+        their ids, and send the other header, which saves this write."""
+        if identity is None or STANDARD_KEY_HEADER not in request.headers:
+            return
+        first_id = first_id_of(asked)
+        if first_id in (b"", first_event_id(identity)) or refusal(caller_of(request).user, asked):
+            return
+        partition = partition_of_append(asked, self.partitions)
+        slot = ReceiptSlot(self.own_submit(self.timer(request)), partition, ids_key(identity, first_id))
+        await slot.store(Receipt(Outcome.COMPLETE))
 
     def timer(self, request: web.Request) -> Callable[[], int]:
         """A function that returns what is left of the request's timeout, in milliseconds."""

@@ -642,6 +642,21 @@ async def test_a_key_with_other_events_is_a_conflict(scene):
             assert response.status == status
 
 
+@pytest.mark.parametrize("route", ["events", "append", "batch"])
+async def test_a_key_with_regenerated_ids_is_a_conflict(scene, without_memory, route):
+    first, headers = str(uuid4()), {"Idempotency-Key": str(uuid4())}
+    for event_id, statuses in ((first, (200, 201)), (str(uuid4()), (409,)), (first, (200,))):
+        append = {"events": [{**EVENT, "id": event_id}]}
+        path, body = {
+            "events": (f"{scene.stream}/events", append),
+            "append": ("/v1/append", {"streams": [{"stream": scene.name, **append}]}),
+            "batch": ("/v1/append/batch", {"appends": [{"stream": scene.name, "append": append}]}),
+        }[route]
+        async with scene.http.post(scene.node.http + path, json=body, headers=headers) as response:
+            assert response.status in statuses, await response.text()
+    assert await scene.data() == [1]
+
+
 async def test_without_a_key_each_copy_is_a_request(scene):
     async with scene.http.post(f"{scene.proxy.url}{scene.stream}/events", json={"events": [EVENT]}):
         assert await scene.data() == [1, 1]
