@@ -99,13 +99,13 @@ const HEARTBEAT_MAX_MS = 2000;
 const ERROR_LENGTH_MAX = 1000;
 const GENERATOR = "the handler is or returns a generator, whose body would never run; pass an async function";
 
-type Running = { transport: Transport; group: string; code: string };
+type Running = { urls: readonly string[]; group: string; code: string };
 const RUNNING = new Set<Running>();
 
 /** Members divide a group's events, so two different handlers would each miss some. */
 function register(own: Running): void {
-  for (const { transport, group, code } of RUNNING) {
-    if (transport === own.transport && group === own.group && code !== own.code) {
+  for (const { urls, group, code } of RUNNING) {
+    if (urls.some((url) => own.urls.includes(url)) && group === own.group && code !== own.code) {
       throw invalid(`group ${group} already has another handler; give each handler a group of its own`);
     }
   }
@@ -137,7 +137,9 @@ export class Worker<E extends EventType> {
     checkSelection("a worker", this.#options);
     checkConcurrency(this.#options, "perBatch" in this.#handler);
     const { signal, timeoutMs } = this.#options;
-    const running = { transport: this.#transport, group: this.#group, code: String(handler) };
+    // All bound functions have the same text.
+    const code = handler.name.startsWith("bound ") ? handler.name : String(handler);
+    const running = { urls: this.#transport.urls, group: this.#group, code };
     register(running);
     let member: Member | undefined;
     try {

@@ -120,7 +120,7 @@ const BATCH = {
 
 export class Transport {
   readonly clock = new Clock();
-  readonly #urls: readonly string[];
+  readonly urls: readonly string[];
   readonly #options: ClientOptions;
   readonly #timeoutMs: number;
   readonly #attemptTimeoutMs: number;
@@ -146,9 +146,9 @@ export class Transport {
       ...others
     } = checkOptions("Client", options);
     rejectUnknown("the client's options", others);
-    this.#urls = [...new Set([urls ?? []].flat().map(baseUrl))];
-    if (!this.#urls[0]) throw invalid("urls must have the address of at least one node");
-    this.#url = this.#urls[0];
+    this.urls = [...new Set([urls ?? []].flat().map(baseUrl))];
+    if (!this.urls[0]) throw invalid("urls must have the address of at least one node");
+    this.#url = this.urls[0];
     this.#options = { urls, token, foundingId, fetch, onRetry };
     this.#foundingId = typeof foundingId === "string" ? foundingId.trim() : undefined;
     this.#timeoutMs = positive("timeoutMs", timeoutMs ?? 15_000);
@@ -207,7 +207,7 @@ export class Transport {
 
   /** Throws `UnavailableError` if the node says that it can serve no partition, and there are other nodes. */
   async checkReady(url: string, signal: AbortSignal | undefined): Promise<void> {
-    if (this.#urls.length === 1) return;
+    if (this.urls.length === 1) return;
     const probe = prepare("GET /health/ready", {
       query: { partial: true },
     } satisfies Params<"GET /health/ready">);
@@ -225,8 +225,8 @@ export class Transport {
 
   /** All addresses, beginning with the one in use. */
   #inOrder(): string[] {
-    const at = this.#urls.indexOf(this.#url);
-    return [...this.#urls.slice(at), ...this.#urls.slice(0, at)];
+    const at = this.urls.indexOf(this.#url);
+    return [...this.urls.slice(at), ...this.urls.slice(0, at)];
   }
 
   async #send<T>(request: Request, options: SendOptions, read: Read<T>): Promise<Success<T>> {
@@ -246,12 +246,12 @@ export class Transport {
 
   async #retry<T>(request: Request, options: SendOptions, deadline: number, read: Read<T>) {
     const { signal, holdMs = 0, timeoutMs = this.#timeoutMs } = options;
-    const firstLimitMs = Math.min(this.#attemptTimeoutMs, timeoutMs / Math.min(this.#urls.length, 2));
+    const firstLimitMs = Math.min(this.#attemptTimeoutMs, timeoutMs / Math.min(this.urls.length, 2));
     const notBefore = new Map<string, number>();
     let url = this.#url;
     for (let attempt = 0; ; attempt++) {
       signal?.throwIfAborted();
-      const round = Math.floor(attempt / this.#urls.length);
+      const round = Math.floor(attempt / this.urls.length);
       const limitMs = Math.min(holdMs + firstLimitMs * 2 ** round, deadline - performance.now());
       const { asked } = this.clock;
       const outcome = await this.#attempt(url, request, limitMs, signal, read, attempt === 0);

@@ -371,3 +371,13 @@ test("a group takes several workers of one handler, and no other handler", async
   );
   await Promise.all(running);
 });
+
+test("a group takes no other handler that is bound, or that another client runs", async () => {
+  const [one, other] = [cluster({ fetch: [] }), cluster({ fetch: [] })];
+  const service = { mail() {}, bill() {} };
+  const running = one.client.consume("g", service.mail.bind(service), one.options);
+  const refused = [one, other].map(({ client, options }) =>
+    failure(client.consume("g", service.bill.bind(service), options), InvalidRequestError),
+  );
+  await Promise.all([running, ...refused]);
+});
