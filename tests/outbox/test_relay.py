@@ -74,7 +74,7 @@ async def test_everything_of_an_append_passes_through(shop: Shop, client: Client
     assert NewEvent.again(stored) == event
     assert types.to_value(stored) == Placed(42)
     (pending,) = await client.timers("order-'?%é")
-    assert (pending.event.type, pending.labels) == ("Expired", ("late",))
+    assert (pending.event.type, pending.labels) == ("Expired", ("late", "customer:7"))
 
 
 async def test_appends_at_the_limits(shop: Shop, client: Client) -> None:

@@ -55,7 +55,7 @@ describe("causes", { concurrency: true }, () => {
     );
     assert.deepEqual([second?.metadata, second?.labels], [[1], ["own", label]]);
     const [timer] = await client.timers(stream);
-    assert.deepEqual([timer?.event.metadata, timer?.labels], [keys, [label]]);
+    assert.deepEqual([timer?.event.metadata, timer?.labels], [keys, [label, "own"]]);
   });
 
   test("a correlation id is passed on if it fits into a label", async () => {
