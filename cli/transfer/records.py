@@ -28,6 +28,7 @@ class DeletionRecord(NamedTuple):
     erased_deleted: Ranges = ()
     """The versions that were erased when they were already deleted, which `state` cannot show. Only a
     stream's newest record has them."""
+    is_erasure: bool = False
 
 
 class DeletionRecords(NamedTuple):
@@ -72,7 +73,7 @@ async def read_records(
             may_cancel = not command.only_truncates or bool(state.deleted_at)
             record = DeletionRecord(
                 event.version, event.timestamp_us, command.stream, state, event.position, may_cancel
-            )
+            )._replace(is_erasure=command.operation == "erase")
             if not command.only_truncates:
                 timer_removals.setdefault(command.stream, record)
             if not (is_superseded or state.is_barrier):

@@ -106,9 +106,8 @@ class ExportedErasures:
             for record in each.timer_removals:
                 if record.state.is_barrier and record.version > (barrier.version if barrier else 0):
                     barriers.add(partition)
-                elif not record.state.is_barrier:
-                    is_new = record.version > end.deletion_cursor.get(partition, (0, 0))[0]
-                    streams.update([record.stream] * is_new)
+            exported = end.deletion_cursor.get(partition, (0, 0))[0]
+            streams.update(one.stream for one in each.records if one.is_erasure and one.version > exported)
 
         def is_held(line: bytes) -> bool:
             if stream := timer_stream(line):

@@ -540,10 +540,12 @@ class Export:
             barrier = self._barriers.get(partition)
             self._update_barrier(partition, removals, timers)
             has_erasure = any(each.state.erased or each.erased_deleted for each in records)
-            ends_timers = partition in self._ended_cursor and (
-                any(each.may_cancel for each in records) or self._barriers.get(partition) != barrier
+            # A deletion leaves the data of its timers in the file, as it does that of its events.
+            is_new = self._barriers.get(partition) != barrier
+            erases_timers = partition in self._ended_cursor and any(
+                each.is_erasure or (is_new and each.state.is_barrier) for each in (*records, *removals)
             )
-            if self._path is not None and (has_erasure or ends_timers):
+            if self._path is not None and (has_erasure or erases_timers):
                 require_blanking(self._path)
             if not records:
                 continue
