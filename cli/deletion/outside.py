@@ -18,7 +18,6 @@ from allsource.storage.model.errors import AccessDenied, AllsourceError
 from allsource.storage.model.printable import pluralize
 
 _BACKUP, _EXPORT = "backup", "export"
-_DELETED_IN_EXPORTS = "events in an export that were deleted, and not erased"
 
 
 class NamedCopies:
@@ -45,8 +44,7 @@ class NamedCopies:
         store = view["cluster_id"], view["founding_id"]
         copies = [await asyncio.to_thread(_in_backups, each, store, until_us) for each in self._archives]
         copies += [await _in_export(each, client) for each in self._exports]
-        unseen = (*receipt.unseen, _DELETED_IN_EXPORTS) if self._exports else receipt.unseen
-        return ErasureReceipt(receipt.receipt_id, (*receipt.copies, *copies), unseen)
+        return receipt._replace(copies=(*receipt.copies, *copies))
 
 
 def _in_backups(archive: Archive, store: tuple[str, str], until_us: int) -> DataCopy:

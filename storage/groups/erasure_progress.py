@@ -13,7 +13,9 @@ from typing import Literal, TypeAlias
 
 from allsource.storage.groups.group_records import (
     DeadLetters,
+    DiscardedEvent,
     GroupReader,
+    ParkedEvent,
     read_definition,
     skipped_positions,
 )
@@ -29,12 +31,15 @@ from allsource.storage.model.stream_names.groups import (
     table_mark,
 )
 
-ErasureProgress: TypeAlias = Literal["no_table", "unaware", "parked", "skipped", "behind", "keeps", "clear"]
+ErasureProgress: TypeAlias = Literal[
+    "no_table", "unaware", "parked", "skipped", "behind", "discarded", "keeps", "clear"
+]
 """`no_table`: the group is no read model. `unaware`: its members are of a release that gets no notices.
-`parked`, `skipped`, `behind`: it has parked a notice, was moved past one, or has not reached one. `keeps`:
-it has `on_erased="keep"`. `clear`: it has handled or discarded the notices, or they do not concern it."""
+`parked`, `skipped`, `behind`: it has parked a notice, was moved past one, or has not reached one.
+`discarded`: a user has discarded one. `keeps`: it has `on_erased="keep"`. `clear`: it has handled the
+notices, or they do not concern it."""
 
-_WORST_FIRST: tuple[ErasureProgress, ...] = ("unaware", "parked", "skipped", "behind", "keeps")
+_WORST_FIRST: tuple[ErasureProgress, ...] = ("unaware", "parked", "skipped", "behind", "discarded", "keeps")
 _REMOVALS = (TYPES["erase"], TYPES["delete"])
 
 
@@ -62,10 +67,17 @@ async def erasure_progress(
             return "keeps"
         if await notices.any_at(await skipped_positions(store, group, partition)):
             return "skipped"
-        return "behind" if await notices.any_at(range(mark.position + 1, NUMBER_MAX)) else "clear"
+        if await notices.any_at(range(mark.position + 1, NUMBER_MAX)):
+            return "behind"
+        has_discarded = any(map(_is_removal, letters.discarded.values()))
+        return "discarded" if has_discarded else "clear"
 
     found = await asyncio.gather(*map(progress_in, partitions, [kind.position for kind in kinds]))
     return next((each for each in _WORST_FIRST if each in found), "clear")
+
+
+def _is_removal(event: ParkedEvent | DiscardedEvent) -> bool:
+    return event.stream.startswith(DELETIONS) and event.type in _REMOVALS
 
 
 class _Notices:
@@ -98,11 +110,7 @@ class _Notices:
 
     async def any_parked(self, letters: DeadLetters) -> bool:
         """Whether a notice is parked that is not known to be later."""
-        versions = [
-            each.version
-            for each in letters.parked.values()
-            if each.stream.startswith(DELETIONS) and each.type in _REMOVALS
-        ]
+        versions = [each.version for each in letters.parked.values() if _is_removal(each)]
         if not versions:
             return False
         first = min(versions)

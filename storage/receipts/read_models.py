@@ -42,6 +42,8 @@ async def read_model_copies(
         progress = await erasure_progress(store, group, store.partition_count, partitions, until_us)
         if progress == "keeps":
             unseen.append(f'what the read model {group} keeps, which has on_erased="keep"')
+        elif progress == "discarded":
+            unseen.append(f"what the read model {group} keeps, whose notice a user has discarded")
         elif progress != "no_table":
             copies.append(DataCopy("read_model", group, *await _problem_of(store, group, progress)))
     return copies, unseen

@@ -279,7 +279,7 @@ async def test_a_rebuild_or_a_discard_ends_it_until_further_events_are_erased(sh
     await shop.write(ADA, types=["Paid"])
     again = await shop.client.erase(ADA)
     assert await shop.work() == []
-    assert await shop.progress(again) == "clear"
+    assert await shop.progress(again) == ("discarded" if way == "discard" else "clear")
 
     await shop.write(ADA)
     await shop.work()
