@@ -3,6 +3,7 @@
 Modules
     remove     `allsource truncate`, `delete` and `erase`
     receipt    `allsource receipt`, and the wait of `erase --wait`
+    next_steps directs the commands in a receipt to its store
     outside    the backups and exports that a user names for a receipt
     retention  `allsource retention`
     scavenge   `allsource scavenge`

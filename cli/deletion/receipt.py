@@ -10,6 +10,7 @@ from typing import Any
 
 import click
 
+from allsource.cli.deletion.next_steps import Options, connection_options, for_store
 from allsource.cli.deletion.outside import NamedCopies
 from allsource.cli.loop import run_loop
 from allsource.cli.options import json_option
@@ -86,16 +87,21 @@ def give_receipt(
     target: Target, named: NamedCopies, request: ReadReceipt, show_json: Callable[[Any], None] | None
 ) -> int:
     """Wait for a receipt, and print it as text or pass it to `show_json`. Returns the exit status."""
-    final = run_loop(_complete(target, named, request))
+    store = connection_options(click.get_current_context().params)
+    final = run_loop(_complete(target, named, request, store))
+    copies = [copy._replace(next_step=for_store(copy.next_step, store)) for copy in final.copies]
+    final = final._replace(copies=tuple(copies))
     if show_json is not None:
         show_json(receipt_json(final))
     else:
-        for line in _lines(final, named):
+        for line in _lines(final, for_store(_again(final.receipt_id, named), store)):
             say(line)
     return int(not final.is_complete)
 
 
-async def _complete(target: Target, named: NamedCopies, request: ReadReceipt) -> ErasureReceipt:
+async def _complete(
+    target: Target, named: NamedCopies, request: ReadReceipt, store: Options
+) -> ErasureReceipt:
     async with target.connect() as client:
         poll, progress = ReadReceipt(request.receipt_id), _Progress()
         try:
@@ -111,8 +117,8 @@ async def _complete(target: Target, named: NamedCopies, request: ReadReceipt) ->
                     break
             return await named.added_to(current, client)
         except (Unavailable, Overloaded, UpgradeRequired, asyncio.CancelledError):
-            again = _again(poll.receipt_id, named)
-            note(f"allsource: what was erased stays erased, but has no receipt yet; run `{again}`")
+            again = for_store(_again(poll.receipt_id, named), store)
+            note(f"allsource: what was erased stays erased, but has no receipt yet; run {again}")
             raise
 
 
@@ -150,10 +156,10 @@ class _Progress:
 
 
 def _again(receipt_id: str, named: NamedCopies) -> str:
-    return to_type("receipt", *filter(None, [receipt_id]), *named.options())
+    return f"`{to_type('receipt', *filter(None, [receipt_id]), *named.options())}`"
 
 
-def _lines(final: ErasureReceipt, named: NamedCopies) -> list[str]:
+def _lines(final: ErasureReceipt, again: str) -> list[str]:
     until = receipt_json(final)["until"]
     covers = f"all that was erased or deleted up to {until}" if until else "nothing was erased or deleted"
     lines = [f"receipt {final.receipt_id}: {covers}"]
@@ -167,5 +173,5 @@ def _lines(final: ErasureReceipt, named: NamedCopies) -> list[str]:
     lines += ["allsource cannot see:", *[f"  {kind}" for kind in final.unseen]]
     if remaining := sum(not copy.is_clear for copy in final.copies):
         copies = pluralize(remaining, "copy is", "copies are")
-        return [*lines, f"{copies} not clear. After the steps, run `{_again(final.receipt_id, named)}`"]
+        return [*lines, f"{copies} not clear. After the steps, run {again}"]
     return [*lines, "all listed copies are clear"]

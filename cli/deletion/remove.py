@@ -546,14 +546,17 @@ async def _first_versions(
         is_forever = isinstance(error, StreamDeleted)
         if removal.operation == "erase" and (deleted_at := error.details.get("deleted_at")):
             return {stream: deleted_at + 1}
+        if removal.operation == "erase" and is_forever:  # read models and exports may still have its data
+            deleted = await _with_deleted_events(client, selection._replace(stream=None, prefix=stream))
+            return {stream: deleted.get(stream, 2)}
         if removal.operation != "delete" or not (is_forever or error.details.get("deleted_at")):
             raise
         return {stream: 1} if removal.forever and not is_forever else {}
 
 
 async def _with_deleted_events(client: Client, selection: StreamSelection) -> dict[str, int]:
-    """Like `_first_versions`, for the streams of a tag or prefix whose deleted events an import can bring
-    back. No listing has deleted streams, so this reads the deletion records."""
+    """Like `_first_versions`, for the streams of a tag or prefix whose deleted events may have copies. No
+    listing has deleted streams, so this reads the deletion records."""
     count, tag = len((await client.cluster())["partitions"]), selection.tag
     states: dict[str, deletions.DeletionState] = {}
 
@@ -566,11 +569,7 @@ async def _with_deleted_events(client: Client, selection: StreamSelection) -> di
         await for_each(range(count) if tag is None else [partition_of_tag(tag, count)], read)
     except AccessDenied:
         note("note: deleted streams are not selected, because this user cannot read the deletion records")
-    return {
-        stream: state.first_version
-        for stream, state in states.items()
-        if state.first_version > 1 and not state.forever
-    }
+    return {stream: state.first_version for stream, state in states.items() if state.first_version > 1}
 
 
 async def _of_tag(client: Client, tag: str) -> dict[str, int]:

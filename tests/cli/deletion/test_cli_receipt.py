@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
+import shlex
 import sqlite3
 from contextlib import asynccontextmanager, closing
 from dataclasses import replace
@@ -18,6 +20,7 @@ from allsource.cli.app import run
 from allsource.cli.backup.archive import Archive
 from allsource.cli.control.cluster import write_config
 from allsource.cli.deletion import receipt as command
+from allsource.cli.deletion.next_steps import connection_options
 from allsource.config.load import load_settings
 from allsource.node.replica.scavenger import Scavenger
 from allsource.storage.model.errors import AccessDenied, InvalidRequest, StorageFault
@@ -255,6 +258,22 @@ async def test_a_removed_directory_remains_until_a_user_says_that_it_is_destroye
     assert await three.run("receipt", "--destroyed", "n3") != 0
     assert (await three.receipt("receipt", first["id"], "--destroyed", directory))["complete"]
     assert (await three.receipt("receipt"))["complete"]
+
+
+async def test_the_steps_work_as_typed_also_after_a_deletion_forever(shop, tmp_path):
+    export = tmp_path / "events.jsonl"
+    assert await shop.run("export", export) == 0
+    assert await shop.run("delete", "customer", "--forever", "--yes") == 0
+    assert await shop.run("erase", "customer", "--yes", "--wait", "--export", export) == 1
+    for words in re.findall("`allsource ([^`]*)`", shop.output.out):
+        assert await shop.run(*shlex.split(words), connects=False) == 0, shop.output
+    assert not shop.holders()
+
+
+@pytest.mark.parametrize("url", ["postgresql://ada:p@ss@db/shop", "postgresql://ada@db/shop?password=pass"])
+def test_a_step_has_no_password(url):
+    given = dict.fromkeys(("config", "secret_file", "ca", "cert", "key")) | {"nodes": (url,)}
+    assert connection_options(given) == [("--node", "postgresql://ada@db/shop")]
 
 
 async def test_a_read_model_is_clear_once_it_has_handled_the_notice(shop):
