@@ -43,7 +43,7 @@ def options():
 
 def blocking():
     db, table = opened()
-    types = os.environ.get("TYPES", "").split()
+    types = os.environ.get("TYPES", "").split() or None
     seen = connect(BlockingClient).consumer("seen", types=types, table=table, **options())
     try:
         yield seen(lambda event, context: record(db, table, event, context))

@@ -422,7 +422,7 @@ COMMANDS = [
     Command("find --label unused", READ_ORDERS),
     Command("why order-1 1", READ_ORDERS),
     Command("why invoice-1 1", READ_ALL),
-    Command("erase --label unused --yes", READ_ORDERS),  # it finds nothing
+    Command("erase --label unused --dry-run", READ_ORDERS),  # an erasure needs several roles
     Command("timers order-1", READ_ORDERS),
     Command("timers invoice-1", READ_ALL),
     Command("timers", READ_ORDERS),
