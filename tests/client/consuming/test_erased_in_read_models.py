@@ -356,18 +356,18 @@ async def test_the_handler_of_the_guide_removes_an_erased_customer(shop, server)
     (module,) = [each for each in fenced(page("guides/read-models"), "python") if "on_erased" in each]
     exec(replaced(module, {'"emails", table': '"g", table'}), names := {})
     async with asyncpg.create_pool(server.dsn, min_size=1, max_size=2) as pool:
-        await pool.execute(
-            "DROP TABLE IF EXISTS allsource_marks; CREATE TABLE emails (stream text, email text)"
-        )
-        for stream in (ADA, BOB):
+        await pool.execute("DROP TABLE IF EXISTS allsource_marks")
+        await pool.execute("CREATE TABLE emails (stream text, version int, email text)")
+        for stream in (ADA, BOB, BOB):
             await shop.client.append(
                 stream, NewEvent.json("Registered", {"email": f"{stream}@example.com"})
             )
         async with shop.running(names["emails"](shop.client, await PostgresTable(pool).open())):
             await shop.parked()
             await shop.client.erase(ADA)
+            await shop.client.erase(BOB, [1])
             assert await shop.parked() == []
-        assert await pool.fetchval("SELECT array_agg(stream) FROM emails") == [BOB]
+        assert [*map(tuple, await pool.fetch("SELECT stream, version FROM emails"))] == [(BOB, 2)]
 
 
 @pytest.fixture(scope="module")
