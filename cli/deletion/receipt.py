@@ -116,9 +116,11 @@ async def _complete(
                 if steps != {START}:  # all are clear, or another scavenge would fail too
                     break
             return await named.added_to(current, client)
-        except (Unavailable, Overloaded, UpgradeRequired, asyncio.CancelledError):
+        except (Unavailable, Overloaded, UpgradeRequired, asyncio.CancelledError) as error:
             again = for_store(_again(poll.receipt_id, named), store)
             note(f"allsource: what was erased stays erased, but has no receipt yet; run {again}")
+            if isinstance(error, UpgradeRequired):  # its own message says that nothing was done
+                raise UpgradeRequired("a receipt needs all nodes to be upgraded", **error.details) from None
             raise
 
 

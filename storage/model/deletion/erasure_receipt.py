@@ -17,6 +17,7 @@ _ID = re.compile(r"([0-9]{1,18})-([0-9]{1,17})-([0-9a-f]{6})")
 
 UNSEEN = (
     "backups, exports and copied checkpoints that this receipt does not list",
+    "a database or cluster from which this store was moved, restored or imported",
     "what applications and consumer groups without a table or notices have stored, logged or sent",
     "what a read model has kept from the erasures before it first got notices",
     "what read models and exports keep of events that were deleted, and whose stream was not erased",
