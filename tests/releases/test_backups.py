@@ -37,6 +37,7 @@ from tests.releases.stores import (
 from tests.support import trading
 from tests.support.backups import events_of
 from tests.support.nodes import _quiet  # noqa: F401
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.process
 
@@ -113,6 +114,9 @@ async def test_the_previous_release_takes_a_backup_and_an_export_of_this_one(tmp
     async with running(config) as (_, client):
         await client.append("new", NewEvent.json("T"), labels=["x"])
         await client.truncate("account-1", 3)
+        async with asyncio.timeout(DEADLINE_S):  # the node removes the stream's snapshots
+            while [event async for event in client.scan(prefix="snapshots-account-1~")]:  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
         events = acknowledged([event async for event in client.scan()])
         await command("backup", backup, "--config", config)
         await command("export", export, "--config", config)
@@ -132,7 +136,8 @@ async def test_the_previous_release_takes_a_backup_and_an_export_of_this_one(tmp
 
 @pytest.mark.parametrize("commit", WITH_CORDONS)
 async def test_a_cluster_keeps_its_cordon_and_knows_of_its_backup(commit, tmp_path):
-    config = write_config(unpack(commit, "operated", tmp_path), CLUSTERS[3], **SETTINGS)
+    directory = unpack(commit, "operated", tmp_path)
+    config = write_config(directory, CLUSTERS[3], **SETTINGS, auth={"anonymous": "allow"})
     async with running(config) as (nodes, client):
         await nodes.shows(
             "a", lambda view: [one["id"] for one in view["nodes"] if one.get("cordoned")] == ["b"]
