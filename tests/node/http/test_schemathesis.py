@@ -50,6 +50,7 @@ UNTOLD = re.compile(
     "|query parameter 'query'"  # a string that holds JSON
     "|'id' needs - in the path|a URL's path cannot carry"
     "|is not a cursor that a subscription gave"
+    "|is not a receipt's id|is of another store|not the id of a data directory that was removed"
     "|member_gone|stream_deleted|when a request with this key first arrived"
     "|which ends at version|is a system stream, whose events"
     "|one commit index for each of the"
