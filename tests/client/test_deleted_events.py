@@ -263,7 +263,7 @@ def test_the_blocking_client_takes_the_same_options(node):
             assert [event.type for event in next(batches).events] == ["E", "$StreamTruncated"]
 
 
-@pytest.mark.parametrize(("readable", "prefix", "streams"), [("a*", "a", ["a"]), ("*", None, ["a", "b"])])
+@pytest.mark.parametrize(("readable", "prefix", "streams"), [("a*", "a", ["a"]), ("*", "", ["a", "b"])])
 async def test_a_user_gets_the_notices_of_the_streams_that_it_may_read(tmp_path, readable, prefix, streams):
     users = write_users(tmp_path / "users.yaml", listed("reader", [grant("read", streams=readable)]))
     with MemoryNode(users_file=users, partitions=1) as node:
