@@ -16,25 +16,32 @@ from allsource.storage.groups.group_records import (
     DiscardedEvent,
     GroupReader,
     ParkedEvent,
+    StoredMark,
     read_definition,
     skipped_positions,
 )
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.deletion.deletions import TYPES, record_of
-from allsource.storage.model.errors import NotFound
+from allsource.storage.model.errors import AccessDenied, NotFound
+from allsource.storage.model.events import Event
 from allsource.storage.model.partition import DELETIONS, deletions_stream
-from allsource.storage.model.stream_names.group_filter import EVERYTHING, GroupFilter
+from allsource.storage.model.stream_names.group_filter import EVERYTHING, GroupFilter, definition_in
 from allsource.storage.model.stream_names.groups import (
+    CREATED,
+    DELETED,
+    HAS_TABLE,
     KEEPS_ERASED,
+    READS_NOTICES,
     mark_of_group,
     parked_stream,
+    stream_of_group,
     table_mark,
 )
 
 ErasureProgress: TypeAlias = Literal[
     "no_table", "unaware", "parked", "skipped", "behind", "discarded", "keeps", "clear"
 ]
-"""`no_table`: the group is no read model. `unaware`: its members are of a release that gets no notices.
+"""`no_table`: the group is no read model. `unaware`: a member has passed over a notice without reading it.
 `parked`, `skipped`, `behind`: it has parked a notice, was moved past one, or has not reached one.
 `discarded`: a user has discarded one. `keeps`: it has `on_erased="keep"`. `clear`: it has handled the
 notices, or they do not concern it."""
@@ -51,13 +58,20 @@ async def erasure_progress(
     kinds = await asyncio.gather(*[store.read_mark(each, table_mark(group)) for each in partitions])
     if not (any(kind.position for kind in kinds) or (stored and stored.notices)):
         return "no_table"
+    wanted = stored or EVERYTHING
+    ignored_until_us = await _asked_since_us(store, group) if stored and stored.notices else NUMBER_MAX
+
+    async def in_one_claim(partition: int, kind: StoredMark) -> ErasureProgress:
+        """A claim between the reads may be one that passes over notices."""
+        while True:
+            progress = await progress_in(partition, kind.position)
+            before, kind = kind, await store.read_mark(partition, table_mark(group))
+            if (kind.position, kind.generation) == (before.position, before.generation):
+                return progress
 
     async def progress_in(partition: int, kind: int) -> ErasureProgress:
-        notices = _Notices(
-            store, deletions_stream(partition, partition_count), stored or EVERYTHING, until_us
-        )
-        if stored and not stored.notices:
-            return "unaware" if await notices.any_at(range(1, NUMBER_MAX)) else "clear"
+        records = deletions_stream(partition, partition_count)
+        notices = _Notices(store, records, wanted, until_us)
         # The mark comes first, because it passes a notice only after the notice is parked.
         mark = await store.read_mark(partition, mark_of_group(group))
         letters = await DeadLetters.read(store, parked_stream(group, partition, partition_count))
@@ -65,6 +79,10 @@ async def erasure_progress(
             return "parked"
         if kind == KEEPS_ERASED:
             return "keeps"
+        if kind == HAS_TABLE and ignored_until_us:
+            passed = await erasures_at(store, records, wanted, range(1, mark.position + 1))
+            if any(notice.timestamp_us <= ignored_until_us for notice in passed):
+                return "unaware"
         if await notices.any_at(await skipped_positions(store, group, partition)):
             return "skipped"
         if await notices.any_at(range(mark.position + 1, NUMBER_MAX)):
@@ -72,8 +90,66 @@ async def erasure_progress(
         has_discarded = any(map(_is_removal, letters.discarded.values()))
         return "discarded" if has_discarded else "clear"
 
-    found = await asyncio.gather(*map(progress_in, partitions, [kind.position for kind in kinds]))
+    found = await asyncio.gather(*map(in_one_claim, partitions, kinds))
     return next((each for each in _WORST_FIRST if each in found), "clear")
+
+
+async def _asked_since_us(store: GroupReader, group: str) -> int:
+    """When `notices` was added to the group's filter; 0 if it has always had it."""
+    since_us = NUMBER_MAX
+    definitions = store.stream(stream_of_group(group), backward=True, types=[CREATED, DELETED])
+    async with aclosing(definitions):
+        async for event in definitions:
+            if event.type == DELETED:
+                break
+            if (stored := definition_in([event]).filter) is not None:
+                if not stored.notices:
+                    return since_us
+                since_us = event.timestamp_us
+    return 0
+
+
+async def gets_erasures(store: GroupReader, group: str, partition: int) -> bool:
+    """Whether the group needs the notices of erasures for its table, whatever its stored filter says."""
+    return (await store.read_mark(partition, table_mark(group))).position in (HAS_TABLE, READS_NOTICES)
+
+
+async def awaits_erasure(
+    store: GroupReader,
+    group: str,
+    wanted: GroupFilter | None,
+    partition: int,
+    partition_count: int,
+    positions: range,
+) -> bool:
+    """Whether the group's table may need a notice at these positions. The lag does not count it."""
+    if not (positions and await gets_erasures(store, group, partition)):
+        return False
+    with suppress(AccessDenied):
+        records = deletions_stream(partition, partition_count)
+        return bool(await erasures_at(store, records, wanted or EVERYTHING, positions))
+    return True
+
+
+async def erasures_at(
+    store: GroupReader, records: str, wanted: GroupFilter, positions: range
+) -> list[Event]:
+    """The notices of erasures at these positions about the filter's streams, in order. `records` is the
+    partition's deletion stream, which the role `read` allows to read only backward and without `types`."""
+    found: list[Event] = []
+    with suppress(NotFound):
+        async with aclosing(store.stream(records, backward=True)) as newest_first:
+            async for record in newest_first:
+                if record.position < positions.start:
+                    break
+                if record.position in positions and record.type == TYPES["erase"]:
+                    found += [record] if _is_notice_for(wanted, record) else []
+    return found[::-1]
+
+
+def _is_notice_for(wanted: GroupFilter, record: Event) -> bool:
+    command, state = record_of(record.data, record.metadata)
+    return state.is_notice and command.stream.startswith(wanted.prefixes or wanted.prefix)
 
 
 def _is_removal(event: ParkedEvent | DiscardedEvent) -> bool:
@@ -85,7 +161,7 @@ class _Notices:
 
     def __init__(self, store: GroupReader, records: str, wanted: GroupFilter, until_us: int) -> None:
         self._store, self._records, self._until_us = store, records, until_us
-        self._prefixes = wanted.prefixes or wanted.prefix
+        self._wanted = wanted
 
     async def any_at(self, positions: range) -> bool:
         """Whether one has any of these positions. A later notice counts too, unless all the positions are
@@ -100,9 +176,7 @@ class _Notices:
                     is_covered = record.timestamp_us <= self._until_us
                     if record.position < positions.start:
                         return has_later and is_covered
-                    command, state = record_of(record.data, record.metadata)
-                    is_wanted = state.is_notice and command.stream.startswith(self._prefixes)
-                    if is_wanted and record.position in positions:
+                    if record.position in positions and _is_notice_for(self._wanted, record):
                         if is_covered:
                             return True
                         has_later = True

@@ -17,6 +17,9 @@ from functools import partial
 from itertools import islice
 from typing import Literal, NamedTuple, Protocol
 
+import msgspec
+
+from allsource.storage.groups.erasure_progress import gets_erasures
 from allsource.storage.groups.group_records import (
     DeadLetters,
     DiscardedEvent,
@@ -339,9 +342,12 @@ class GroupControl:
                 if each in holders
             ]
         )
+        wanted = stored.filter or EVERYTHING
         facts = GroupFacts(
             name,
-            stored.filter or EVERYTHING,
+            msgspec.structs.replace(wanted, notices=True)
+            if await gets_erasures(store, name, home)
+            else wanted,
             marks[shared.index(home)].position,
             share.paused,
             home in holders,

@@ -53,7 +53,8 @@ async def _problem_of(store: ReceiptStore, group: str, progress: ErasureProgress
     """The problem and the next step."""
     match progress:
         case "unaware":
-            return "its worker's release gets no notices", f"upgrade the worker, and {_REBUILD}"
+            step = f"upgrade its workers and let them run, or {_REBUILD}"
+            return "a worker has passed over a notice, as those of older releases do", step
         case "parked":
             step = f"give it an on_erased function, and run `allsource groups replay {quote(group)}`"
             return "it has parked a notice", step

@@ -239,7 +239,6 @@ async def status_is_true(world: World, group: Group) -> None:
     matching = filter(world.model.filters[name].matches, world.model.live())
     left = Counter(e.partition for e in matching if e.position > group.positions[e.partition])
     lag = Counter({one.partition: one.lag for one in state.partitions})
-    counts_notices = group.has_table or "notices" in group.options
-    is_true = lag >= left if counts_notices and not members else lag == left
+    is_true = lag >= left if "notices" in group.options and not members else lag == left  # notices count
     expect(is_true, f"{name} has a lag of {dict(+lag)} by partition, not {dict(left)}")
     expect(not (members and left), f"{name} stalls without an error, with {dict(left)} left by partition")

@@ -1,15 +1,19 @@
-"""A group changes from a consumer of 0.12 to `read_model` and back, under load, as workers are killed."""
+"""Workers of 0.12 and of today share a group with a table, and replace each other in both directions."""
 
 import asyncio
 import sqlite3
 import subprocess
 import sys
 from contextlib import ExitStack, closing
+from itertools import count
 
 import pytest
 
 from allsource import NewEvent
 from allsource.cluster.consumer_groups import coordinator
+from allsource.storage.groups.erasure_progress import erasure_progress
+from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.storage.model.partition import partition_of
 from allsource.testing.node import MemoryNode
 from tests.releases.builds import PREVIOUS, PROGRAMS, build_of
 from tests.waiting import DEADLINE_S, until
@@ -55,3 +59,66 @@ async def test_each_event_takes_effect_once_through_a_rolling_change_and_kills(t
             await loading
             await client.group("g").caught_up(timeout_s=DEADLINE_S)
         assert sorted(number for (number,) in db.execute("SELECT number FROM applied")) == appended
+
+
+async def test_a_canary_and_a_rollback_need_no_step_and_lose_no_erasure(tmp_path):
+    pythons = {"read_model": build_of(PREVIOUS).python, "forgetting": [sys.executable]}
+    numbers, appended = count(), set()
+
+    def start(style):
+        arguments = [PROGRAMS / "count_events.py", style, node.address, node.secret, tmp_path / "db"]
+        process = stack.enter_context(subprocess.Popen([*pythons[style], *arguments]))
+        stack.callback(process.kill)
+        return process
+
+    async def stop(process):
+        process.terminate()
+        await asyncio.to_thread(process.wait, DEADLINE_S)
+
+    def applied():
+        return dict(db.execute("SELECT number, style FROM applied"))
+
+    async def handle_one_in_each_partition():
+        """The style that has handled each new event, by its number."""
+        new = [next(n for n in numbers if partition_of(f"s-{n}", 2) == partition) for partition in (0, 1)]
+        appended.update(new)
+        for number in new:
+            await client.append(f"s-{number}", NewEvent.json("T", number))
+        await client.group("g").caught_up(timeout_s=DEADLINE_S)
+        return {number: applied()[number] for number in new}
+
+    async def progress():
+        return await erasure_progress(client, "g", 2, (0, 1), NUMBER_MAX)
+
+    async def erase_under_an_old_worker():
+        erased = await handle_one_in_each_partition()
+        assert set(erased.values()) == {"read_model"}
+        for number in erased:
+            await client.erase(f"s-{number}")
+        await handle_one_in_each_partition()
+        assert await progress() == "unaware"
+        return erased.keys()
+
+    with ExitStack() as stack:
+        node = stack.enter_context(MemoryNode(partitions=2))
+        db = stack.enter_context(closing(sqlite3.connect(tmp_path / "db", timeout=60)))
+        db.executescript("PRAGMA journal_mode = WAL; CREATE TABLE applied (number, style)")
+        async with node.client(timeout_s=60) as client:
+            old = start("read_model")
+            before = await erase_under_an_old_worker()
+
+            canary = start("forgetting")
+            async with asyncio.timeout(DEADLINE_S):
+                while set((await handle_one_in_each_partition()).values()) != set(pythons):  # noqa: ASYNC110
+                    await asyncio.sleep(0.2)
+            assert (len(before & applied().keys()), await progress()) == (1, "unaware")
+
+            await stop(canary)
+            after = await erase_under_an_old_worker()
+
+            start("forgetting")
+            await stop(old)
+            await handle_one_in_each_partition()
+            assert await progress() == "clear"
+        left = sorted(number for (number,) in db.execute("SELECT number FROM applied"))
+        assert left == sorted(appended - before - after)

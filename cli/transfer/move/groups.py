@@ -29,6 +29,7 @@ from allsource.storage.model.history import pairs_of
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.model.stream_names.groups import (
+    HAS_TABLE,
     committed_mark,
     mark_of_group,
     prefix_mark,
@@ -93,6 +94,8 @@ class MovedGroup:
         name, marks = self._name, self._source.marks[0]
         names = [table_mark(name), scope_mark(name), *(prefix_mark(name, n) for n in range(PREFIXES_MAX))]
         found = [marks[each] for each in names if each in marks]
+        if found and len({mark.position for mark in self._source.marks_named(names[0])}) > 1:
+            found[0] = found[0]._replace(position=HAS_TABLE)  # a partition may have passed over notices
         # Marks of another generation are left over from earlier claims.
         return [mark for mark in found if mark.generation == found[0].generation]
 

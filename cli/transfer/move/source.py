@@ -12,6 +12,7 @@ from allsource.cli.consumers.groups import states_of_groups
 from allsource.client import Client, Mark
 from allsource.database.store import Store
 from allsource.outbox.schema import HELD
+from allsource.storage.groups.erasure_progress import awaits_erasure
 from allsource.storage.groups.group_control import GroupState
 from allsource.storage.model.partition import SYSTEM_PREFIX
 from allsource.storage.model.printable import pluralize
@@ -53,6 +54,8 @@ class Source(NamedTuple):
     on hold."""
     outboxes: tuple[str, ...]
     """The name prefixes of the marks of those outboxes."""
+    before_erasures: set[str]
+    """The read models that have not reached the notice of an erasure."""
 
     @classmethod
     async def read(cls, client: Client, store: Store) -> Source:
@@ -67,7 +70,8 @@ class Source(NamedTuple):
             if outbox is None or f"{_OUTBOX}{outbox}" in marks[0]:
                 rows[schema] = count, has_held
                 outboxes += [f"{_OUTBOX}{outbox}"] if outbox else []
-        return cls(groups, marks, rows, tuple(outboxes))
+        before_erasures = {group.name for group in groups if await _awaits_erasure(client, group)}
+        return cls(groups, marks, rows, tuple(outboxes), before_erasures)
 
     def marks_named(self, name: str) -> list[Mark]:
         """A mark in each partition, with zeros where it is not set."""
@@ -148,6 +152,9 @@ class Source(NamedTuple):
             f"has {pluralize(group.lag, 'unhandled event')}: {'resume it, and ' if group.paused else ''}"
             "let a worker catch up, or delete the group. Stop `allsource serve` first, because it fires"
             " timers": group.lag,
+            "has not reached the notice of an erasure: let a worker catch up, or delete the group": (
+                group.name in self.before_erasures and not group.lag
+            ),
         }
         lasting = {
             f"has {pluralize(group.parked, 'parked event')}: replay or discard each": group.parked,
@@ -162,3 +169,11 @@ class Source(NamedTuple):
             for why, applies in (transient | lasting).items()
             if applies
         ]
+
+
+async def _awaits_erasure(client: Client, group: GroupState) -> bool:
+    for partition, _, position, end in group.partitions:
+        rest = range(position + 1, end + 1)
+        if await awaits_erasure(client, group.name, group.filter, partition, len(group.partitions), rest):
+            return True
+    return False

@@ -321,6 +321,19 @@ class Attempts:
         await self._position.record_replay(event)
         return True
 
+    async def handle_passed(self, event: Event) -> None:
+        """Handle or park an event that an earlier claim has passed over. It is not parked first, because a
+        successor of an older release would replay it to its handler. Raises as `handle` does."""
+        await self._position.begin_passed()
+        error = await self._attempt([event], is_replay=True)
+        if error is None or await self._position.is_replayed(event):
+            await self._position.end_passed()
+        elif self._is_left_to_successor(error):
+            raise RetryAbandoned
+        else:
+            attempts = error.attempts if isinstance(error, LastAttempt) else self._options.retry.attempts
+            await self._position.park(event, _text_of(error), attempts)
+
     async def _attempt(
         self,
         events: list[Event],
@@ -396,6 +409,7 @@ class Attempts:
         position = events[-1].position
         kind = ReplayContext if is_replay else Context
         is_alone = crashes is not None or (is_replay and position in self._parking.crashed)
+        is_parked = is_replay and position == self._replaying
         allowance, is_first = Allowance(), True
         while True:
             context = kind(self._options.group, claim.partition, position, claim.generation, attempt)
@@ -407,7 +421,7 @@ class Attempts:
                 try:
                     await self._position.before_call(context)
                     self._check_held()
-                    if is_replay and not await self._may_replay(events[0], is_first=is_first):
+                    if is_parked and not await self._may_replay(events[0], is_first=is_first):
                         return _Discarded()
                     if crashes is not None:
                         await self._record(crashes + 1)

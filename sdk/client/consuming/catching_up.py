@@ -17,6 +17,7 @@ from allsource.client.consuming.retry import persist
 from allsource.client.consuming.store import Access
 from allsource.client.consuming.waiting import CHECK_EVERY, POLL_FIRST_S, POLL_MOST_S, is_passed_over
 from allsource.client.errors import EventNotHandled, WaitTimeout
+from allsource.storage.groups.erasure_progress import awaits_erasure
 from allsource.storage.groups.group_records import (
     DeadLetters,
     ParkedEvent,
@@ -27,6 +28,7 @@ from allsource.storage.groups.group_records import (
 from allsource.storage.model.backoff import backoff_s
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.reads.subscriptions import EventSource
+from allsource.storage.model.stream_names.group_filter import GroupFilter
 from allsource.storage.model.stream_names.groups import PAUSED, group_exists, mark_of_group, parked_stream
 
 _OBSTACLES = {
@@ -115,15 +117,20 @@ class CatchUp:
             # Counting a backlog is work for the node, and a mark that moves reaches the end by itself.
             idle = [each for each, at in behind.items() if self._checked_at.get(each, at) == at]
             self._checked_at = dict(behind)
-            wanted, count_lag = (
-                (await read_definition(self._store, self._group)).filter,
-                self._access.count_lag,
-            )
-            checks = [is_passed_over(count_lag, wanted, each, behind[each], ends[each]) for each in idle]
+            wanted = (await read_definition(self._store, self._group)).filter
+            checks = [self._needs_no_member(wanted, each, behind[each], ends[each]) for each in idle]
             for partition, is_done in zip(idle, await asyncio.gather(*checks), strict=True):
                 if is_done:
                     del behind[partition]
         self._reached |= {each: mark.generation for each, mark in marks.items() if each not in behind}
+
+    async def _needs_no_member(
+        self, wanted: GroupFilter | None, partition: int, after: int, last: int
+    ) -> bool:
+        if not await is_passed_over(self._access.count_lag, wanted, partition, after, last):
+            return False
+        partitions, rest = self._access.feed.partition_count, range(after + 1, last + 1)
+        return not await awaits_erasure(self._store, self._group, wanted, partition, partitions, rest)
 
     async def _parked(self, partition: int, end: int) -> list[ParkedEvent]:
         links = parked_stream(self._group, partition, self._access.feed.partition_count)

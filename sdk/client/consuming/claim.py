@@ -20,6 +20,8 @@ from allsource.storage.model.entry import Mark
 from allsource.storage.model.history import Lineage, continuations_of, current_history
 from allsource.storage.model.stream_names.groups import (
     ATTEMPTS_BASE,
+    HAS_TABLE,
+    READS_NOTICES,
     attempted_position,
     attempts_mark,
     claim_mark,
@@ -72,6 +74,8 @@ class Claim(NamedTuple):
     """The position of a skip since the last claim; 0 if there was none."""
     follows_crash: bool = False
     """Whether the last member that made an attempt has ended without a release."""
+    has_read_notices: bool = False
+    """Whether the earlier claims of a group with a table are known to have passed over no notice."""
 
 
 async def _accept(known: int, marked: int) -> None:
@@ -123,6 +127,8 @@ async def claim(  # noqa: C901
         raise AlreadyStarted
     tried = await marks.read_mark(partition, attempts_mark(group))
     skipped = (await marks.read_mark(partition, skip_mark(group))).position
+    # A claim after the read of `main` takes this claim's generation, so the mark cannot change unnoticed.
+    kind = 0 if table is None else await _kind_of_table(marks, group, partition)
     position, generation = main.position, max(main.generation, deleted.position, above) + 1
     if main.index == 0 and table is None and check_new is not None:
         await check_new()
@@ -136,13 +142,13 @@ async def claim(  # noqa: C901
         # The random position tells this claim from a rival's, which would otherwise pass for its retry.
         parking = Mark(parking_mark(group), random.getrandbits(48), generation)
         taken = [Mark(mark_of_group(group), position, generation), Mark(claim_mark(group), 0, generation)]
-        kind = Mark(table_mark(group), int(table is not None), generation)
+        taken += [parking, Mark(table_mark(group), kind, generation)]
         common, prefixes = prefix_fields(prefix)
         scope = [Mark(scope_mark(group), scope_of(common), generation)]
         scope += [
             Mark(prefix_mark(group, n), scope_of(each), generation) for n, each in enumerate(prefixes)
         ]
-        await marks.move_marks(partition, [*taken, parking, kind, *scope, *guards, *others])
+        await marks.move_marks(partition, [*taken, *scope, *guards, *others])
         guards.clear()
         return parking
 
@@ -151,7 +157,8 @@ async def claim(  # noqa: C901
         if table is None:
             position = await (begin_new or begin)()
         else:
-            position = await _place_in(table, group, partition, generation, begin_new or begin)
+            position, is_empty = await _place_in(table, group, partition, generation, begin_new or begin)
+            kind = READS_NOTICES if is_empty else kind
         generation += 1
     parking = await take()
     suspect = attempted_position(tried.position) if tried.position % ATTEMPTS_BASE != _ENDED else 0
@@ -170,12 +177,19 @@ async def claim(  # noqa: C901
             await table.claim(group, partition, generation)
     if skipped:  # it applies once, and a rebuild must not inherit it
         await marks.move_marks(partition, [Mark(skip_mark(group), 0, generation)])
+    claimed = Claim(partition, generation, position, 0, 0, parking, skipped, suspect > 0, kind > HAS_TABLE)
     # A table's position is that of its last event, so it can be further before the suspect.
     if suspect <= position or (table is None and suspect > position + 1):
-        return Claim(partition, generation, position, 0, 0, parking, skipped, suspect > 0)
+        return claimed
     crashed = await marks.read_mark(partition, crashes_mark(group))
     crashes = crashed.position % ATTEMPTS_BASE if crashed.generation == tried.generation else 0
-    return Claim(partition, generation, position, suspect, crashes, parking, skipped, True)
+    return claimed._replace(suspect=suspect, crashes=crashes)
+
+
+async def _kind_of_table(marks: Marks, group: str, partition: int) -> int:
+    """The `table_mark` with which a claim begins. Only `READS_NOTICES` is inherited."""
+    last = await marks.read_mark(partition, table_mark(group))
+    return READS_NOTICES if last.position == READS_NOTICES else HAS_TABLE
 
 
 async def _after_deletion(
@@ -193,7 +207,7 @@ async def _after_deletion(
 
 
 async def _is_deleted(marks: Marks, group: str, partition: int) -> bool:
-    """Whether the group was deleted since its last claim. A rebuild leaves the mark of the table at 1."""
+    """Whether the group was deleted since its last claim. A rebuild leaves the mark of the table set."""
     kind = await marks.read_mark(partition, table_mark(group))
     if kind.position or not kind.index:
         return False
@@ -214,13 +228,14 @@ def _outlived_deletion(group: str, partition: int, position: int) -> HandlerFail
 
 async def _place_in(
     table: Table, group: str, partition: int, generation: int, begin: Callable[[], Awaitable[int]]
-) -> int:
-    """Claim the partition in the table too, and return its position. Stores the start if it has none."""
+) -> tuple[int, bool]:
+    """Claim the partition in the table too, and store the start if it has no position. Returns the
+    position, and whether it had none."""
     known = await table.claim(group, partition, generation)
-    if known is None:
-        known = await begin()
-        await table.begin(group, partition, generation, known)
-    return known
+    if known is not None:
+        return known, False
+    await table.begin(group, partition, generation, start := await begin())
+    return start, True
 
 
 def attempt_at(claimed: Claim, group: str, position: int) -> Mark:

@@ -34,6 +34,7 @@ from allsource.storage.model.events import NewEvent
 from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.model.stream_names.groups import (
     DELETED,
+    READS_NOTICES,
     attempts_mark,
     deleted_mark,
     mark_of_group,
@@ -168,7 +169,8 @@ class ConsumerGroup(GroupControl):
         await self._record(DELETED)
 
     async def _forget(self, *, above: int = 0, has_table: bool = False) -> None:
-        """Forget the positions and the parked events, with generations higher than `above`."""
+        """Forget the positions and the parked events, with generations higher than `above`. With
+        `has_table`, the group's table has just been emptied."""
         await asyncio.gather(*[self._forget_in(each, above, has_table) for each in self._partitions])
 
     async def _forget_in(self, partition: int, generation: int, has_table: bool) -> None:
@@ -182,7 +184,7 @@ class ConsumerGroup(GroupControl):
                 Mark(parking_mark(self.name), 0, generation),
                 Mark(attempts_mark(self.name), 0, generation),
                 Mark(skip_mark(self.name), 0, generation),
-                Mark(table_mark(self.name), int(has_table), generation),
+                Mark(table_mark(self.name), READS_NOTICES if has_table else 0, generation),
             ]
             forgotten = NewEvent.json(DELETED, {})
             try:

@@ -162,8 +162,8 @@ class Options(NamedTuple):
     """Whether the selection has notices that the handler has not asked for."""
 
     def with_notices(self) -> Options:
-        """The options with which a group with a table learns of erasures. Its stored filter then has
-        `notices`, so its lag counts them, and no member of an older release passes over one."""
+        """The options with which a group with a table learns of erasures. Its stored filter stays as it
+        is, because a wider one would keep the members of an older release from working."""
         if self.table is None or not self.selection.hides_records:
             return self
         return self._replace(selection=self.selection._replace(notices=True), routes_notices=True)
@@ -206,7 +206,8 @@ class Options(NamedTuple):
         """The selection as a group stores it."""
         selection = self.selection
         common, prefixes = prefix_fields(selection.prefix)
-        return GroupFilter(common, selection.types, selection.not_types, selection.notices, prefixes)
+        has_asked = selection.notices and not self.routes_notices
+        return GroupFilter(common, selection.types, selection.not_types, has_asked, prefixes)
 
     def check(self) -> Options:
         """Raise `InvalidRequest` unless the options are valid together."""

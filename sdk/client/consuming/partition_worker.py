@@ -52,6 +52,7 @@ from allsource.client.consuming.shared_state import SharedState
 from allsource.client.consuming.stopping import Stopping
 from allsource.client.consuming.store import Access
 from allsource.client.errors import HandlerFailed, PartitionLost
+from allsource.storage.groups.erasure_progress import erasures_at
 from allsource.storage.groups.group_records import discarded_event, newest_deletion
 from allsource.storage.model.deletion.stored_errors import REMOVED
 from allsource.storage.model.entry import Mark
@@ -65,13 +66,14 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import Lineage, current_history, restores_of
-from allsource.storage.model.partition import partition_of
+from allsource.storage.model.partition import deletions_stream, partition_of
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.queries import MarksIn
 from allsource.storage.model.reads.notices import Notice, is_record
 from allsource.storage.model.reads.subscriptions import EventSource, Span, write_cursor
 from allsource.storage.model.stream_names.groups import (
     KEEPS_ERASED,
+    READS_NOTICES,
     REPLAY_ASKED,
     mark_of_group,
     parked_stream,
@@ -180,6 +182,8 @@ class PartitionWorker:
         self._handle = handle
         self._isolation = access.isolation
         self._crash_updates = 0
+        self._may_replay = asyncio.Event()
+        """Set after the notices that earlier claims have passed over, which use the table's replay row."""
         self._reports = RetryReports(
             self._store, options.group, partition, access.feed.partition_count, self._retry_text
         )
@@ -447,12 +451,15 @@ class PartitionWorker:
                 f"another member claimed partition {partition} first", **refused.details
             ) from refused
         if options.on_erased == "keep":
-            keeps = Mark(table_mark(options.group), KEEPS_ERASED, claimed.generation)
-            with suppress(MarkRefused):  # a retry, or a later claim
-                await persist(partial(self._store.move_marks, partition, [keeps]), self._given_up)
+            await self._record_kind(KEEPS_ERASED, claimed)
         newest = partial(self._feed.newest, self.source)
         await position.check_claimed(claimed, lambda: persist(newest, self._given_up))
         return claimed
+
+    async def _record_kind(self, kind: int, claimed: Claim) -> None:
+        marks = [Mark(table_mark(self._options.group), kind, claimed.generation)]
+        with suppress(MarkRefused):  # a retry, or a later claim
+            await persist(partial(self._store.move_marks, claimed.partition, marks), self._given_up)
 
     async def _fixed_end(self) -> int | None:
         """The "end" of a group whose position a deletion has removed, or a recovery has lost."""
@@ -490,6 +497,8 @@ class PartitionWorker:
         to skip. After a release, the next member gets there again."""
         deleted = None
         try:
+            await self._handle_passed_notices()
+            self._may_replay.set()
             await self._follow(work)
         except RetryAbandoned:
             pass
@@ -502,6 +511,24 @@ class PartitionWorker:
             await asyncio.wait(self._tasks)
         if deleted is not None and self.progress.is_idle:
             self.stopping.reached_deleted(deleted)
+
+    async def _handle_passed_notices(self) -> None:
+        """Handle the erasures before the claim's position, if the last claim may have ignored them. Its
+        table may have been restored too, so all count. A table that cannot replay them needs a rebuild."""
+        options, claimed, parking = self._options, self._claim, self.parking
+        if claimed.has_read_notices or not options.routes_notices or options.on_erased == "keep":
+            return
+        records = deletions_stream(claimed.partition, self._feed.partition_count)
+        read = partial(erasures_at, self._store, records, options.filter, range(1, claimed.position + 1))
+        for notice in await persist(read, self._given_up):
+            if self.is_releasing:
+                raise RetryAbandoned
+            is_known = parking.is_parked(notice) or notice.position in parking.discarded
+            if not is_known and await self.admits(notice):
+                if not self._position.can_replay:
+                    return
+                await self.attempts.handle_passed(notice)
+        await self._record_kind(READS_NOTICES, claimed)
 
     async def _follow(self, work: asyncio.TaskGroup) -> None:
         selection, source = self._options.selection, self.source
@@ -737,6 +764,7 @@ class PartitionWorker:
     async def _replay_when_asked(self, links_read: int, work: asyncio.TaskGroup) -> None:
         """Replay parked events whenever the stream of links requests it, including requests from before the
         claim."""
+        await self._may_replay.wait()
         for stream in self.parking.replay_requested:
             await self._begin(self._replay_stream(stream), work)
         async with aclosing(self._replay_requests(links_read)) as links:

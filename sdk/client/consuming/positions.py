@@ -181,6 +181,12 @@ class ClaimPosition:
         """Record that a parked event is handled."""
         await self._parking.replayed(event.stream, event.position)
 
+    async def begin_passed(self) -> None:
+        """Prepare the replay of an event that the group has passed over, and that is not parked."""
+
+    async def end_passed(self) -> None:
+        """Note that such an event is handled."""
+
     async def record_discard(self, stream: str, position: int) -> None:
         """Take a discarded event off the list."""
         self._parking.forget(stream, position)

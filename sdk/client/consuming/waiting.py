@@ -13,6 +13,7 @@ from contextlib import aclosing, suppress
 from typing import NamedTuple, Protocol
 
 from allsource.client.errors import EventNotHandled, WaitTimeout
+from allsource.storage.groups.erasure_progress import awaits_erasure
 from allsource.storage.groups.group_control import CountLag
 from allsource.storage.groups.group_records import (
     DeadLetters,
@@ -70,6 +71,7 @@ class Wait:
     ) -> None:
         self._store, self._count_lag, self._group, self._append = store, count_lag, group, append
         self._links = parked_stream(group, append.partition, partitions)
+        self._partitions = partitions
         self._position: int | None = None
 
     async def run(
@@ -125,7 +127,12 @@ class Wait:
     async def _is_passed_over(self, position: int) -> bool:
         append, wanted = self._append, (await read_definition(self._store, self._group)).filter
         after = max(position, append.first_position - 1)
-        return await is_passed_over(self._count_lag, wanted, append.partition, after, append.last_position)
+        partition, last = append.partition, append.last_position
+        return await is_passed_over(self._count_lag, wanted, partition, after, last) and not (
+            await awaits_erasure(
+                self._store, self._group, wanted, partition, self._partitions, range(after + 1, last + 1)
+            )
+        )
 
     async def _check_dead_letters(self) -> None:
         append, links, letters = self._append, list[Event](), DeadLetters()

@@ -100,7 +100,7 @@ class TableParking:
 
     async def _open(self) -> None:
         await self._table.put_row(self._group, self._partition, self._generation, self._copy, self._history)
-        await self._end_replay()
+        await self.end_replay()
         self._is_open = True
 
     async def _put(self, position: int, stream: str, state: int) -> None:
@@ -112,9 +112,10 @@ class TableParking:
         return await self._table.position(self._group, self._partition) >= event.position
 
     async def move_past(self, event: Event) -> None:
-        """Move the table's position past an event that is parked."""
+        """Move the table's position past an event that is parked, unless an earlier claim has done so."""
         await self._put(event.position, event.stream, OWED)
-        await self._table.move_past(self._group, self._partition, self._generation, event.position)
+        if event.position > self._claim.position:
+            await self._table.move_past(self._group, self._partition, self._generation, event.position)
 
     async def is_replayed(self, event: Event) -> bool:
         """As `is_handled`, for the replay in progress."""
@@ -124,11 +125,12 @@ class TableParking:
         """Record in both lists that an event is replayed, and prepare for the next."""
         await self._put(event.position, event.stream, REPLAYED)
         await self._parking.replayed(event.stream, event.position)
-        await self._end_replay()
+        await self.end_replay()
 
     async def record_discard(self, stream: str, position: int) -> None:
         """Record a discard in the table, where a restore does not undo it."""
         await self._put(position, stream, DISCARDED)
 
-    async def _end_replay(self) -> None:
+    async def end_replay(self) -> None:
+        """Prepare the replay row for the next event."""
         await self._table.begin(self._row, self._partition, self._generation, 0)

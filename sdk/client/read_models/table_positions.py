@@ -306,6 +306,12 @@ class _ParkingPosition(_TablePosition):
     async def record_replay(self, event: Event) -> None:
         await self._copy.record_replay(event)
 
+    async def begin_passed(self) -> None:
+        await self._copy.open()
+
+    async def end_passed(self) -> None:
+        await self._copy.end_replay()
+
     async def record_discard(self, stream: str, position: int) -> None:
         await self._copy.record_discard(stream, position)
         await super().record_discard(stream, position)

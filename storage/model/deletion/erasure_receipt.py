@@ -19,7 +19,7 @@ UNSEEN = (
     "backups, exports and copied checkpoints that this receipt does not list",
     "a database or cluster from which this store was moved, restored or imported",
     "what applications and consumer groups without a table or notices have stored, logged or sent",
-    "what a read model has kept from the erasures before it first got notices",
+    "what a read model has kept from the erasures before it was given notices=True",
     "what read models and exports keep of events that were deleted, and whose stream was not erased",
     "after an erasure by label, the events and timers that lack the label",
     "rows of an outbox that are not relayed yet",

@@ -271,7 +271,6 @@ def test_a_repeat_finishes_a_move_that_ends_at_each_step(source, start, model):
     source.db.append("s-0", [], timers=[timer("overdue", -1, 8), timer("later", 1, 99)])
     model.follow(source)
     source.db.delete("s-7")
-    model.follow(source)
 
     stop_after(cluster, moving, "_record")
     stop_after(cluster, moving, "_record")

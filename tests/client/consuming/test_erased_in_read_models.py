@@ -20,13 +20,14 @@ from allsource.client import (
     PostgresTable,
     SqlAlchemyTable,
     SqliteTable,
+    WaitTimeout,
 )
 from allsource.client.consuming import consumer
 from allsource.cluster.consumer_groups import coordinator
 from allsource.storage.groups.erasure_progress import erasure_progress
 from allsource.storage.groups.group_records import subjects_of
 from allsource.storage.model.partition import partition_of
-from allsource.storage.model.stream_names.group_filter import Definition, GroupFilter
+from allsource.storage.model.stream_names.groups import HAS_TABLE, claim_mark, mark_of_group, table_mark
 from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import running
 from tests.examples import fenced, page, replaced
@@ -113,6 +114,15 @@ class Shop:
     async def work(self, member=None, **options):
         async with self.running(member, **options):
             return await self.parked()
+
+    async def pass_over(self, erasure):
+        """Move the group past the notice, with the marks that a member of release 0.12 sets."""
+        partition, position = erasure.partition, erasure.last_position
+        generation = (await self.client.read_mark(partition, mark_of_group("g"))).generation + 1
+        marks = {mark_of_group("g"): position, claim_mark("g"): 0, table_mark("g"): HAS_TABLE}
+        await self.client.move_marks(partition, [(*mark, generation) for mark in marks.items()])
+        await self.table.claim("g", partition, generation)
+        await self.table.begin("g", partition, generation, position)
 
     async def progress(self, erasure):
         return await erasure_progress(
@@ -308,10 +318,70 @@ async def test_the_progress_shows_a_skipped_notice_and_groups_that_get_none(shop
     assert await erasure_progress(shop.client, "no-table", PARTITIONS, range(PARTITIONS), 1) == "no_table"
     await shop.group.reset("end")
     assert await shop.progress(erasure) == "skipped"
-    await shop.group._define(Definition("a member of 0.12", GroupFilter(types=("Moved",))))
-    assert await shop.progress(erasure) == "unaware"
     await shop.client.erase(ADA)
     assert await shop.work() == [ADA]
+
+
+async def test_only_an_erasure_makes_a_stopped_read_model_wait_for_a_worker(shop):
+    await shop.write(ADA, BOB, BOB)
+    await shop.work(on_erased=shop.forget)
+    await shop.client.truncate(BOB, before=2)
+    assert (await shop.group.state()).lag == 0
+    await shop.group.caught_up(timeout_s=DEADLINE_S)
+    await shop.client.erase(ADA)
+    with pytest.raises(WaitTimeout):
+        await shop.group.caught_up(timeout_s=0.3)
+    assert await shop.work(on_erased=shop.forget) == []
+    assert shop.notices == [ADA]
+
+
+@in_both_orders
+@pytest.mark.parametrize("way", ["function", "failing function", "no function"])
+async def test_a_notice_that_was_passed_over_is_handled_once_by_the_next_member(shop, ordered, way):
+    async def fail(notice, connection):
+        raise ValueError
+
+    async def work(on_erased):
+        await shop.write(BOB)  # so that the wait needs a member
+        return await shop.work(ordered=ordered, on_erased=on_erased)
+
+    await shop.write(ADA)
+    await work(None)
+    await shop.pass_over(erasure := await shop.client.erase(ADA))
+    assert await shop.progress(erasure) == "unaware"
+    if way != "function":
+        assert await work(fail if way == "failing function" else None) == [ADA]
+        assert await shop.progress(erasure) == "parked"
+        await shop.group.replay()
+    for _ in range(2):
+        assert await work(shop.forget) == []
+    assert (shop.notices, await shop.progress(erasure)) == ([ADA], "clear")
+    versions = [(BOB, event.version) async for event in shop.client.stream(BOB)]
+    assert sorted(shop.database.execute("SELECT * FROM copies")) == versions
+
+
+@on_a_node
+async def test_a_read_model_that_stops_keeping_erased_data_gets_the_earlier_notices(shop):
+    await shop.write(ADA)
+    await shop.work(on_erased="keep")
+    await shop.client.erase(ADA)
+    for on_erased in ("keep", shop.forget):
+        await shop.write(BOB)
+        await shop.work(on_erased=on_erased)
+    assert shop.rows == {(BOB, 1), (BOB, 2)}
+
+
+@on_a_node
+async def test_asking_for_notices_does_not_clear_one_that_was_passed_over(shop):
+    await shop.write(ADA)
+    await shop.work()
+    await shop.pass_over(erasure := await shop.client.erase(ADA))
+    await shop.write(BOB)
+    await shop.work(notices=True)
+    assert await shop.progress(erasure) == "unaware"
+    await shop.member(notices=True).rebuild()
+    await shop.work(notices=True)
+    assert await shop.progress(erasure) == "clear"
 
 
 @on_a_node

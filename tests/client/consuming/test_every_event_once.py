@@ -126,7 +126,7 @@ async def test_a_wider_filter_is_refused_until_a_rebuild_also_beside_old_members
         await caught_up(client)
         for _ in range(2):
             assert await refusal(new, InvalidRequest) == "filter_gap"
-        assert (await client.group("g").state()).filter == GroupFilter(types=NARROW, notices=True)
+        assert (await client.group("g").state()).filter == GroupFilter(types=NARROW)
         await new.rebuild()
         await work(client, new)
     assert view.counts == {"Paid": 6, "Refunded": 6}

@@ -1,4 +1,5 @@
-"""A worker that inserts each event's number into a SQLite file: `STYLE ADDRESS SECRET FILE`."""
+"""A worker that inserts each event's number into a SQLite file: `STYLE ADDRESS SECRET FILE`. The style
+`forgetting` is a read model that removes the numbers of erased streams, which are named `s-NUMBER`."""
 
 import asyncio
 import signal
@@ -20,8 +21,14 @@ async def main(style, address, secret, file):
             table.advance(context)
             await insert(event, database)
 
+    async def forget(notice, connection):
+        connection.execute("DELETE FROM applied WHERE number = ?", [int(notice.stream[2:])])
+
     async with Client(address, secret=secret, timeout_s=60) as client:
-        member = getattr(client, style)("g", table=table)(transact if style == "consumer" else insert)
+        if style == "forgetting":
+            member = client.read_model("g", table=table, on_erased=forget)(insert)
+        else:
+            member = getattr(client, style)("g", table=table)(transact if style == "consumer" else insert)
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, member.stop)
         await member.run()
 
