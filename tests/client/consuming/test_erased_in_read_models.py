@@ -13,6 +13,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from allsource.client import (
     Backoff,
+    Client,
     EventNotHandled,
     HandlerFailed,
     InvalidRequest,
@@ -31,6 +32,7 @@ from allsource.storage.model.stream_names.groups import HAS_TABLE, claim_mark, m
 from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import running
 from tests.examples import fenced, page, replaced
+from tests.node.users import grant, listed, token_of, write_users
 from tests.storage.postgres_server import PostgresServer
 from tests.support.databases import EVERY_KIND, ON_POSTGRES, projection
 from tests.typed.orders import OrderPaid, order_types
@@ -358,6 +360,43 @@ async def test_a_notice_that_was_passed_over_is_handled_once_by_the_next_member(
     assert (shop.notices, await shop.progress(erasure)) == ([ADA], "clear")
     versions = [(BOB, event.version) async for event in shop.client.stream(BOB)]
     assert sorted(shop.database.execute("SELECT * FROM copies")) == versions
+
+
+async def test_the_grants_of_a_worker_are_enough_for_a_notice_that_was_passed_over(tmp_path):
+    grants = [grant("read", streams="c-*"), grant("consume", groups="g")]
+    users = write_users(tmp_path / "users.yaml", listed("worker", grants))
+    with (
+        MemoryNode(partitions=PARTITIONS, users_file=users) as node,
+        closing(sqlite3.connect(":memory:")) as db,
+    ):
+        async with node.client() as client, Client(node.address, secret=token_of("worker").text) as worker:
+            shop = Shop(node, client, db)
+            member = worker.read_model("g", table=shop.table, prefix="c-", on_erased=shop.forget)(shop.add)
+            await shop.write(ADA)
+            await shop.work(member)
+            await shop.pass_over(await client.erase(ADA))
+            await shop.write(BOB)
+            assert await shop.work(member) == []
+            assert shop.rows == {(BOB, 1)}
+
+
+@on_a_node
+async def test_a_table_that_cannot_replay_continues_and_is_not_clear(shop):
+    class Plain:
+        claim, begin = shop.table.claim, shop.table.begin
+
+    @shop.client.consumer("g", table=Plain())
+    async def add(event, context):
+        with shop.database:
+            shop.table.advance(context)
+            await shop.add(event, shop.database)
+
+    await shop.write(ADA)
+    await shop.work(add)
+    await shop.pass_over(erasure := await shop.client.erase(ADA))
+    await shop.write(BOB)
+    assert await shop.work(add) == []
+    assert (shop.rows, await shop.progress(erasure)) == ({(ADA, 1), (BOB, 1)}, "unaware")
 
 
 @on_a_node
