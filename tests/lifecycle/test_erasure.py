@@ -120,7 +120,7 @@ async def take_steps(world, application, receipt):
         assert commands, copy
         for words in commands:
             is_prune = "prune" in words  # it asks first, and needs no cluster
-            await world.run(*words, *["--yes"] * is_prune, connects=not is_prune)
+            await world.run(*words, *["--yes"] * is_prune, connects=not (is_prune or "--node" in words))
         if copy["kind"] == "read_model":  # its step also asks for a handler
             async with running(application.read_model(on_erased=remove_rows)):
                 while await world.client.group(copy["name"]).parked():  # noqa: ASYNC110
