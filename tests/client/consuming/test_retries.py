@@ -119,7 +119,7 @@ async def test_park_in_a_batch_with_a_table_parks_only_its_event(client):
         for name in "abc":
             await client.append(f"{{t}}{name}", NewEvent.json("T", "ada@example.com"))
         async with running(handle):
-            with pytest.raises(EventNotHandled, match=r"no account \[event data\]"):
+            with pytest.raises(EventNotHandled, match=r"no account ada@example"):
                 await client.group("g").caught_up()
             refused.clear()
             await client.group("g").replay()

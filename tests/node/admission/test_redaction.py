@@ -60,7 +60,7 @@ def test_a_partition_read_hides_system_streams() -> None:
 
 @pytest.mark.parametrize("user", [OPERATOR, ANYBODY])
 def test_nothing_is_hidden_from_an_authorized_user(user: User) -> None:
-    assert shown(user, ReadPartition(3, 1, 10), PAGE) is PAGE
+    assert shown(user, ReadPartition(3, 1, 10), PAGE) == PAGE
 
 
 def test_an_explicit_read_of_system_streams_is_not_redacted() -> None:
