@@ -40,11 +40,12 @@ class LaterChanges:
         self._warn = warn
         self._undelete = undelete
         self._policy_log = logs[partition_of(POLICY_STREAM, len(logs))]
+        self._affected = [log for log in logs if _segments_with_deletions(log, backups)]
 
     def find_deletions(self) -> dict[int, LaterDeletions]:
         """By partition, the deletions that affect the result. Without `undelete`, refuses one that the
         restore cannot repeat (rule 127)."""
-        affected = [log for log in self._logs if _segments_with_deletions(log, self._backups)]
+        affected = self._affected
         may_be_scavenged = any(log.may_be_scavenged for log in self._logs)
         if may_be_scavenged:
             self._warn(
@@ -117,11 +118,23 @@ class LaterChanges:
             )
         return records
 
+    def check_erasures(self, rebuilt_timers: Mapping[int, list[NewAppend]]) -> None:
+        """Refuse if a restore that undoes the later deletions would also undo an erasure (rule 130)."""
+        deletions = {log.partition: self._read_deletions(log, self._backups) for log in self._affected}
+        if erased := [stream for later in deletions.values() for stream in later.erased_streams]:
+            raise InvalidRequest(
+                f"data of {_named(erased)} was erased after that point, and the restore would make it"
+                " readable again. Pass --undelete to accept that, and repeat the erasures in the new"
+                " cluster. `allsource extract` brings back only the deleted streams"
+            )
+        self.check_erased_timers(deletions, rebuilt_timers)
+
     def check_erased_timers(
         self, deletions: Mapping[int, LaterDeletions], rebuilt_timers: Mapping[int, list[NewAppend]]
     ) -> None:
         """Refuse if a later timer barrier covers a timer that would be pending again. A barrier records
-        that an erasure may apply to the timers that ended before it (rule 126)."""
+        that an erasure may apply to the timers that ended before it (rule 126). The timers of a deleted
+        stream come back with it, if the restore undoes deletions."""
         streams: list[str] = []
         for partition, later in deletions.items():
             if (barrier := later.barrier) is None:
@@ -140,7 +153,10 @@ class LaterChanges:
                 if entry.index > log.end.index
             )
             timers = ErasedTimers(log.entries(), rebuilt_timers.get(partition, []))
-            streams += timers.streams(later_entries, barrier.log_index)
+            deleted = {
+                stream for stream, state in later.states.items() if state.deleted_at and self._undelete
+            }
+            streams += timers.streams(later_entries, barrier.log_index) - deleted
         if streams:
             raise InvalidRequest(
                 f"timers of {_named(streams)} ended after that point, and a later erasure or deletion may"

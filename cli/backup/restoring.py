@@ -37,7 +37,7 @@ class BackupRestore(Restore):
     """The restore of one backup, by default the newest.
 
     `until_us` selects the oldest backup that reaches that time. `before_deletion` names a stream, selects
-    the oldest backup with its deletion (rule 130), and needs `undelete`.
+    the oldest backup with its deletion (rule 130), and undoes deletions. An erasure needs `undelete`.
     """
 
     def __init__(
@@ -88,6 +88,7 @@ class BackupRestore(Restore):
         archive.check_present([segment for log in self._logs for segment in log.segments()], TRY_ANOTHER)
 
         # 3. Account for the later deletions, also those in newer backups, and for scavenged timer records.
+        keeps_erasures, undelete = not undelete, undelete or before_deletion is not None
         changes = LaterChanges(self._logs, [manifest, *self._newer_manifests(ids)], warn, undelete=undelete)
         deletions = changes.find_deletions()
         self._timers: dict[int, list[NewAppend]] = {}
@@ -95,6 +96,8 @@ class BackupRestore(Restore):
             self._timers = changes.rebuild_timers(choice.until_us, revive_timers=revive_timers)
         if not undelete:
             changes.check_erased_timers(deletions, self._timers)
+        elif keeps_erasures:
+            changes.check_erasures(self._timers)
 
         # 4. List the missing versions, and look for groups that still need them.
         self._repairs = {

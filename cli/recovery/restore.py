@@ -85,8 +85,8 @@ class _Source(click.Path):
 @click.option(
     "--before-deletion",
     metavar="STREAM",
-    help="Restore a backup in DEST up to just before a user last deleted or truncated this stream. Implies"
-    " --undelete.",
+    help="Restore a backup in DEST up to just before a user last deleted or truncated this stream. That"
+    " undoes later deletions too. A later erasure needs --undelete.",
 )
 @click.option(
     "--undelete",
@@ -141,7 +141,6 @@ def restore(
     require_rocksdb()
     archive, options = _archive_in(checkpoints), _PointOptions(**point_options)
     options.check(is_backup=archive is not None)
-    options = options._replace(undelete=options.undelete or options.before_deletion is not None)
     settings = load_settings(file)
     name_store(settings)
     nodes = _chosen_nodes(settings, file, wanted)
@@ -168,7 +167,7 @@ def restore(
             file,
             is_partial=len(nodes) < len(settings.nodes),
             is_one_host=len(hosts) == 1 or all(map(is_loopback, hosts)),
-            undelete=options.undelete,
+            undelete=options.undelete or options.before_deletion is not None,
         )
     return 0
 

@@ -79,6 +79,8 @@ class LaterDeletions:
         """Whether all these deletions are truncations of events, which a restore can repeat."""
         self.deleted_by_users: set[str] = set()
         """The streams with a deletion that counts as a user's (rule 109)."""
+        self.erased_streams: set[str] = set()
+        """The streams with an erasure of events or of timers."""
         self.barrier: Moment | None = None
         """The last timer barrier, which ends an erasure by search (rule 126)."""
         self.next_versions: dict[str, int] = {}
@@ -102,6 +104,8 @@ class LaterDeletions:
                 self.states[command.stream] = state
                 self._archived.setdefault(command.stream, []).extend(state.archived)
                 self.only_truncates &= command.only_truncates
+                if not command.deletes_events:
+                    self.erased_streams.add(command.stream)
                 names_no_author = state.by_user is None
                 if state.by_user or names_no_author:
                     self.deleted_by_users.add(command.stream)

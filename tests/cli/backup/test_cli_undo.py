@@ -105,6 +105,28 @@ async def test_the_restore_ends_before_the_newest_deletion_by_a_user(site):
     assert await versions_before_deletion(site) == [3, 4, 5, 6]
 
 
+@pytest.mark.parametrize("erased", ["event", "pending timer", "ended timer"])
+async def test_a_restore_before_a_deletion_undoes_an_erasure_only_on_request(site, erased):
+    await fill_around_backup(site)
+    timer = Timer("t", timedelta(days=9), NewEvent.json("Due"), labels=["eve"] * (erased != "event"))
+    await site.client.append("eve", NewEvent.json("T", 1), labels=["eve"] * (erased == "event"))
+    await site.client.append("eve", [], timers=[timer])
+    await site.client.append("order-1", [], timers=[timer._replace(labels=())])
+    await site.client.delete("order-1")
+    await site.client.delete("order-10")
+    await site.client.erase_by_label(["nobody"])
+    await site.backup()
+    assert await versions_before_deletion(site) == [1, 2, 3, 4, 5, 6]
+
+    if erased == "ended timer":
+        await site.client.append("eve", [], cancel_timers=["t"])
+    await site.client.erase_by_label(["eve"])
+    await site.backup()
+    status, said = site.restore("--before-deletion", "order-1")
+    assert (status, "'eve'" in said) == (2, True)
+    assert site.restore("--before-deletion", "order-1", "--undelete")[0] == 0
+
+
 async def test_a_truncation_is_undone_if_its_first_backup_follows_the_window(site):
     await fill_around_backup(site)
     await site.backup()
