@@ -3,15 +3,27 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
 from allsource.storage.files.durable import explained, write_durably
 from allsource.storage.interface import Storage
+from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.storage.model.deletion.deletions import TYPES, record_in
 from allsource.storage.model.errors import Corrupt
+from allsource.storage.model.partition import deletions_stream
 
 ERASURES = "ERASURES"
+
+
+class Origin(NamedTuple):
+    """The store that a checkpoint was taken of. It has the erasures that a killed node did not record."""
+
+    storage: Storage
+    partitions: int
 
 
 def read_erasures(checkpoint: Path) -> dict[int, int]:
@@ -35,7 +47,26 @@ def add_erasures(checkpoint: Path, positions: Mapping[int, int]) -> None:
         draft.replace(checkpoint / ERASURES)
 
 
-def undone_erasures(checkpoint: Path, log_end: Callable[[int], tuple[Storage, int]]) -> list[int]:
+def has_erasure(storage: Storage, partition: int, partitions: int, position: int) -> bool:
+    """Whether a log has an erasure at this position or later. Raises `Corrupt`."""
+    stream, version = deletions_stream(partition, partitions), NUMBER_MAX
+    while version and (slices := storage.slices(partition, stream, version, forward=False, slices_max=100)):
+        for index in dict.fromkeys(each.index for each in slices):
+            (entry,) = storage.entries_at(partition, [index])
+            if entry.next_position <= position:
+                return False
+            for located in entry.located_parts():
+                part = located.part
+                is_erasure = part.stream == stream and TYPES["erase"] in part.types and part.chunks
+                if is_erasure and record_in(entry.chunks(located)[0])[1].is_notice:
+                    return True
+        version = slices[-1].first_version - 1
+    return False
+
+
+def undone_erasures(
+    checkpoint: Path, log_end: Callable[[int], tuple[Storage, int]], origin: Origin | None = None
+) -> list[int]:
     """The partitions whose restored logs would lack an erasure. `log_end` returns the store with a
     partition's log and its last index."""
 
@@ -43,8 +74,16 @@ def undone_erasures(checkpoint: Path, log_end: Callable[[int], tuple[Storage, in
         storage, index = log_end(partition)
         return storage.entries_at(partition, [index])[0].next_position if index else 1
 
-    return [
-        partition
-        for partition, position in sorted(read_erasures(checkpoint).items())
-        if 1 < next_position(partition) <= position  # a log without events has nothing to bring back
-    ]
+    def is_undone(partition: int) -> bool:
+        if (position := next_position(partition)) == 1:  # a log without events has nothing to bring back
+            return False
+        if position <= recorded.get(partition, 0):
+            return True
+        with suppress(Corrupt):  # that may be the reason for the restore
+            return origin is not None and has_erasure(
+                origin.storage, partition, origin.partitions, position
+            )
+        return False
+
+    recorded = read_erasures(checkpoint)
+    return list(filter(is_undone, range(origin.partitions) if origin else sorted(recorded)))

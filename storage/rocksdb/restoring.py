@@ -32,7 +32,7 @@ from allsource.storage.concurrency.processes import in_processes
 from allsource.storage.files.checkpoint import read_cut
 from allsource.storage.files.directory import check_empty, claim_existing, claim_to_restore, restored
 from allsource.storage.files.format import Format, Layout, read_format
-from allsource.storage.files.later_erasures import undone_erasures
+from allsource.storage.files.later_erasures import Origin, undone_erasures
 from allsource.storage.model.appends.decision import size_in_record
 from allsource.storage.model.cleanup.backup_wait import LAST_BACKUP
 from allsource.storage.model.deletion.retention import (
@@ -52,7 +52,7 @@ from allsource.storage.model.entry import (
     make_entry,
     make_gap,
 )
-from allsource.storage.model.errors import Corrupt, InvalidRequest
+from allsource.storage.model.errors import AllsourceError, Corrupt, InvalidRequest
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import CONTINUED, history_id
 from allsource.storage.model.identity import FOUNDING_ID
@@ -375,6 +375,18 @@ def _appending(appends: Sequence[NewAppend], state: PartitionState) -> Partition
     return PartitionWrite(state.partition, state.hard._replace(commit=entry.index), None, [entry])
 
 
+def _open_origin(checkpoint: Path, format: Format, undo: ExitStack) -> Origin | None:
+    """The store that the checkpoint lies in. None for a copy elsewhere, and if the store is damaged or its
+    node runs."""
+    path = checkpoint.resolve().parent.parent
+    with suppress(AllsourceError, OSError):
+        if (outer := read_format(path)) and outer.replica_id == format.replica_id and outer.has_deletions:
+            storage = RocksStorage(claim_existing(path, read_only=True), read_only=True)
+            undo.callback(storage.close)
+            return Origin(storage, format.partitions)
+    return None
+
+
 class Restoring(Restore):
     """A restore from checkpoints. Use it in a `with` statement, which releases them."""
 
@@ -469,13 +481,18 @@ class Restoring(Restore):
         return [copy.storage.load(p) for p, copies in enumerate(self._copies) for copy in copies]
 
     def undone_erasures(self) -> list[int]:
-        """The partitions with an erasure after the restore point, as far as the checkpoints know."""
+        """The partitions with an erasure after the restore point, as far as the checkpoints and the
+        data directories around them know."""
 
         def log_end(partition: int) -> tuple[RocksStorage, int]:
             longest = max(self._copies[partition], key=lambda copy: copy.commit)
             return longest.storage, self.point.ends[partition]
 
-        return sorted({p for path in self._formats for p in undone_erasures(path, log_end)})
+        partitions: set[int] = set()
+        for path, format in self._formats.items():
+            with ExitStack() as undo:
+                partitions.update(undone_erasures(path, log_end, _open_origin(path, format, undo)))
+        return sorted(partitions)
 
     def _inputs(self) -> list[str]:
         return self._checkpoint_ids

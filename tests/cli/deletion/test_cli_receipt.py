@@ -332,6 +332,30 @@ async def test_a_backup_that_a_fast_clock_has_dated_is_not_clear(shop, tmp_path)
     assert kinds(await shop.receipt("receipt", receipt["id"], "--backup", destination)) == ["backup"]
 
 
+@pytest.mark.parametrize("stop", ["graceful", "killed"])
+async def test_a_checkpoint_keeps_erased_data_back_if_its_node_stops_at_once(
+    shop, tmp_path, monkeypatch, stop
+):
+    async def nothing():
+        pass
+
+    node, checkpoint = shop.running["n1"], tmp_path / "n1/checkpoints/before"
+    node.parts.participation.member.tasks.scavenger.before_round.clear()
+    assert await shop.run("checkpoint", "before") == 0
+    assert await shop.run("erase", "customer", "--yes") == 0
+    if stop == "graceful":
+        await node.leave(1)
+    else:
+        monkeypatch.setattr(node.parts._checkpoint_erasures, "record", lambda member: nothing())
+    await shop.stop()
+    if stop == "graceful":
+        checkpoint = checkpoint.rename(tmp_path / "moved")
+    (tmp_path / "new").mkdir()
+    config = write_config(tmp_path / "new", ["n1"], **SETTINGS | {"cluster_name": "next"})
+    assert await shop.run("restore", checkpoint, "--into", config, connects=False) == 2
+    assert await shop.run("restore", checkpoint, "--into", config, "--undelete", connects=False) == 0
+
+
 async def test_a_checkpoint_returns_erased_data_only_on_request(shop, tmp_path):
     assert await shop.run("checkpoint", "before") == 0
     assert await shop.run("erase", "customer", "--yes") == 0
