@@ -30,6 +30,7 @@ from allsource.storage.model.appends.stored_ids import LookupIds as LookupIds
 from allsource.storage.model.deletion.deleted_parts import DeletedPart
 from allsource.storage.model.deletion.erasure_receipt import ErasureReceipt as ErasureReceipt
 from allsource.storage.model.errors import AllsourceError
+from allsource.storage.model.labels import Labels
 from allsource.storage.model.packing import Natural, new_tuple
 from allsource.storage.model.reads.finding import FindEvents as FindEvents
 from allsource.storage.model.reads.finding import FoundPage as FoundPage
@@ -169,7 +170,8 @@ class ReadTimers(NamedTuple):
     which they are due, and one whose timers change meanwhile may be missed or repeated. `at_position` asks
     for the timers as they were when the partition ended with that position. `fired_after` asks for
     `TimersPage.fired` too: 0 for all streams that remember timers, or the `index` of an earlier
-    page for the streams whose timers have changed since.
+    page for the streams whose timers have changed since. `set_with` asks only for those timers of the
+    `stream` that lack these labels, although the append that set them has them.
     """
 
     partition: Natural
@@ -180,6 +182,7 @@ class ReadTimers(NamedTuple):
     token: str = ""
     at_position: Natural | None = None
     fired_after: Natural | None = None
+    set_with: Labels = ()
 
 
 class ReadDeleted(NamedTuple):

@@ -54,6 +54,7 @@ from allsource.storage.model.errors import (
     UpgradeRequired,
 )
 from allsource.storage.model.events import Event, new_event_id
+from allsource.storage.model.partition import partition_of
 from allsource.storage.model.reads.finding import (
     CURSOR,
     FindCursor,
@@ -269,6 +270,10 @@ class LabelRoutes(ServiceRoutes):
                 for timer in pending:
                     yield timer
 
+        async def set_with(stream: str, labels: tuple[str, ...]) -> list[PendingTimer]:
+            read = ReadTimers(partition_of(stream, self.partitions), stream, set_with=labels)
+            return (await self.call(request, read, TimersPage, left_ms())).timers()
+
         async def append(asked: AppendRequest) -> None:
             await self.call(request, asked, AppendResult, left_ms())
 
@@ -283,7 +288,14 @@ class LabelRoutes(ServiceRoutes):
             searches.check_complete(LabelErasure({}), may_read_all=receipt.outcome != Outcome.RESTRICTED)
             return LabelErasure({})
         return await searches.erase_by_label(
-            search, self.partitions, fetch, timers(), remove, dry_run=dry_run, append=append
+            search,
+            self.partitions,
+            fetch,
+            timers(),
+            remove,
+            set_with=set_with,
+            dry_run=dry_run,
+            append=append,
         )
 
     async def _fetch(

@@ -355,6 +355,10 @@ class ClientReads(ClientBase):
         request = ReadTimers(partition, stream, local=read.local, token=read.token)
         return (await self._fetch(request, TimersPage, timeout_s)).timers()
 
+    async def _timers_set_with(self, stream: str, labels: tuple[str, ...]) -> list[PendingTimer]:
+        request = ReadTimers(partition_of(stream, self._partition_count()), stream, set_with=labels)
+        return (await self._fetch(request, TimersPage, None)).timers()
+
     def scan_timers(self, *, prefix: str | Iterable[str] = "") -> AsyncGenerator[PendingTimer, None]:
         """Iterate over the pending timers of all streams with the `prefix` that the user may read. The
         streams come in no particular order. A timer that is set or fires meanwhile may be included."""

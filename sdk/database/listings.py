@@ -24,6 +24,7 @@ from allsource.storage.model.timer_state.timer_records import timers_in
 from allsource.storage.postgres.deleting import HAS_TYPES
 from allsource.storage.postgres.searching import LAST_POSITION, PAGE_BYTES
 from allsource.storage.postgres.tables import EVENT_COLUMNS, labelled_events_of, labels_column
+from allsource.storage.postgres.timers import timers_set_with
 
 PARTS_MAX = 1000
 EARLIEST_MAX = 1000
@@ -74,6 +75,10 @@ async def timers_page(store: Store, read: ReadTimers) -> TimersPage:
         if not has_timers:
             ((end, newest_us),) = await store.fetch(_END, partition)
             return TimersPage(partition, _position(read, end, None, []), (), "", (), newest_us)
+        if read.set_with:
+            found = await timers_set_with(store.fetch, partition, read.stream, read.set_with)
+            ((end, _),) = await store.fetch(_END, partition)
+            return TimersPage(partition, end, ((read.stream, tuple(found)),), "")
         names, next_after = ([read.stream], "") if read.stream else await _timer_streams(store, read)
         rows = await store.fetch(_TIMERS, partition, names, read.at_position)
         end, newest_us, next_append = rows[0][:3]

@@ -107,6 +107,10 @@ class _RepositoryClient(Client):
         """The source of a subscription to streams with this prefix."""
         return self._feed.among(prefix)
 
+    def timers_set_with(self, stream: str, labels: tuple[str, ...]) -> Awaitable[list[PendingTimer]]:
+        """See `searches.SetWith`."""
+        return self._timers_set_with(stream, labels)
+
     def send_append(self, request: AppendRequest, partition: int) -> Awaitable[AppendResult]:
         """Send an append that is already validated."""
         timeout_s = _OPTIONS.get().timeout_s() or self._timeout_s
@@ -303,6 +307,9 @@ class ClusterRepository(EventStreamRepository):
         return await self._link.timers(
             stream, consistency=options.consistency, token=options.token, timeout_s=options.timeout_s()
         )
+
+    async def _timers_set_with(self, stream: str, labels: tuple[str, ...]) -> list[PendingTimer]:
+        return await self._link.timers_set_with(stream, labels)
 
     def _all_timers(self) -> AsyncIterator[PendingTimer]:
         return self._link.scan_timers()

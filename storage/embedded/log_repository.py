@@ -122,6 +122,7 @@ from allsource.storage.reading.timers import (
     TimersAsOf,
     timer_page,
     timers_at,
+    timers_set_with,
 )
 
 LARGE_APPEND_BYTES = 128 << 10
@@ -514,6 +515,11 @@ class LogRepository(EventStreamRepository):
         timers, place = timers_at(self._storage, partition, stream)
         await self._wait_until_durable(partition, place.index)
         return timer_records.listed(stream, timers.pending)
+
+    async def _timers_set_with(self, stream: str, labels: tuple[str, ...]) -> list[PendingTimer]:
+        partition = self._holder_of(stream)
+        self._end(partition)
+        return timer_records.listed(stream, timers_set_with(self._storage, partition, stream, labels))
 
     async def _all_timers(self) -> AsyncIterator[PendingTimer]:
         storage = self._storage

@@ -278,7 +278,7 @@ class Appending:
                 new = StoredAppend(self.partition, 0, position + 1, decided.append.parts, timestamp_us)
                 await self._write(connection, decided, new.first_position, timestamp_us)
                 if decided.append.timers:
-                    await timers.store(connection, decided.append.timers, timestamp_us, new.first_position)
+                    await timers.store(connection, decided.append, timestamp_us, new.first_position)
                 await self._remove_errors(connection, command, new)
                 return result_of(new, duplicate=False)
 

@@ -467,6 +467,10 @@ class PostgresEventStreamRepository(EventStreamRepository):
         )
         return listed(stream, records[stream][0].pending) if records else []
 
+    async def _timers_set_with(self, stream: str, labels: tuple[str, ...]) -> list[PendingTimer]:
+        partition = self._partition_of(ReadStream(stream))
+        return listed(stream, await timers.timers_set_with(self._pool.fetch, partition, stream, labels))
+
     async def _all_timers(self) -> AsyncIterator[PendingTimer]:
         await self.freshness.check()
         if await self._has_timers_table():

@@ -11,19 +11,33 @@ from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from typing import Any
 
 from allsource.storage.model.deletion.deletions import Deletion
-from allsource.storage.model.entry import Place, TimerRecord
-from allsource.storage.model.timer_state.timer_records import StreamTimers, timers_in
+from allsource.storage.model.entry import Append, Place
+from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.packing import pack
+from allsource.storage.model.timer_state.timer_labels import lacking, set_with
+from allsource.storage.model.timer_state.timer_records import StoredTimer, StreamTimers, placed, timers_in
 from allsource.storage.postgres.driver import Fetch
 from allsource.storage.postgres.log_tables import HAS_LABELS, RAISE_FORMAT_FOR_LABELS
 from allsource.storage.reading.timers import NEVER, DueStreams, QueuePage
 
 STREAMS_AT_ONCE = 64
+_WITHOUT_EVENTS = 2
+"""The ordinal in the `Place` of an append without events, which follows the partition's last position."""
 
 MAY_FIRE = "has_table_privilege('events', 'INSERT')"
 """Whether this role can append."""
 EVER_USED = f"SELECT {HAS_LABELS} FROM store"
 """If it is false, the table is empty, or does not exist yet."""
 _OF_STREAMS = "SELECT record, append_position FROM timers WHERE stream_id = ANY ($1::text[])"
+_WITH_TIME = "SELECT record, append_position, changed_us FROM timers WHERE stream_id = $1"
+_PARTS = """
+    SELECT DISTINCT labels, (date_part('epoch', timestamp) * 1000000)::bigint FROM events
+    WHERE partition_id = $1 AND append_position = $2 AND stream_id = $3
+    AND position BETWEEN $2 AND coalesce((
+        SELECT position FROM events WHERE partition_id = $1 AND position > $2 AND append_position <> $2
+        ORDER BY position LIMIT 1
+    ), 1::bigint << 62)
+"""
 INSERT = "INSERT INTO timers (stream_id, queued_us, record, changed_us, append_position)"
 OR_REPLACE = """
     ON CONFLICT (stream_id) DO UPDATE
@@ -53,6 +67,35 @@ async def records_of(fetch: Fetch, streams: Sequence[str]) -> dict[str, tuple[St
     return {timers.stream: (timers, Place(at, 0)) for timers, at in records}
 
 
+async def timers_set_with(
+    fetch: Fetch, partition: int, stream: str, labels: tuple[str, ...]
+) -> list[StoredTimer]:
+    """The stream's pending timers that lack these labels, although their append has them.
+
+    Releases up to 0.12 gave an append without events the place of the partition's next append. Raises
+    `InvalidRequest` if a timer may be of either.
+    """
+    found = []
+    for content, position, changed_us in await fetch(_WITH_TIME, stream):
+        record = timers_in(content)
+        for (set_at, ordinal), timers in lacking(record, Place(position, 0), labels).items():
+            parts = [] if ordinal == _WITHOUT_EVENTS else await fetch(_PARTS, partition, set_at, stream)
+            # If the newest record has this place and another time, the append with the events set no timer.
+            if record.requests and set_at == position and all(at_us != changed_us for _, at_us in parts):
+                continue
+            found += set_with(labels, timers, [part_labels or () for part_labels, _ in parts])
+        if found and record.requests:
+            names = [timer.name for timer in found]
+            raise InvalidRequest(
+                f"stream {stream!r} has timers without the labels that may belong to an append with them:"
+                f" {', '.join(map(repr, names))}. Cancel these timers or set them again, and repeat the"
+                " erasure. Nothing was erased",
+                stream=stream,
+                timers=names,
+            )
+    return found
+
+
 async def may_exist(connection: Any, command: Deletion) -> bool:
     """Whether there may be timers that the deletion cancels. Call it with the partition's lock."""
     can_cancel = command.cancels_timers or bool(command.timer_labels)
@@ -66,10 +109,12 @@ async def needs_barrier(connection: Any, partition: int) -> bool:
     return bool(await connection.fetchval("SELECT EXISTS (SELECT FROM timers)"))
 
 
-async def store(connection: Any, records: Sequence[TimerRecord], timestamp_us: int, position: int) -> None:
+async def store(connection: Any, append: Append, timestamp_us: int, position: int) -> None:
     """Replace the records of an append's streams."""
-    contents = [record.content for record in records]
+    contents = [record.content for record in append.timers]
     every = list(map(timers_in, contents))
+    if not append.parts:  # the next append gets the same position
+        contents = [pack(placed(timers, Place(position - 1, _WITHOUT_EVENTS))) for timers in every]
     streams, times = [timers.stream for timers in every], [timers.queued_us or None for timers in every]
     await connection.execute(_STORE, streams, times, contents, timestamp_us, position)
 

@@ -18,12 +18,14 @@ from allsource.storage.model.log import MarkAt
 from allsource.storage.model.lookups import Lookups
 from allsource.storage.model.recent import Recent
 from allsource.storage.model.timer_rules.timed_append import DueStream
+from allsource.storage.model.timer_state.timer_labels import lacking, set_with
 from allsource.storage.model.timer_state.timer_records import (
     COUNT_MARK,
     FROM_MARK,
     NOWHERE,
     QUEUE_MARKS,
     STREAM_MARKS,
+    StoredTimer,
     StreamTimers,
     queue_at,
     queued_at,
@@ -188,6 +190,20 @@ def record_at(
         return None
     record, _ = (decoded or DecodedRecords(log, partition)).at(mark, name)
     return record, Place(mark.index, mark.ordinal)
+
+
+def timers_set_with(
+    log: Storage, partition: int, stream: str, labels: tuple[str, ...], bound: int = INDEX_MAX
+) -> list[StoredTimer]:
+    """The stream's pending timers that lack these labels, although their append has them. Raises
+    `Corrupt`."""
+    found = []
+    for (index, ordinal), timers in lacking(*timers_at(log, partition, stream, bound), labels).items():
+        (entry,) = log.entries_at(partition, [index])
+        appends = entry.appends[ordinal : ordinal + 1]  # scavenging may have left only a gap
+        parts = [part.labels for append in appends for part in append.parts if part.stream == stream]
+        found += set_with(labels, timers, parts)
+    return found
 
 
 class TimersAsOf(NamedTuple):

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import time
+from array import array
 from collections import Counter
-from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TypeAlias
@@ -63,6 +64,8 @@ Fetch: TypeAlias = Callable[[Search], Awaitable[Found]]
 Append: TypeAlias = Callable[[AppendRequest], Awaitable[object]]
 Remove: TypeAlias = Callable[[Deletion], Awaitable[object]]
 """Commits a deletion."""
+SetWith: TypeAlias = Callable[[str, tuple[str, ...]], Awaitable[list[PendingTimer]]]
+"""Lists the pending timers of a stream that lack these labels, although their append has them."""
 
 
 async def next_events(merge: MergedFind, fetch: Fetch) -> list[Event]:
@@ -144,9 +147,39 @@ class _Removals:
             raise
 
 
-async def _count_labelled(timers: AsyncIterable[PendingTimer], labels: set[str]) -> Counter[str]:
-    """By stream, the number of timers that have all the labels."""
-    return Counter([timer.stream async for timer in timers if labels.issubset(timer.labels)])
+class _Timers:
+    """The pending timers that an erasure by label cancels."""
+
+    def __init__(self, labels: tuple[str, ...]) -> None:
+        self._labels = labels
+        self.counts: Counter[str] = Counter()
+        """By stream."""
+        self._ids: dict[str, tuple[bytes, ...]] = {}
+        """By stream, the event ids of those that lack the labels."""
+        self._others = array("q")
+        """The hash of each other timer's stream. A store can have too many to keep the names."""
+
+    async def add_labelled(self, timers: AsyncIterable[PendingTimer]) -> None:
+        labels = set(self._labels)
+        async for timer in timers:
+            if labels.issubset(timer.labels):
+                self.counts[timer.stream] += 1
+            else:
+                self._others.append(hash(timer.stream))
+
+    async def add_unlabelled(self, streams: Iterable[str], set_with: SetWith) -> None:
+        """Add the other timers that the labelled appends to these streams have set."""
+
+        async def add(stream: str) -> None:
+            if timers := await set_with(stream, self._labels):
+                self._ids[stream] = tuple(timer.event.id for timer in timers)
+                self.counts[stream] += len(timers)
+
+        by_hash = {hash(stream): stream for stream in streams}
+        await for_each([by_hash[each] for each in by_hash.keys() & self._others], add)
+
+    def erasure(self, stream: str) -> Deletion:
+        return timer_erasure(stream, self._labels, self._ids.get(stream, ()))
 
 
 async def erase_by_label(
@@ -156,19 +189,24 @@ async def erase_by_label(
     timers: AsyncIterable[PendingTimer],
     remove: Remove,
     *,
+    set_with: SetWith,
     dry_run: bool,
     append: Append | None,
 ) -> LabelErasure:
     """Erase the events that `first` finds, one stream at a time, and cancel those of the pending `timers`
-    that have its labels. `append` is for `record_erasure`, or None in a store that takes no imports.
+    that have its labels or belong to the events' appends. `append` is for `record_erasure`, or None in a
+    store that takes no imports.
 
     Nothing is erased until the search is complete and the user is known to have the grant for each stream.
     An erased event has no labels, so a repeated call finds exactly what an interrupted one has left.
     Raises `ErasureIncomplete` at the end if the user's grants did not cover the search.
     """
-    pending = await _count_labelled(timers, set(first.labels))
+    cancelled = _Timers(first.labels)
+    await cancelled.add_labelled(timers)
     versions, is_restricted = await _versions_found(first, partition_count, fetch)
     planned = {stream: len(versions[stream]) for stream in sorted(versions)}
+    await cancelled.add_unlabelled(planned, set_with)
+    pending = cancelled.counts
 
     async def check_grant(stream: str) -> None:
         with suppress(WrongExpectedVersion):  # it comes after the grant's check
@@ -182,7 +220,7 @@ async def erase_by_label(
     removals = _Removals(remove)
 
     async def cancel_timers(stream: str) -> None:
-        await removals.send(timer_erasure(stream, first.labels))
+        await removals.send(cancelled.erasure(stream))
 
     async def erase_stream(stream: str) -> None:
         try:

@@ -14,6 +14,7 @@ from uuid import uuid4
 import pytest
 
 from allsource.storage.appending.outputs import batch_handler
+from allsource.storage.model import queries
 from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.errors import (
     EventIdConflict,
@@ -27,7 +28,7 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.events import BINARY, Event, NewEvent
 from allsource.storage.model.partition import partition_of
-from allsource.storage.model.timers import HISTORY_MAX, TIMER_BYTES_MAX, TIMERS_MAX, Timer
+from allsource.storage.model.timers import HISTORY_MAX, TIMER_BYTES_MAX, TIMERS_MAX, Timer, timers_of
 from allsource.storage.model.times import as_microseconds
 from tests.waiting import DEADLINE_S
 
@@ -40,6 +41,11 @@ def timer(name: str, due: datetime | timedelta = NEVER, data: object = None, **o
 
 def event(type_: str = "Placed") -> NewEvent:
     return NewEvent.json(type_)
+
+
+def set_timers_like_0_12(monkeypatch: pytest.MonkeyPatch) -> None:
+    """That release did not give a timer the labels of its append."""
+    monkeypatch.setattr(queries, "timers_of", lambda *arguments: timers_of(*arguments[:3]))
 
 
 async def names(api: Any, stream: str) -> list[str]:
@@ -455,6 +461,27 @@ class TimerContract:
         assert await api.erase_by_label([label]) == planned
         assert (await names(api, order), await names(api, other)) == (["of another append"], ["c"])
         assert (await api.append(other, event(), "no_stream")).streams[0].first_version == 1
+
+    async def test_erasing_by_label_cancels_the_timers_that_0_12_set_with_it(
+        self, api: Any, order: str, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        label = uuid4().hex
+        await api.append(order, event(), timers=[timer("earlier")])
+        await api.append(order, [], timers=[timer("without events")])
+        await api.append(order, event(), labels=[label], timers=[timer("labelled")])
+        assert (await api.erase_by_label([label])).timers == 1
+        assert await names(api, order) == ["earlier", "without events"]
+
+        set_timers_like_0_12(monkeypatch)
+        old = f"{order}-2"
+        await api.append(old, event(), timers=[timer("earlier")])
+        await api.append(old, event(), labels=[label], timers=[timer("a"), timer("b", labels=["x"])])
+        await api.append(old, event(), labels=[label, "x"], timers=[timer("c", labels=[label]), timer("d")])
+        await api.append(old, event(), labels=["x"], timers=[timer("later")])
+        planned = await api.erase_by_label([label], dry_run=True)
+        assert (planned.events, planned.timers) == (2, 4)
+        assert await api.erase_by_label([label]) == planned
+        assert await names(api, old) == ["earlier", "later"]
 
     async def test_invalid_timers_are_rejected(self, api: Any, order: str) -> None:
         large = "x" * (TIMER_BYTES_MAX // 2)

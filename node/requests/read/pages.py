@@ -46,7 +46,13 @@ from allsource.storage.reading.deleted import DeletedScan, DeletedSoFar
 from allsource.storage.reading.entries import RecentEntries
 from allsource.storage.reading.ids import IdLookup
 from allsource.storage.reading.reader import LogReader
-from allsource.storage.reading.timers import RecordsAhead, TimersAsOf, as_of_position, timer_page
+from allsource.storage.reading.timers import (
+    RecordsAhead,
+    TimersAsOf,
+    as_of_position,
+    timer_page,
+    timers_set_with,
+)
 
 Found = (
     StreamPage
@@ -168,6 +174,9 @@ class Pages(LogReader):
     def _timers(self, request: ReadTimers, bound: int) -> TimersPage:
         partition, point = request.partition, TimersAsOf(bound)
         last = self.last_position(partition, bound)
+        if request.set_with:
+            found = timers_set_with(self._log, partition, request.stream, request.set_with, bound)
+            return TimersPage(partition, last, ((request.stream, tuple(found)),), "")
         if request.at_position is not None:
             point, last = as_of_position(self._log, partition, min(request.at_position, last), bound)
         streams, next_after = timer_page(

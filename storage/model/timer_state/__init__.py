@@ -4,6 +4,7 @@ Modules
     timer_records  the record with a stream's timers, its marks, and how a timer is identified
     timer_updates  the basic changes to a record: set, cancel, fire, delete
     timer_writes   adds the changed records to an append, within its size limit
+    timer_labels   the timers that lack the labels of their append
     past_timers    what a record still knows of past timers and requests
     timer_history  the part of a record that says what became of the newest timer of each name
     timer_causes   the part that says which changes a handler has made before

@@ -122,7 +122,11 @@ def after_deletion(timers: StreamTimers, command: Deletion) -> StreamTimers:
         timers = with_former(timers, map(digest_of_setting, settings_in(timers.history)), TIMERS_MAX)
         return without_pending(replace(without_history(timers), fired=(), causes=causes))
     if labels := set(command.timer_labels):
-        return with_ended(timers, {each.name for each in timers.pending if labels.issubset(each.labels)})
+        ids = set(command.timer_ids)
+        names = {
+            each.name for each in timers.pending if labels.issubset(each.labels) or each.stored_id in ids
+        }
+        return with_ended(timers, names)
     return timers
 
 

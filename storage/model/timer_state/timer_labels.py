@@ -1,0 +1,33 @@
+"""Finds the timers that lack the labels of their append, for an erasure by label (rule 125).
+
+A library gives a timer those labels, but one of release 0.12 or earlier does not. The history says which
+append has set each timer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+from allsource.storage.model.entry import Place
+from allsource.storage.model.timer_state.timer_history import NOWHERE, row_in
+from allsource.storage.model.timer_state.timer_records import StoredTimer, StreamTimers, key_of, placed
+
+
+def lacking(timers: StreamTimers, place: Place, labels: Collection[str]) -> dict[Place, list[StoredTimer]]:
+    """The pending timers without these labels, by the append that has set them. `place` is the record's."""
+    history, by_append = placed(timers, place).history, dict[Place, list[StoredTimer]]()
+    for timer in timers.pending:
+        set_at = row_in(history, key_of(timer.name)).set_at
+        if set_at != NOWHERE and not set(labels).issubset(timer.labels):
+            by_append.setdefault(set_at, []).append(timer)
+    return by_append
+
+
+def set_with(
+    labels: Collection[str], timers: Sequence[StoredTimer], parts: Sequence[Collection[str]]
+) -> list[StoredTimer]:
+    """Those of an append's timers that belong to its events with these labels. `parts` has the labels of
+    each part of their stream in the append. A timer that has the labels of another part belongs to that."""
+    if not any(set(labels).issubset(part) for part in parts):
+        return []
+    return [timer for timer in timers if not any(set(part).issubset(timer.labels) for part in parts)]
