@@ -108,7 +108,7 @@ def issue(
         (x509.ExtendedKeyUsage(_PURPOSES[whom.kind]), False),
         (x509.SubjectAlternativeName(names), False),
     ]
-    issuer, subject = authority.certificate.subject, _name(whom.cluster_name, whom.name.partition("/")[0])
+    issuer, subject = authority.certificate.subject, _name(whom.cluster_name, whom.name)
     certificate = _signed(authority.key, issuer, subject, public_key, period, extensions)
     return [
         certificate,

@@ -44,7 +44,6 @@ from allsource.cli.certs.issue import (
 )
 from allsource.cli.certs.places import Pair, Side, TlsPaths
 from allsource.cli.output import display_path, to_type
-from allsource.cli.users.files import users_files_of
 from allsource.cluster.protocol.certificate_names import CertificateSubject
 from allsource.cluster.sockets.tls import read_pem
 from allsource.config.schema import NodeSettings
@@ -115,15 +114,12 @@ def make_client(places: TlsPaths, name: str, folder: Path, terms: Terms) -> Done
     whom = CertificateSubject(places.settings.cluster_name, "user", name)
     pair = Pair(folder / f"{name}.pem", folder / f"{name}.key")
     before = _before(pair.cert)
-    is_same_client = before is not None and any(
-        f"{uri}/".startswith(f"{whom.uri}/") for uri in uris_in(before)
-    )
+    is_same_client = before is not None and whom.uri in uris_in(before)
     if not is_same_client and any(path.exists() for path in pair):
         raise click.ClickException(
             f"{display_path(pair.cert)} or its key already exists and does not belong to client {name};"
             " choose another directory with --out"
         )
-    whom = whom._replace(name=users_files_of(places.file).certified_as(name))
     return _make_pair(places, "clients", pair, whom, (), terms)
 
 

@@ -7,7 +7,6 @@ go to standard error.
 from __future__ import annotations
 
 import secrets
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -27,7 +26,7 @@ from allsource.config.file_permissions import exposure
 from allsource.config.server import is_server_file
 from allsource.node.admission.file import users_in
 from allsource.node.admission.grants import ROLES, Role
-from allsource.node.admission.users import User, revoked_in
+from allsource.node.admission.users import User
 
 _PATTERN = "A name, or a prefix followed by '*'; repeatable."
 
@@ -76,20 +75,19 @@ def add(
     place = users_files_of(file)
 
     def added(document: UsersDocument) -> UsersDocument:
-        nonlocal user
         if any(other.name == name for other in document.users):
             raise click.UsageError(
                 f"{display_path(place.paths[0])} already has a user {name}. Run `allsource users rotate`"
                 " for a new token, or edit the file to change the grants"
             )
-        if certificate and name in revoked_in(document.text):
-            user = replace(user, certificate_id=secrets.token_hex(8))
+        if certificate:
+            place.check_not_revoked(document, name)
         return document.with_user(user)
 
     place.change(added)
     note(f"Grants of {name}: {in_words(grants)}")
     if token is None and is_server_file(file):
-        uri = CertificateSubject(place.name, "user", user.certified_as).uri
+        uri = CertificateSubject(place.name, "user", name).uri
         note(f"Let a CA in `tls.ca` issue a client certificate with the subject alternative name URI:{uri}")
     elif token is None:
         note(f"To create the certificate: {to_type('certs', 'client', file, name)}")

@@ -132,8 +132,6 @@ def _entry_of(user: User) -> dict[str, Any]:
         entry["tokens"] = _listed(user.tokens)
     if user.certificate:
         entry["certificate"] = True
-    if user.certificate_id:
-        entry["certificate_id"] = user.certificate_id
     if user.grants:
         entry["grants"] = [grant_in_file(grant) for grant in user.grants]
     return entry

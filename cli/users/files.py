@@ -69,25 +69,35 @@ class UsersFiles(NamedTuple):
         for folder in {path.parent for path in self.paths}:
             folder.mkdir(parents=True, exist_ok=True)
         with _locked(self.paths[0].parent):
-            after = make(self.read())
+            after = make(before := self.read())
             if not _parses_as_intended(after):
                 raise click.ClickException(
                     f"{display_path(self.paths[0])} uses a YAML style that this command cannot edit."
                     " Start each user with a dash (`- name: ...`), or edit the file by hand"
                 )
-            put(*[NewFile(path.resolve(), after.text.encode(), _mode_of(path)) for path in self.paths])
+            files = [NewFile(path.resolve(), after.text.encode(), _mode_of(path)) for path in self.paths]
+            known = self._certified_names()
+            if new := {user.name for user in (*before.users, *after.users) if user.certificate} - known:
+                names = "".join(f"{name}\n" for name in sorted(known | new))
+                files.append(NewFile(self.certified, names.encode(), _mode_of(self.paths[0])))
+            put(*files)
 
-    def certified_as(self, name: str) -> str:
-        """The name for a new certificate of this user. Raises `UsageError` if it could never be valid."""
-        document = self.read()
-        for user in document.users:
-            if user.name == name and user.certificate:
-                return user.certified_as
-        if name in revoked_in(document.text):
+    @property
+    def certified(self) -> Path:
+        """Lists every name that has had certificates. It outlasts an edit of the users file by hand."""
+        return self.paths[0].with_name(f"{self.paths[0].name}.certified")
+
+    def _certified_names(self) -> set[str]:
+        return set(self.certified.read_text().split()) if self.certified.exists() else set()
+
+    def check_not_revoked(self, document: UsersDocument, name: str) -> None:
+        """Raise `UsageError` if a new user of this name would accept an earlier user's certificates."""
+        if name in revoked_in(document.text) | self._certified_names():
             raise click.UsageError(
-                f"the certificates of {name} are revoked; first run `allsource users add --certificate`"
+                f"an earlier user {name} had certificates, which would work again. Choose another name,"
+                f" such as {name}-2. If they have expired or their CA is gone, remove the lines with {name}"
+                f" from {display_path(self.certified)} and {display_path(self.paths[0])}"
             )
-        return name
 
     def named(self, document: UsersDocument, name: str) -> User:
         """The user of this name; raises `UsageError` if there is none."""

@@ -3,8 +3,6 @@
 
 The URI is `allsource://CLUSTER_NAME/node/ID` or `allsource://CLUSTER_NAME/user/NAME`. Host names cannot
 identify nodes: several nodes may share a host, and an address can move to another machine.
-
-A user whose name was used before has a *certificate id*, and is `NAME/ID` in its certificates.
 """
 
 from __future__ import annotations
@@ -16,7 +14,7 @@ from typing import Literal, NamedTuple
 Kind = Literal["node", "user"]
 
 _NAME = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}"
-_URI = re.compile(rf"allsource://({_NAME})/(node(?=/[^/]*$)|user)/({_NAME}(?:/{_NAME})?)", re.ASCII)
+_URI = re.compile(rf"allsource://({_NAME})/(node|user)/({_NAME})", re.ASCII)
 
 
 class CertificateSubject(NamedTuple):

@@ -108,7 +108,7 @@ class KnownUsers(Protocol):
         ...
 
     def is_certified(self, user: str) -> bool:
-        """Whether a certificate for `NAME` or `NAME/ID` authenticates a user."""
+        """Whether the user may authenticate by certificate."""
         ...
 
 
@@ -129,7 +129,7 @@ class OpenedProof(NamedTuple):
     key: str
     user: str = ""
     credential: str = ""
-    """The user's credential: the digest of a token, or CERTIFICATE with any id."""
+    """The user's credential: the digest of a token, or CERTIFICATE."""
 
     def __repr__(self) -> str:
         return f"<OpenedProof of {self.user!r}>"
@@ -158,13 +158,7 @@ def open_proof(
     if not (certified and users.is_certified(certified)):
         return None
     frame = transcript.open(NO_KEY, Kind.PROOF, payload)
-    return None if frame is None else OpenedProof(frame, NO_KEY, *user_and_credential(certified))
-
-
-def user_and_credential(certified: str) -> tuple[str, str]:
-    """The user and the credential of a certificate for `NAME` or `NAME/ID`."""
-    user, slash, certificate_id = certified.partition("/")
-    return user, f"{CERTIFICATE}{slash}{certificate_id}"
+    return None if frame is None else OpenedProof(frame, NO_KEY, certified, CERTIFICATE)
 
 
 def _by_token(

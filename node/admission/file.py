@@ -5,7 +5,6 @@
     - name: orders
       tokens: ["sha256:3de58269..."]       # two during a rotation; `allsource users` writes them
       certificate: true                    # a client certificate with this name also authenticates
-      certificate_id: 5f0c9e1b             # only one that has this id too
       grants:
         - roles: [read, append]
           streams: ["order-*"]
@@ -50,7 +49,7 @@ ENCODED_MAX = 4 * BYTES_MAX
 _EXPANDED_MAX = 16 * BYTES_MAX
 
 _DIGEST = re.compile("sha256:([0-9a-f]{64})")
-_USER_KEYS = ("name", "tokens", "certificate", "certificate_id", "grants", "limits")
+_USER_KEYS = ("name", "tokens", "certificate", "grants", "limits")
 _GRANT_KEYS = ("roles", "streams", "tags", "groups")
 
 
@@ -119,21 +118,11 @@ class _UsersReader:
                 for i, grant in enumerate(self.items(keys.values.get("grants"), f"{key}.grants"))
             ),
             self._limits(keys.values.get("limits"), f"{key}.limits"),
-            certificate_id=self._certificate_id(keys.values.get("certificate_id"), f"{key}.certificate_id"),
         )
-        if user.certificate and user.name in self._revoked and "certificate_id" not in keys.values:
-            message = f"missing, so the revoked certificates of {user.name} would work; allowed: a new id"
-            self._faults.append(Fault(keys.line, f"{key}.certificate_id", message))
+        if user.certificate and user.name in self._revoked:
+            message = f"the revoked certificates of {user.name} would work again; allowed: another name"
+            self._faults.append(Fault(keys.line, f"{key}.name", message))
         return user
-
-    def _certificate_id(self, item: Item | None, key: str) -> str:
-        if item is None:
-            return ""
-        try:
-            return Name().parse(_text(item))
-        except ValueError:
-            self._fault(item, key, Name().allowed)
-            return ""
 
     def items(self, item: Item | None, key: str) -> list[Item]:
         """The elements of a list; none if there is no list."""

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Literal, NamedTuple
 
-from allsource.cluster.protocol.user_proof import digest_of, user_and_credential
+from allsource.cluster.protocol.user_proof import CERTIFICATE, digest_of
 from allsource.config.values import KIB, TIB, Count, Size, ValueKind
 from allsource.node.admission.grants import Grant, Rights, Role
 
@@ -61,13 +61,6 @@ class User:
     limits: UserLimits = NO_LIMITS
     is_superuser: bool = False
     """The caller presented the client secret or the cluster secret, and may make any request."""
-    certificate_id: str = ""
-    """Tells its certificates from those of an earlier user with this name."""
-
-    @property
-    def certified_as(self) -> str:
-        """The name in its certificates."""
-        return f"{self.name}/{self.certificate_id}" if self.certificate_id else self.name
 
     @cached_property
     def rights(self) -> Rights:
@@ -80,10 +73,8 @@ class User:
 
     @property
     def credentials(self) -> tuple[str, ...]:
-        """What authenticates as this user: the token digests, and the credential of its certificates."""
-        return (
-            (*self.tokens, user_and_credential(self.certified_as)[1]) if self.certificate else self.tokens
-        )
+        """What authenticates as this user: the token digests, and `CERTIFICATE` if allowed."""
+        return (*self.tokens, CERTIFICATE) if self.certificate else self.tokens
 
 
 WITH_CLIENT_SECRET = User("(the clients' key)", is_superuser=True)
@@ -134,9 +125,9 @@ class Users:
         return known.tokens if known is not None else ()
 
     def is_certified(self, user: str) -> bool:
-        """Whether a certificate for `NAME` or `NAME/ID` authenticates a user."""
-        known = self._by_name.get(user_and_credential(user)[0])
-        return known is not None and known.certificate and known.certified_as == user
+        """Whether a certificate authenticates as the user."""
+        known = self._by_name.get(user)
+        return known is not None and known.certificate
 
     def keeps(self, before: User, credential: str) -> bool:
         """Whether the credential is still valid and its user still has all the rights of `before`."""
@@ -147,8 +138,8 @@ class Users:
 
 
 REVOKED = "# Revoked: the certificates of {}. Keep this line."
-"""Takes the place of a removed user with certificates, so that a later one of that name needs a certificate
-id. It is a comment because the previous release rejects an unknown key, and would then keep the user."""
+"""Takes the place of a removed user with certificates, so that no later one of that name accepts
+them. It is a comment because the previous release rejects an unknown key, and would then keep the user."""
 
 
 def revoked_in(text: str) -> set[str]:

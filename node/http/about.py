@@ -202,7 +202,7 @@ def _describe(caller: Caller, mode: AuthMode) -> Me:
     user, roles = caller.user, set(ROLES)
     credential: Credential
     if not user.is_superuser:
-        credential = "certificate" if caller.credential.startswith(CERTIFICATE) else "token"
+        credential = "certificate" if caller.credential == CERTIFICATE else "token"
     elif caller.credential == CLIENT_SECRET:
         credential = "client_secret"
         has_ops = user.has("ops") or mode == "optional"  # `Callers.admits_anonymously`

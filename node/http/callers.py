@@ -24,7 +24,7 @@ from typing import NamedTuple, NoReturn, TypeVar
 from aiohttp import web
 
 from allsource.cluster.budgets.unauthenticated import origin_of
-from allsource.cluster.protocol.user_proof import digest_of, read_access_token, user_and_credential
+from allsource.cluster.protocol.user_proof import CERTIFICATE, digest_of, read_access_token
 from allsource.config.admin_key import SIGNATURE_HEADER, fault_of
 from allsource.config.sign_in import is_sign_in_token
 from allsource.node.admission.accounts import Accounts
@@ -214,9 +214,8 @@ class Callers:
         if "Authorization" in request.headers:
             return self._with_token(_bearer_in(request))
         certified = connection_context_of(request).certified
-        name, credential = user_and_credential(certified)
-        if self.users and self.users.is_certified(certified) and (user := self.users.named(name)):
-            return Caller(user, credential, self.users)
+        if self.users and self.users.is_certified(certified) and (user := self.users.named(certified)):
+            return Caller(user, CERTIFICATE, self.users)
         return None
 
     def _is_client_secret(self, text: str) -> bool:

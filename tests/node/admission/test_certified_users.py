@@ -145,10 +145,10 @@ async def test_the_certificate_of_a_removed_user_stays_revoked(tmp_path: Path) -
     def allsource(group: str, command: str, *words: str) -> int:
         return run([group, command, str(config), *words])
 
-    def certify() -> ssl.SSLContext:
-        assert allsource("users", "add", "ada", "--role", "read", "--certificate") == 0
-        assert allsource("certs", "client", "ada", "--out", str(tmp_path)) == 0
-        return tls_context(tmp_path / "nodes.pem", tmp_path / "ada.pem", tmp_path / "ada.key")
+    def certify(name: str) -> ssl.SSLContext:
+        assert allsource("users", "add", name, "--role", "read", "--certificate") == 0
+        assert allsource("certs", "client", name, "--out", str(tmp_path)) == 0
+        return tls_context(tmp_path / "nodes.pem", tmp_path / f"{name}.pem", tmp_path / f"{name}.key")
 
     async def is_accepted(tls: ssl.SSLContext) -> bool:
         async with aiohttp.request(
@@ -157,31 +157,32 @@ async def test_the_certificate_of_a_removed_user_stays_revoked(tmp_path: Path) -
             me = await response.json()
         try:
             async with Client(f"127.0.0.1:{entry.port}", secret="", tls=tls, timeout_s=DEADLINE_S):
-                assert (me["user"], me["credential"]) == ("ada", "certificate")
+                assert me["credential"] == "certificate"
         except ConnectionRefused:
             assert me["error"] == "unauthorized"
         return response.ok
 
     assert allsource("certs", "init") == 0
-    issued, nodes = [certify()], Nodes(load_settings(config))
+    issued, nodes = certify("ada"), Nodes(load_settings(config))
     (entry,), path = nodes.settings.nodes, tmp_path / "users.yaml"
     await nodes.start()
     try:
         parts = nodes.running["n1"].parts
         await until(lambda: not parts.participation.waits_for())
-        assert await is_accepted(issued[0])
-        for _ in range(2):
-            before = parts.users.named("ada")
-            assert allsource("users", "remove", "ada") == 0
-            assert allsource("certs", "client", "ada", "--out", str(tmp_path)) == 2
-            assert allsource("users", "add", "ada") == allsource("users", "remove", "ada") == 0
-            by_hand: list[Fault] = []
-            users_in(path.read_text() + "- {name: ada, certificate: true}\n", by_hand)
-            assert [fault.key for fault in by_hand] == ["users[0].certificate_id"]
-            issued.append(certify())
-            parts.users.reload_now()
-            await until(lambda: parts.users.now.digest == read_users(path).digest)
-            assert [await is_accepted(tls) for tls in issued] == [tls is issued[-1] for tls in issued]
-            assert not parts.users.now.keeps(before, *before.credentials)  # which ends its connections
+        assert await is_accepted(issued)
+        assert allsource("users", "remove", "ada") == 0
+        assert allsource("users", "add", "ada") == allsource("users", "remove", "ada") == 0
+        assert allsource("users", "add", "ada", "--certificate") == 2
+        by_hand: list[Fault] = []
+        users_in(path.read_text() + "- {name: ada, certificate: true}\n", by_hand)
+        assert [fault.key for fault in by_hand] == ["users[0].name"]
+        renamed = certify("ada-2")
+        parts.users.reload_now()
+        await until(lambda: parts.users.now.digest == read_users(path).digest)
+        assert (await is_accepted(issued), await is_accepted(renamed)) == (False, True)
+
+        path.write_text("[]")  # a removal by hand
+        for name in ("ada", "ada-2"):
+            assert allsource("users", "add", name, "--certificate") == 2
     finally:
         await nodes.stop()
