@@ -179,11 +179,16 @@ def expanded_size(item: Item, known: dict[int, int] | None = None) -> int:
     return known[id(item)]
 
 
+_NAMED = re.compile(r"(alias|anchor|tag handle) '[^']*'")
+"""A name in PyYAML's message. It may be an unquoted secret."""
+
+
 def _syntax_fault(error: Exception) -> Fault:
     if isinstance(error, yaml.MarkedYAMLError):
         mark = error.problem_mark or error.context_mark
         parts = [part for part in (error.context, error.problem) if part]
-        return Fault(mark.line + 1 if mark else 0, "", "not valid YAML: " + ", ".join(parts))
+        problem = _NAMED.sub(r"\1 (quote a value that begins with *, & or !)", ", ".join(parts))
+        return Fault(mark.line + 1 if mark else 0, "", f"not valid YAML: {problem}")
     if isinstance(error, yaml.reader.ReaderError):
         return Fault(0, "", f"not valid YAML: the character #x{error.character:04x} is not allowed")
     return Fault(0, "", f"not valid YAML: {error}")
@@ -216,7 +221,7 @@ class _Conversion:
 
     def _convert(self, node: yaml.Node, line: int, key: str) -> Item:
         if node.tag not in _PLAIN_TAGS:
-            self._faults.append(Fault(line, key, f"found the tag {node.tag}; YAML tags are not supported"))
+            self._faults.append(Fault(line, key, "found a YAML tag; quote a value that begins with !"))
         if isinstance(node, yaml.MappingNode):
             return self._keys(node, line, key)
         if isinstance(node, yaml.SequenceNode):

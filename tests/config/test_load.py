@@ -309,12 +309,12 @@ def test_all_errors_are_reported_together(faults: Faults) -> None:
             Fault(
                 7,
                 "durability",
-                "found the tag tag:yaml.org,2002:python/name:os.system; YAML tags are not supported",
+                "found a YAML tag; quote a value that begins with !",
             ),
         ),
         (
             "durability: !mine os\n",
-            Fault(7, "durability", "found the tag !mine; YAML tags are not supported"),
+            Fault(7, "durability", "found a YAML tag; quote a value that begins with !"),
         ),
     ],
 )
@@ -334,7 +334,7 @@ def test_one_error(faults: Faults, text: str, fault: Fault) -> None:
         ("a: 1\n  b: 2\n", 2, "not valid YAML"),
         ("a: 1\n\tb: 2\n", 2, "not valid YAML"),
         ("a: 'open\n", 2, "not valid YAML: while scanning a quoted scalar"),
-        ("a: *nobody\n", 1, "not valid YAML: found undefined alias 'nobody'"),
+        ("a: *nobody\n", 1, "not valid YAML: found undefined alias"),
         ("a: 1\n---\nb: 2\n", 2, "not valid YAML: expected a single document"),
         ("a: \x07\n", 0, "not valid YAML: the character #x0007 is not allowed"),
         ("[" * 5000, 0, "is nested too deeply"),
@@ -540,3 +540,12 @@ def test_a_corrupt_file_gives_settings_or_a_config_fault(
     except ConfigFault as fault:
         found = tuple(fault.faults)
     assert found, "nodes, or faults"
+
+
+@pytest.mark.parametrize("written", ["*{}", "!{}", "!!{}", "!{}!a", "&{0} a\nclient_secret: &{0} b"])
+def test_an_error_does_not_show_a_secret_that_yaml_takes_for_a_name(tmp_path: Path, written: str) -> None:
+    secret, path = "Xk29vQ7mPw41zR8t", tmp_path / "allsource.yaml"
+    path.write_text(f"secret: {written.format(secret)}\n")
+    with pytest.raises(ConfigFault) as raised:
+        load_settings(path)
+    assert secret not in str(raised.value)

@@ -116,7 +116,7 @@ FAULTS = {
     ],
     "- {name: a, limits: 5}": ["users[0].limits: found '5'; allowed: a mapping of connections, inflight"],
     "- name: [": ["not valid YAML"],
-    "- !!python/name:os.system {name: a}": ["found the tag"],
+    "- !!python/name:os.system {name: a}": ["found a YAML tag"],
 }
 
 
