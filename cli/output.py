@@ -44,11 +44,14 @@ def note(text: str) -> None:
     click.echo(printable_lines(text), err=True)
 
 
-def keep_output_private() -> None:
-    """Call this before printing a token. If standard output is a file, it becomes private to its owner."""
+def keep_output_private() -> bool:
+    """Call this before printing a token. If standard output is a file, it becomes private to its owner.
+    Returns False if others may read the output, as they may the log behind a pipe."""
     with suppress(OSError):  # it has no descriptor, or belongs to another user
         if stat.S_ISREG(os.fstat(sys.stdout.fileno()).st_mode):
             os.fchmod(sys.stdout.fileno(), 0o600)
+            return True
+    return sys.stdout.isatty()
 
 
 def require_terminal(otherwise: str) -> None:

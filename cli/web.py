@@ -5,13 +5,16 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+import time
 from collections.abc import Callable, Coroutine, Iterable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from allsource.cli.output import keep_output_private
 from allsource.client import tls_context
 from allsource.cluster.protocol.user_proof import read_access_token
 from allsource.config.admin_key import SIGNATURE_HEADER, rejects_secret, signature
 from allsource.config.schema import Settings
+from allsource.config.sign_in import LIFETIME_S, SHORT_LIFETIME_S, sign_in_token
 from allsource.config.values import file_of
 
 # The commands for events and groups use only the native port, and aiohttp is slow to import.
@@ -124,8 +127,13 @@ async def ask_together(
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-def sign_in_link(url: str, token: str) -> str:
-    """The link that signs in to the console at `url`. A browser sends no fragment, so no proxy logs it."""
+def sign_in_link(url: str, client_secret: str, token: str = "") -> str:
+    """The link to print that signs in to the console at `url`, by default for a day. If others may read the
+    output, it has a short token instead. A browser sends no fragment, so no proxy logs it."""
+    now_s = int(time.time())
+    if not keep_output_private():
+        token = sign_in_token(client_secret, now_s + SHORT_LIFETIME_S, is_short=True)
+    token = token or sign_in_token(client_secret, now_s + LIFETIME_S)
     return f"{url.removesuffix('/')}/ui/#token={token}"
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shlex
-import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -13,13 +12,12 @@ from allsource.cli.config_file import CONFIG_VARIABLE, LOCAL_CONFIG
 from allsource.cli.control.status import merge_statuses
 from allsource.cli.init.command import EXAMPLE_APPEND, EXAMPLE_BODY
 from allsource.cli.launch.supervisor import Child
-from allsource.cli.output import echo_json, keep_output_private, note, our_command, say
+from allsource.cli.output import echo_json, note, our_command, say
 from allsource.cli.targets import SECRET_VARIABLE
 from allsource.cli.web import sign_in_link
 from allsource.config.durability import guarantee_of
 from allsource.config.listening import exposure_of, local_http_address, transition_of
 from allsource.config.schema import Settings
-from allsource.config.sign_in import LIFETIME_S, sign_in_token
 from allsource.config.values import file_of, written_address
 from allsource.node.replica.exit import NOT_AGAIN
 from allsource.storage.model.printable import pluralize
@@ -100,8 +98,7 @@ def _console_link(settings: Settings, url: str) -> str:
     """The link signs in, unless that is unnecessary, or people have tokens of their own."""
     if settings.allows_anonymous or settings.auth.users_file:
         return f"{url}/ui/"
-    keep_output_private()
-    return sign_in_link(url, sign_in_token(settings.client_secret, int(time.time()) + LIFETIME_S))
+    return sign_in_link(url, settings.client_secret)
 
 
 def unlaunched(children: Sequence[Child], config: Path) -> str:

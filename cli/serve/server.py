@@ -176,13 +176,11 @@ def run_server(
                 f"{'https' if settings.tls.is_on else 'http'}://{written_address(host, server.http.port)}/"
             )
             log.info("serving", url=address, database=server.service.description, read_only=read_only)
-            if token:
+            if token and settings.http.console:
+                say(f"web console: {sign_in_link(address, settings.client_secret, token)}")
+            elif token:
                 keep_output_private()
-                say(
-                    f"web console: {sign_in_link(address, token)}"
-                    if settings.http.console
-                    else f"token: {token}"
-                )
+                say(f"token: {token}")
             tune_memory()
             gc.set_threshold(*_GC_THRESHOLDS)
             notify_ready()

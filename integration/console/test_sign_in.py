@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -9,6 +10,7 @@ import pytest
 from playwright.sync_api import Page, expect
 
 from allsource.cli.launch.lines import welcome
+from allsource.config.sign_in import is_sign_in_token
 from integration.console.events import append, expect_numbers, open_view, run
 from integration.console.nodes import USERS_FILE, Nodes, running
 
@@ -44,7 +46,10 @@ def test_a_token_stays_in_the_tab_until_the_user_signs_out(
     assert page.evaluate("sessionStorage.length") == 0
 
 
-def test_the_link_of_launch_signs_in(page: Page, tmp_path: Path, allowed_errors: list[str]) -> None:
+def test_the_link_of_launch_signs_in(
+    page: Page, tmp_path: Path, allowed_errors: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("allsource.cli.web.keep_output_private", lambda: False)  # as in a pipe
     allowed_errors.append(r"status of 401 .*/v1/me$")
     with running(tmp_path, 1, insecure=False) as nodes:
         lines = welcome(nodes.process.settings, nodes.process.config, 1.0, ["n1"])
@@ -53,6 +58,8 @@ def test_the_link_of_launch_signs_in(page: Page, tmp_path: Path, allowed_errors:
             page.goto(link)
             expect(page.get_by_role("link", name="Operations")).to_be_visible()
             assert "token" not in page.url
+            (kept,) = (each for each in page.evaluate("Object.values(sessionStorage)") if "sign-in" in each)
+            assert is_sign_in_token(kept, nodes.process.settings.client_secret, time.time() + 3600)
             page.get_by_role("button", name="Sign out").click()
             expect(page.get_by_label("Access token")).to_be_visible()
         page.close()

@@ -26,7 +26,7 @@ from aiohttp import web
 from allsource.cluster.budgets.unauthenticated import origin_of
 from allsource.cluster.protocol.user_proof import CERTIFICATE, digest_of, read_access_token
 from allsource.config.admin_key import SIGNATURE_HEADER, fault_of
-from allsource.config.sign_in import is_sign_in_token
+from allsource.config.sign_in import is_sign_in_token, lasting_token
 from allsource.node.admission.accounts import Accounts
 from allsource.node.admission.authorization import MissingGrant, denied
 from allsource.node.admission.grants import Grant
@@ -217,6 +217,11 @@ class Callers:
         if self.users and self.users.is_certified(certified) and (user := self.users.named(certified)):
             return Caller(user, CERTIFICATE, self.users)
         return None
+
+    def lasting_token(self, request: web.Request) -> str:
+        """The token that replaces a request's short one (`config.sign_in`); empty if it has none."""
+        text = _bearer_in(request) if "Authorization" in request.headers else ""
+        return "".join(lasting_token(text, secret, time.time()) for secret in {*self._client_secrets})
 
     def _is_client_secret(self, text: str) -> bool:
         given = text.encode(errors="replace")

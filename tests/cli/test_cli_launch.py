@@ -400,6 +400,15 @@ def test_the_console_link_signs_in_and_only_its_owner_can_read_it(
     assert output.stat().st_mode & 0o777 == 0o600
 
 
+def test_the_console_link_in_a_pipe_expires_soon(monkeypatch: pytest.MonkeyPatch) -> None:
+    settings, (reading, writing) = replace(load_settings(CONFIG), auth=AuthSettings()), os.pipe()
+    with open(reading), open(writing, "w") as pipe:
+        monkeypatch.setattr(sys, "stdout", pipe)
+        token = "\n".join(welcome(settings, CONFIG, 1.0, IDS)).partition("/ui/#token=")[2]
+    assert is_sign_in_token(token, settings.client_secret, time.time())
+    assert not is_sign_in_token(token, settings.client_secret, time.time() + 3600)
+
+
 def test_suggested_commands_can_be_typed_as_shown(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """A user of scripts/launch has no `allsource` on the PATH."""
 

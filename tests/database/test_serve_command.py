@@ -83,6 +83,8 @@ def test_without_a_file_only_the_holder_of_the_printed_link_is_served(own_url):
             with httpx.Client(base_url=url, timeout=DEADLINE_S, trust_env=False) as http:
                 assert http.get("/v1/streams").status_code == 401
                 assert http.get("/v1/streams", headers={"Authorization": f"Bearer {token}"}).is_success
+                me = http.get("/v1/me", headers={"Authorization": f"Bearer {token}"}).json()
+                assert me["token"], "a pipe gets a short token"
         finally:
             server.terminate()
             _, log = server.communicate()
