@@ -89,9 +89,10 @@ PREFIX = Parameter(
     "Only events of streams whose ids have this prefix.",
     schemas.PREFIX,
 )
+LISTED_PREFIX = PREFIX._replace(schema=schemas.SELECTING_PREFIX)
 PREFIXES = PREFIX._replace(
     about="Only events of streams whose ids have this prefix; may be given several times.",
-    schema={"type": "array", "items": {**PREFIX.schema, "minLength": 1}, "maxItems": PREFIXES_MAX},
+    schema={"type": "array", "items": schemas.SELECTING_PREFIX, "maxItems": PREFIXES_MAX},
 )
 DIRECTION = Parameter("direction", "query", "The order of the page.", schemas.choice("forward", "backward"))
 TIMES = (
@@ -289,6 +290,12 @@ class Query:
         text = self._values.get(name, "")
         check_beginning(text, f"query parameter {name!r}")
         return text
+
+    def listed_prefix(self) -> str:
+        """The one `prefix` of a listing; empty only if it is not given."""
+        if self._values.get("prefix") == "":
+            raise InvalidRequest("query parameter 'prefix' is empty; omit it to list everything")
+        return self.beginning("prefix")
 
     def prefix(self) -> Prefix | None:
         """`prefix`, which may be given several times; None if it is not given."""

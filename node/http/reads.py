@@ -35,6 +35,7 @@ from allsource.node.http.queries import (
     DIRECTION,
     ID,
     LIMIT,
+    LISTED_PREFIX,
     NOT_TYPES,
     PARTITION,
     PREFIX,
@@ -73,7 +74,7 @@ _TAG_NAME = Parameter("tag", "path", "The `{tag}` in the streams' ids, without b
 _MARK = Parameter("name", "path", "The mark's name, percent-encoded.", schemas.NAME, "payments")
 _AS_OF = Parameter("as_of", "query", "Read the stream as it was at this time.", schemas.MOMENT)
 _LISTED = (
-    PREFIX._replace(about="Only streams whose ids have this prefix.", example="order-"),
+    LISTED_PREFIX._replace(about="Only streams whose ids have this prefix.", example="order-"),
     PREFIX._replace(name="after", about="Only streams after this id, which need not exist."),
     LIMIT._replace(about=f"The maximum number of streams, capped at {STREAMS_MAX}."),
 )
@@ -178,7 +179,7 @@ class ReadRoutes(ServiceRoutes):
         query = Query(request)
         first = ListStreams(
             0,
-            prefix=str(given_prefix(query.beginning("prefix"))),
+            prefix=str(given_prefix(query.listed_prefix())),
             after=query.beginning("after"),
             limit=query.limit(STREAMS_MAX),
             local=query.is_local(),

@@ -36,6 +36,7 @@ def _name(not_first: str = "", never: str = "") -> Schema:
 BEGINNING = f"^[^{_CONTROL}]*$"
 """The pattern of a name prefix or a bound."""
 PREFIX: Schema = {"type": "string", "maxLength": STREAM_ID_BYTES_MAX, "pattern": BEGINNING}
+SELECTING_PREFIX: Schema = {**PREFIX, "minLength": 1}
 NAME = _name()
 """A stream that is read, or a mark: at most 128 bytes of UTF-8."""
 OWN_NAME = _name(not_first="$")

@@ -273,6 +273,11 @@ class CallsContract(OrderingContract, TimerContract):
         }.items():
             with pytest.raises(InvalidRequest, match=name):
                 api.subscribe(**{name: value})
+        for prefix in ("", [names.prefix, ""]):
+            with pytest.raises(InvalidRequest):
+                api.subscribe(prefix=prefix)
+        with pytest.raises(InvalidRequest):
+            await listed(api.scan(prefix=[names.prefix, ""]))
 
     async def test_a_scan_selects_by_partition_prefix_and_time(self, api: Any, names: Names) -> None:
         stored, prefix = await fill(api, names), names.prefix

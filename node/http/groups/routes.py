@@ -36,6 +36,7 @@ from allsource.node.http.queries import (
     CONSISTENCY,
     ID,
     LIMIT,
+    LISTED_PREFIX,
     PREFIX,
     STREAM,
     TIMEOUTS,
@@ -123,7 +124,7 @@ class GroupRoutes(ServiceRoutes):
         {200: Returns("A page of groups.", shapes.GroupList)},
         errors=NEEDS_LEADER,
         parameters=(
-            PREFIX._replace(about="Only groups whose names have this prefix."),
+            LISTED_PREFIX._replace(about="Only groups whose names have this prefix."),
             PREFIX._replace(name="after", about="Only groups after this name, which need not exist."),
             LIMIT._replace(about=f"The maximum number of groups, capped at {GROUPS_MAX}."),
             *_READ,
@@ -135,7 +136,7 @@ class GroupRoutes(ServiceRoutes):
         A user without the role `ops` gets the groups on which it has the role `consume`.
         """
         query = Query(request)
-        prefix, after = query.beginning("prefix"), query.beginning("after")
+        prefix, after = query.listed_prefix(), query.beginning("after")
         limit, store = query.limit(GROUPS_MAX), self._store(request)
         names = await _visible_groups(store, caller_of(request).user, prefix, after, limit + 1)
         states = await states_of([_control(store, name, self.parked) for name in names[:limit]], at_once=1)

@@ -244,7 +244,7 @@ class Skipped(TypedDict):
 _Types = Annotated[
     list[Annotated[str, Meta(extra_json_schema=schemas.EVENT_TYPE)]], Meta(max_length=TYPES_MAX)
 ]
-_Prefix = Annotated[str, Meta(extra_json_schema=schemas.PREFIX)]
+_Prefix = Annotated[str, Meta(extra_json_schema=schemas.SELECTING_PREFIX)]
 _BatchNumber = Annotated[int, Meta(ge=1, le=NUMBER_MAX, description="The `batch` of the last fetch.")]
 
 

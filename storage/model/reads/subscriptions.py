@@ -39,7 +39,7 @@ from allsource.storage.model.partition import (
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.reads.notices import Notice, is_record
 from allsource.storage.model.reads.pages import TYPES_MAX, PageRead, ReadPartition, ReadStream, ReadTag
-from allsource.storage.model.stream_names.prefixes import Prefix, each_prefix, given_prefix
+from allsource.storage.model.stream_names.prefixes import Prefix, each_prefix, empty_refused, given_prefix
 
 Types: TypeAlias = Iterable[str] | None
 """A filter by event type, as a caller gives it. None and the default `()` mean no filter."""
@@ -166,6 +166,8 @@ def selection_of(
         check_stream_id(stream)
     if tag is not None:
         check_tag(tag)
+    if prefix == "":
+        raise empty_refused("prefix")
     if flag("notices", notices) and (stream is not None or tag is not None):
         raise InvalidRequest(
             "a subscription to a stream or tag cannot deliver notices, which have no version or tag number;"

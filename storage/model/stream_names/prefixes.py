@@ -35,7 +35,7 @@ def prefix_of(given: str | Iterable[str], name: str = "prefix") -> Prefix:
     for prefix in prefixes:
         check_beginning(prefix, name)
     if not prefixes:
-        raise InvalidRequest(f'{name} is an empty list: name at least one, or "" for all streams')
+        raise InvalidRequest(f"{name} is an empty list: name at least one, or omit it for all streams")
     if (count := len(set(prefixes))) > PREFIXES_MAX:
         raise TooLarge(f"{name} names at most {PREFIXES_MAX} prefixes", limit=PREFIXES_MAX, actual=count)
     if len({prefix.startswith(SYSTEM_PREFIX) for prefix in prefixes}) > 1:
@@ -50,6 +50,8 @@ def prefix_of(given: str | Iterable[str], name: str = "prefix") -> Prefix:
 def given_prefix(given: str | Iterable[str], name: str = "prefix") -> Prefix:
     """`prefix_of` for what a user writes. A final `*`, as in a grant, would silently select nothing."""
     prefix = prefix_of(given, name)
+    if not (prefix or isinstance(given, str)):
+        raise empty_refused(name)
     for each in each_prefix(prefix):
         if each.endswith("*"):
             raise wildcard_refused(each)
@@ -59,6 +61,11 @@ def given_prefix(given: str | Iterable[str], name: str = "prefix") -> Prefix:
 def prefix_for(stream: str) -> str:
     """The longest prefix of this name that `given_prefix` accepts."""
     return stream.rstrip("*")
+
+
+def empty_refused(name: str) -> InvalidRequest:
+    """The error for an empty prefix, which may come from a missing value, and would select every stream."""
+    return InvalidRequest(f"{name} has an empty value; omit it to select all streams")
 
 
 def wildcard_refused(prefix: str) -> InvalidRequest:

@@ -72,7 +72,8 @@ export function renderSearch(root, params, signal) {
 
 /** A page of streams, and one more if there is a next page. System streams need a prefix that begins with `$`. */
 async function listStreams(prefix, after, signal) {
-  const list = async (start) => (await get("/v1/streams", { prefix, after: start, limit: PAGE_STREAMS + 1 }, { signal })).streams;
+  const query = { prefix: prefix || null, limit: PAGE_STREAMS + 1 };
+  const list = async (start) => (await get("/v1/streams", { ...query, after: start }, { signal })).streams;
   const streams = await list(after);
   const firstSystem = prefix ? -1 : streams.findIndex(({ stream }) => stream.startsWith("$"));
   return firstSystem < 0 ? streams : [...streams.slice(0, firstSystem), ...(await list(AFTER_SYSTEM_STREAMS))];
