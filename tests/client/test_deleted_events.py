@@ -263,15 +263,17 @@ def test_the_blocking_client_takes_the_same_options(node):
             assert [event.type for event in next(batches).events] == ["E", "$StreamTruncated"]
 
 
-@pytest.mark.parametrize(("readable", "prefix", "streams"), [("a*", "a", ["a"]), ("*", "", ["a", "b"])])
-async def test_a_user_gets_the_notices_of_the_streams_that_it_may_read(tmp_path, readable, prefix, streams):
+@pytest.mark.parametrize(
+    ("readable", "only", "streams"), [("a*", {"prefix": "a"}, ["a"]), ("*", {}, ["a", "b"])]
+)
+async def test_a_user_gets_the_notices_of_the_streams_that_it_may_read(tmp_path, readable, only, streams):
     users = write_users(tmp_path / "users.yaml", listed("reader", [grant("read", streams=readable)]))
     with MemoryNode(users_file=users, partitions=1) as node:
         async with node.client() as owner, Client(node.address, secret=token_of("reader").text) as client:
             for stream in "ab":
                 await fill(owner, stream, 1)
                 await owner.delete(stream)
-            async with client.subscribe(prefix=prefix, notices=True) as subscription:
+            async with client.subscribe(**only, notices=True) as subscription:
                 events, _ = await until_caught_up(subscription)
             assert [Notice.of(event).stream for event in events] == streams
-            assert await followed(client, prefix=prefix) == ([], len(streams))
+            assert await followed(client, **only) == ([], len(streams))
