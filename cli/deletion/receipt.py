@@ -20,7 +20,14 @@ from allsource.client import Client, DataCopy, ErasureReceipt
 from allsource.client.client import read_receipt
 from allsource.cluster.protocol.requests import ReadReceipt
 from allsource.storage.model.deletion.erasure_receipt import START, ReceiptId, receipt_json
-from allsource.storage.model.errors import Overloaded, Unavailable, UpgradeRequired
+from allsource.storage.model.errors import (
+    AccessDenied,
+    AllsourceError,
+    InvalidRequest,
+    Overloaded,
+    Unavailable,
+    UpgradeRequired,
+)
 from allsource.storage.model.printable import pluralize
 
 POLL_S = 0.25
@@ -116,8 +123,10 @@ async def _complete(
                 if steps != {START}:  # all are clear, or another scavenge would fail too
                     break
             return await named.added_to(current, client)
-        except (Unavailable, Overloaded, UpgradeRequired, asyncio.CancelledError) as error:
+        except (AllsourceError, asyncio.CancelledError) as error:
             again = for_store(_again(poll.receipt_id, named), store)
+            if isinstance(error, InvalidRequest | AccessDenied):  # a repetition would fail too
+                raise
             note(f"allsource: what was erased stays erased, but has no receipt yet; run {again}")
             if isinstance(error, UpgradeRequired):  # its own message says that nothing was done
                 raise UpgradeRequired("a receipt needs all nodes to be upgraded", **error.details) from None
