@@ -16,7 +16,7 @@ import aiohttp
 import msgspec
 
 from allsource.cluster.membership.cluster_map import ClusterMap
-from allsource.cluster.protocol.receipt_reads import ReceiptReads
+from allsource.cluster.protocol.group_reads import GroupReads
 from allsource.cluster.protocol.requests import (
     AppendResult,
     ReadMark,
@@ -114,7 +114,7 @@ class ErasureReceipts:
         outcome: ErasureReceipt | AllsourceError
         try:
             async with asyncio.timeout(timeout_s):
-                reads = ReceiptReads(self._ask, self._serving().placement.reconciler.map.partitions)
+                reads = GroupReads(self._ask, self._serving().placement.reconciler.map.partitions)
                 outcome = await issue(
                     reads, request.receipt_id, partial(self._files, request, timeout_s), self._unseen
                 )

@@ -10,6 +10,7 @@
   message_codec      the wire format of consensus messages and heartbeats
   listing            merges the stream listings of several partitions
   subscriptions      translates a subscription's ranges to and from reads and pages
+  group_reads        the stored state of consumer groups, as requests to a given function
   handshake          the handshake state machines: authentication and admission
   handshake_frames   the handshake's frames and their MACs
   incarnations       detects a peer that started from an outdated data directory

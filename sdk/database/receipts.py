@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
-from allsource.cluster.protocol.receipt_reads import ReceiptReads
+from allsource.cluster.protocol.group_reads import GroupReads
 from allsource.cluster.protocol.requests import ReadReceipt
 from allsource.database.queues import Tasks
 from allsource.database.store import Store
@@ -26,7 +26,7 @@ _KIND = "database"
 class Receipts:
     """Serves `ReadReceipt`. The scavenge runs in this process, and ends when the client is closed."""
 
-    def __init__(self, store: Store, reads: ReceiptReads, tasks: Tasks) -> None:
+    def __init__(self, store: Store, reads: GroupReads, tasks: Tasks) -> None:
         self._store, self._reads, self._tasks = store, reads, tasks
         self._scavenge: asyncio.Task[object] | None = None
 

@@ -1,4 +1,4 @@
-"""The reads for an erasure's receipt (`storage.receipts`), as requests to a node or a database."""
+"""Reads the stored state of consumer groups without a client: for the metrics, and for a receipt."""
 
 from __future__ import annotations
 
@@ -8,9 +8,11 @@ from typing import Any, NamedTuple
 from allsource.cluster.protocol.requests import (
     DescribeCluster,
     GroupHeartbeat,
+    Lag,
     ListStreams,
     MarkState,
     MemberShare,
+    ReadLag,
     ReadMark,
     ReadRequest,
     ReadStream,
@@ -20,6 +22,7 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.storage.model.events import Event
 from allsource.storage.model.partition import GROUPS
+from allsource.storage.model.stream_names.group_filter import GroupFilter
 from allsource.storage.model.stream_names.groups import group_of_stream
 
 _PAGE = 200
@@ -31,14 +34,20 @@ class _Page(NamedTuple):
     current_version: int
 
 
-class ReceiptReads:
-    """A `ReceiptStore`. `ask` returns the result of a request, or raises its error."""
+class GroupReads:
+    """A `GroupReader` and a `ReceiptStore`. `ask` returns the result of a request, or raises its error.
+    With `local`, any replica may answer."""
 
     def __init__(
-        self, ask: Callable[[ReadRequest | DescribeCluster], Awaitable[Any]], partition_count: int
+        self,
+        ask: Callable[[ReadRequest | DescribeCluster], Awaitable[Any]],
+        partition_count: int,
+        *,
+        local: bool = False,
     ) -> None:
         self._ask = ask
         self.partition_count = partition_count
+        self._local = local
 
     async def founding_id(self) -> str:
         """The store's unique id."""
@@ -48,7 +57,9 @@ class ReceiptReads:
         """The groups whose own streams are in this partition, including deleted ones."""
         names, after = list[str](), ""
         while True:
-            page: StreamsPage = await self._ask(ListStreams(partition, GROUPS, after, _PAGE))
+            page: StreamsPage = await self._ask(
+                ListStreams(partition, GROUPS, after, _PAGE, local=self._local)
+            )
             names += filter(None, (group_of_stream(info.stream) for info in page.streams))
             if not (after := page.next_after):
                 return names
@@ -58,9 +69,14 @@ class ReceiptReads:
         share: MemberShare = await self._ask(GroupHeartbeat(group))
         return share
 
+    async def count_lag(self, partition: int, position: int, wanted: GroupFilter) -> Lag:
+        """The wanted events after a position."""
+        lag: Lag = await self._ask(ReadLag.of(partition, position, wanted, local=self._local))
+        return lag
+
     async def read_mark(self, partition: int, name: str) -> MarkState:
         """The value of a mark."""
-        mark: MarkState = await self._ask(ReadMark(partition, name))
+        mark: MarkState = await self._ask(ReadMark(partition, name, local=self._local))
         return mark
 
     async def read_stream(
@@ -68,13 +84,13 @@ class ReceiptReads:
         stream: str,
         *,
         from_version: int | None = None,
-        limit: int,
+        limit: int = _PAGE,
         backward: bool = False,
         types: tuple[str, ...] = (),
     ) -> _Page:
         """One page of a stream."""
         page: StreamPage = await self._ask(
-            ReadStream(stream, from_version or 0, limit, not backward, types)
+            ReadStream(stream, from_version or 0, limit, not backward, types, local=self._local)
         )
         return _Page(of_types(page.events(), types, ()), page.next_from, page.current_version)
 
