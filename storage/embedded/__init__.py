@@ -5,6 +5,7 @@ Modules
     paging             its reads of several pages
     log_repository     a repository on top of a `Storage`, in memory or in RocksDB
     scavenging         when and how a repository applies retention policies and removes deleted data
+    snapshots          what the removal of snapshots reads from a repository
     firing             fires timers while a repository is open
     append_order       keeps appends in the order of their calls while a large one is compressed
     log_writer         stores the appends of one loop iteration with one write
