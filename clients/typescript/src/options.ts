@@ -22,7 +22,8 @@ export function checkOptions<T extends object>(call: string, options: T, known?:
   return options;
 }
 
-const SELECTORS = ["stream", "tag", "partition", "prefix", "types", "query"];
+const SELECTORS = ["stream", "tag", "partition", "prefix", "types", "labels", "query"];
+const MATCH = { labels: true, types: true };
 
 /** `checkOptions` for a reader. A selector without a value, as from a request, must not select every event. */
 export function checkSelection(call: string, options: object, known?: object): void {
@@ -34,5 +35,7 @@ export function checkSelection(call: string, options: object, known?: object): v
     if (isEmpty || values.some((value) => (value ?? "") === "")) {
       throw invalid(`${call}: ${name} is undefined or empty; give it a value, or omit the key to select all`);
     }
+    if (name !== "query") continue;
+    for (const item of values) checkSelection(`${call}: an item of query`, item as object, MATCH);
   }
 }

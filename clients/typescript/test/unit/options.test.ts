@@ -93,6 +93,10 @@ test("a selector without a value is rejected", async () => {
       }
     }
   }
+  for (const item of [{ labels: undefined }, { labels: [] }, { types: [""] }, { label: ["a"] }]) {
+    assert.throws(() => client.readTag("t", { query: [item as never] }), InvalidRequestError);
+  }
+  client.readTag("t", { query: [{}, { labels: ["a"] }] });
   client.subscribe({ partition: 0, notTypes: [], after: undefined });
   client.readTag("t", { query: [] });
   assert.equal(sent.length, 0);
