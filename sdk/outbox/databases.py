@@ -38,6 +38,10 @@ has deleted the row (`term`), so a crash of the database must not undo that dele
 _BEGIN_READ = "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL idle_in_transaction_session_timeout = '10s'"
 """For a database whose default is SERIALIZABLE. There a plain read of the outbox would conflict with every
 append, and make transactions of the application fail that succeed without a relay."""
+_NEEDS_VACUUM = """SELECT 1 FROM pg_class WHERE oid = ' allsource_outbox'::regclass
+    AND pg_has_role(relowner, 'USAGE') AND NOT EXISTS (SELECT FROM allsource_outbox)
+    AND pg_relation_size(oid) + coalesce(pg_relation_size(nullif(reltoastrelid, 0)), 0) > 0"""
+"""Whether the table has no row, and its files have content that this user's VACUUM can truncate."""
 _NO_KEY = (
     "the table allsource_outbox_relay has no primary key, as during pg_restore. If no restore is running,"
     " run: DELETE FROM allsource_outbox_relay; ALTER TABLE allsource_outbox_relay ADD PRIMARY KEY (id)"
@@ -69,6 +73,11 @@ class Database(Protocol):
 
     async def hidden_outboxes(self) -> list[str]:
         """The qualified names of the outbox tables that this one hides on the search path."""
+        ...
+
+    async def vacuum(self) -> None:
+        """If the outbox is empty, remove its deleted rows from the files, where an erasure cannot reach
+        them. It can wait for seconds, so it needs a connection of its own."""
         ...
 
     async def close(self) -> None:
@@ -171,6 +180,13 @@ class _Postgres:
             return []
         return [row[0] for row in await self.run((hidden_copies("allsource_outbox").lstrip(), ()))]
 
+    async def vacuum(self) -> None:
+        if await self.run((_NEEDS_VACUUM, ())):
+            async with self._connected():
+                await self._connection.execute(
+                    f"VACUUM (SKIP_LOCKED) {self._schema_prefix}allsource_outbox"
+                )
+
     def _inline_values(self, text: str, values: Sequence[str]) -> str:
         """The statement with its values as literals, and its tables in the URL's schema. A message with
         several statements cannot have parameters. Hexadecimal literals need no escaping."""
@@ -242,6 +258,9 @@ class _Sqlite:
 
     async def hidden_outboxes(self) -> list[str]:
         return []
+
+    async def vacuum(self) -> None:
+        """Each deletion has overwritten its rows."""
 
     def _connect(self) -> sqlite3.Connection:
         self._connection = sqlite3.connect(f"{self._path.as_uri()}?mode=rw", isolation_level=None, uri=True)

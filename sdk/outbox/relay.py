@@ -37,6 +37,8 @@ _IDLE_POLL_S = 0.04
 """The relay polls, because PostgreSQL's NOTIFY would make the application's commits wait for each other."""
 _FIRST_RETRY_S, _LAST_RETRY_S = 0.05, 1.0
 _LOG_INTERVAL_S = 60.0
+_VACUUM_INTERVAL_S = 60.0
+"""Autovacuum waits for 50 deleted rows, which can take a quiet application weeks."""
 _PERMANENT = (AccessDenied, ClientClosed, ConnectionRefused, InvalidRequest, StorageFault)
 
 
@@ -100,6 +102,7 @@ class Relay:
             self._is_running = self._database.awaits_tables = False
             await self._database.close()
         if self._once:
+            await self._vacuum()
             await check_none_held(self._url)
 
     async def _lead_or_stand_by(self) -> None:
@@ -113,6 +116,7 @@ class Relay:
             await pause(max(_STANDBY_S, self._idle_poll_s), self._stop)
             return
         renewing = asyncio.create_task(self._renew(outbox))
+        vacuuming = asyncio.create_task(self._vacuum_regularly())
         try:
             if not await self._check_store(outbox):
                 return
@@ -122,7 +126,8 @@ class Relay:
         finally:
             self.is_active = False
             renewing.cancel()
-            await asyncio.gather(renewing, return_exceptions=True)
+            vacuuming.cancel()
+            await asyncio.gather(renewing, vacuuming, return_exceptions=True)
             with suppress(AllsourceError, TimeoutError):  # the lease then expires
                 async with asyncio.timeout(LEASE_S):
                     await self._table.end_lease()
@@ -196,6 +201,20 @@ class Relay:
             found = await self._table.renew(outbox, LEASE_S, self._stamp)
         if found is None:
             LOG.info("another relay has taken over")
+
+    async def _vacuum_regularly(self) -> None:
+        while True:
+            await asyncio.sleep(_VACUUM_INTERVAL_S)
+            await self._vacuum()
+
+    async def _vacuum(self) -> None:
+        database = database_of(self._url)
+        try:
+            await database.vacuum()
+        except AllsourceError as error:
+            LOG.warning("the outbox's files may keep stored rows, because VACUUM failed: %s", error.message)
+        finally:
+            await database.close()
 
     def _report(self, error: AllsourceError) -> None:
         if isinstance(error, MarkRefused):

@@ -5,8 +5,10 @@ from contextlib import closing
 from datetime import timedelta
 from pathlib import Path
 
+import pytest
+
 from allsource.client import NewEvent, Timer
-from allsource.outbox import HeldRows
+from allsource.outbox import HeldRows, Relay
 from tests.outbox.shop import OUTBOX, Shop, types_of
 from tests.waiting import until
 
@@ -49,6 +51,24 @@ async def test_a_sqlite_file_keeps_no_relayed_data(sqlite, client):
         connection.commit()
     await sqlite.drain(client)
     assert b"@example.com" not in file_of(sqlite).read_bytes()
+
+
+@pytest.mark.parametrize("keeps_running", [False, True])
+async def test_postgresql_files_keep_no_relayed_data(postgres, server, client, keeps_running, monkeypatch):
+    monkeypatch.setattr("allsource.outbox.relay._VACUUM_INTERVAL_S", 0.05)
+    postgres.append("user-1", NewEvent.json("Joined", "ada@example.com"))
+
+    def file_bytes():
+        with closing(postgres.connect()) as connection:
+            return connection.execute("SELECT pg_relation_size('allsource_outbox')").fetchone()[0]
+
+    assert file_bytes() > 0
+    if keeps_running:
+        async with postgres.relaying(client):
+            await until(lambda: file_bytes() == 0)
+    else:
+        await Relay(client, postgres.url, once=True).run()
+    assert file_bytes() == 0
 
 
 def file_of(shop):

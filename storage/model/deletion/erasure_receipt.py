@@ -23,6 +23,7 @@ UNSEEN = (
     "what read models and exports keep of events that were deleted, and whose stream was not erased",
     "after an erasure by label, the events and timers that lack the label",
     "rows of an outbox that are not relayed yet",
+    "deleted rows of an outbox or a read model in their database's logs, statistics and unvacuumed files",
     "stream names, tags and event types, which an erasure keeps",
     "freed blocks and snapshots of the disks",
 )
