@@ -88,13 +88,17 @@ def blank(path: Path) -> int:
     if all(blanked(line) == line for line in lines_in(path)):
         draft.unlink()
         return 0
-    with draft.open("wb") as file:
-        sink = sink_for(path, file)
-        for line in lines_in(path):
-            new = blanked(line)
-            changed += new != line
-            (sink.copy_section_end if line.startswith(_SECTION_END) else sink.write)(new)
-        sync(file)
+    try:
+        with draft.open("wb") as file:
+            sink = sink_for(path, file)
+            for line in lines_in(path):
+                new = blanked(line)
+                changed += new != line
+                (sink.copy_section_end if line.startswith(_SECTION_END) else sink.write)(new)
+            sync(file)
+    except BaseException:
+        os.truncate(draft, 0)  # only its name must stay, and not a hidden copy of the events
+        raise
     _copy_access(path, draft)
     draft.replace(path.resolve())
     fsync_directory(draft.parent)

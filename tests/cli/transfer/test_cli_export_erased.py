@@ -9,8 +9,8 @@ import pyarrow.parquet as pq
 import pytest
 
 from allsource import NewEvent, Timer
+from allsource.cli.transfer.export_format import blanking
 from allsource.cli.transfer.export_format.blanking import lines_in
-from allsource.cli.transfer.exporter import export
 from allsource.storage.model.events import BINARY
 from allsource.storage.model.stream_names.snapshots import stream_of_snapshots
 from tests.node.users import grant
@@ -122,12 +122,13 @@ def test_the_next_run_removes_what_an_interrupted_one_has_left(start, monkeypatc
     source.export()
     source.db.erase("s")
 
-    def fail(path):
+    def fail(file):
         raise OSError("the disk is full")
 
     with monkeypatch.context() as patch:
-        patch.setattr(export, "blank", fail)
+        patch.setattr(blanking, "sync", fail)
         assert source.run("export", source.file)[0] != 0
+    assert blanking.draft_of(source.file).read_bytes() == b""
     assert not is_clear(source)
     source.export()
     assert MARKER not in text_of(source.file)
