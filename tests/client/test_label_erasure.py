@@ -10,6 +10,7 @@ import pytest
 
 from allsource import NewEvent, Timer, open_repository
 from allsource.client import Client, ErasureIncomplete, MarkRefused, OutcomeUnknown, Unavailable
+from allsource.storage.model.appends.priority import Priority, priority_of
 from allsource.storage.model.deletion.deletions import LABEL_ERASURE_MARK
 from allsource.storage.subscriptions.searches import record_erasure
 from allsource.testing.node import MemoryNode
@@ -26,6 +27,12 @@ async def test_only_a_user_who_may_delete_records_it(tmp_path, role):
             with nullcontext() if role == "delete" else pytest.raises(ErasureIncomplete):
                 await user.erase_by_label(["customer:7"])
             assert bool((await user.read_mark(0, LABEL_ERASURE_MARK)).position) == (role == "delete")
+
+
+async def test_a_nearly_full_disk_accepts_the_record_for_as_long_as_deletions():
+    append = AsyncMock()
+    await record_erasure(append)
+    assert priority_of(*append.await_args.args) is Priority.MEMBERSHIP
 
 
 async def test_a_lost_move_is_repeated():

@@ -10,6 +10,7 @@ from __future__ import annotations
 from enum import IntEnum
 
 from allsource.storage.model.appends.append import AppendRequest
+from allsource.storage.model.deletion.deletions import LABEL_ERASURE_MARK
 from allsource.storage.model.partition import (
     AUDIT_STREAM,
     CONTROL_STREAM,
@@ -40,6 +41,8 @@ def priority_of(request: AppendRequest) -> Priority:
     # A receipt is the outcome of a request, stored in marks so that a retry gets the same response.
     if not request.parts and request.marks and request.marks[0].name.startswith(RECEIPT_MARKS):
         return Priority.MEMBERSHIP
+    if not request.parts and [mark.name for mark in request.marks] == [LABEL_ERASURE_MARK]:
+        return Priority.MEMBERSHIP  # it completes an erasure
     return min((_of_stream(part.stream) for part in request.parts), default=Priority.BOOKKEEPING)
 
 
