@@ -214,6 +214,8 @@ class Loader(Generic[S, V]):
         assert self._snapshots is not None
         removals = now.snapshot.removals
         origin = Origin(now.loaded.version, now.last.uuid.hex, removals)
+        if await self._has_lost_data(stream, removals):  # its receipt may be complete by now
+            return
         await self._snapshots.save(stream, now.loaded.state, origin, now.snapshot.number)
         # An erasure since the read may have looked for snapshots before this one was stored. The store
         # looks again later, so a failure only delays the removal.

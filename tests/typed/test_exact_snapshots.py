@@ -12,6 +12,7 @@ from enum import Enum, StrEnum
 from functools import cached_property
 from types import ModuleType
 from typing import Generic, TypeVar
+from unittest.mock import AsyncMock
 from zoneinfo import ZoneInfo
 
 import pydantic
@@ -20,6 +21,8 @@ import pytest
 from allsource import NewEvent, RetentionPolicy, open_repository
 from allsource.storage.model.stream_names.snapshots import is_snapshot_stream
 from allsource.typed import Aggregate, Typed
+from allsource.typed.loading import Loader
+from allsource.typed.snapshot_store import SnapshotStore
 from tests.releases.builds import PREVIOUS, build_of
 from tests.support.snapshots import Sum, counting
 from tests.typed.orders import OrderPaid, order_types
@@ -379,6 +382,21 @@ async def test_a_load_that_a_removal_overtakes_leaves_no_snapshot(orders, monkey
     monkeypatch.setattr(orders.base, "append", remove_first)
     assert (await sums.load("s")).state == Sum(3)
     assert await snapshots_in(orders.base) == []
+
+
+async def test_a_load_that_an_erasure_has_overtaken_writes_nothing(orders, monkeypatch):
+    save, append = Loader._save, AsyncMock()
+
+    async def erase_first(*arguments):
+        await orders.base.erase("s")
+        monkeypatch.setattr(SnapshotStore, "save", append)
+        await save(*arguments)
+
+    monkeypatch.setattr(Loader, "_save", erase_first)
+    sums = Aggregate(orders, Sum, Sum.after, schema_version=1, every=1)
+    assert (await sums.load("s")).state == Sum(3)
+    assert SnapshotStore.save is append
+    append.assert_not_awaited()
 
 
 @pytest.mark.long

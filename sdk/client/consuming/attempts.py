@@ -10,9 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
 
@@ -24,19 +22,18 @@ from allsource.client.consuming.outages import Allowance, Outage, wait_out
 from allsource.client.consuming.parking import Parking
 from allsource.client.consuming.positions import ClaimPosition
 from allsource.client.consuming.release import Reason
+from allsource.client.consuming.removals import was_removed
 from allsource.client.consuming.results import has_not_run
 from allsource.client.consuming.retry import RetryAbandoned, pause, persist
 from allsource.client.consuming.retry_reports import Delay, Report, RetryReports
 from allsource.client.consuming.shared_state import SharedState
 from allsource.client.consuming.stopping import Stopping
-from allsource.client.consuming.store import Access, ConsumerStore
+from allsource.client.consuming.store import Access
 from allsource.client.errors import HandlerFailed, Park, PartitionLost, RetryAfter
 from allsource.storage.model.deletion.stored_errors import CRASHED, HELD_UP, REMOVED
-from allsource.storage.model.errors import AccessDenied, EventsDeleted
+from allsource.storage.model.errors import EventsDeleted
 from allsource.storage.model.events import Event
-from allsource.storage.model.partition import SYSTEM_PREFIX
 from allsource.storage.model.printable import pluralize
-from allsource.storage.model.stream_names.prefixes import prefix_for
 
 AHEAD = 8
 """For each unit of `concurrency`, this many events may be queued, also after one that is slow."""
@@ -610,35 +607,6 @@ class Attempts:
         failure.stored_message = f"{what}: {_text_of(error)}"
         failure.__cause__ = error
         return failure
-
-
-async def was_removed(store: ConsumerStore, events: Sequence[Event]) -> bool:
-    """Whether one of the events has been erased or deleted since it was read."""
-    by_stream: dict[tuple[int, str], list[int]] = {}
-    for event in events:
-        if not (event.erased or event.stream.startswith(SYSTEM_PREFIX)):
-            by_stream.setdefault((event.partition, event.stream), []).append(event.position)
-    for (partition, stream), positions in by_stream.items():
-        with suppress(AccessDenied):
-            if await _is_any_removed(store, partition, stream, positions):
-                return True
-    return False
-
-
-async def _is_any_removed(store: ConsumerStore, partition: int, stream: str, positions: list[int]) -> bool:
-    while positions:
-        page = await store.read_partition(
-            partition,
-            from_position=positions[0],
-            limit=min(len(positions), 1000),
-            prefix=prefix_for(stream),
-        )
-        erased = {event.position: event.erased for event in page.events}
-        count = max(1, bisect_left(positions, page.next_from))
-        if any(erased.get(position, page.deleted) for position in positions[:count]):
-            return True
-        positions = positions[count:]
-    return False
 
 
 def _leaves_of(error: BaseException) -> Iterator[BaseException]:

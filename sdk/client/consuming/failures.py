@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import asyncio
 
-from allsource.client.consuming.attempts import was_removed
 from allsource.client.consuming.log import LOG
-from allsource.client.consuming.parking import error_metadata, storable
+from allsource.client.consuming.parking import storable
+from allsource.client.consuming.removals import error_metadata, was_removed
 from allsource.client.consuming.store import ConsumerStore
 from allsource.client.errors import HandlerFailed
 from allsource.storage.model.deletion.stored_errors import REMOVED

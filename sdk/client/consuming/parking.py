@@ -29,9 +29,8 @@ from functools import partial
 from itertools import takewhile
 from typing import Any
 
-import msgspec
-
 from allsource.client.consuming.log import LOG
+from allsource.client.consuming.removals import error_metadata, was_removed
 from allsource.client.consuming.retry import persist
 from allsource.client.consuming.store import ConsumerStore
 from allsource.client.errors import PartitionLost
@@ -42,10 +41,9 @@ from allsource.storage.groups.group_records import (
     discarded_event,
     links_that_count,
 )
-from allsource.storage.model.deletion.stored_errors import CRASHED, LOST, ErrorMetadata
+from allsource.storage.model.deletion.stored_errors import CRASHED, LOST, in_place_of
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
-    AccessDenied,
     EventsDeleted,
     MarkRefused,
     TooLarge,
@@ -76,19 +74,6 @@ REWRITE_LINKS_MAX = 1000
 def storable(error: str) -> str:
     """An error's text as a record holds it: shortened, and with each unpaired surrogate escaped."""
     return error[:ERROR_CHARACTERS_MAX].encode(errors="backslashreplace").decode()
-
-
-async def error_metadata(store: ConsumerStore, event: Event | None) -> Any:
-    """The metadata that keeps a stored error about an event which the handler got erased, or None
-    (`storage.model.deletion.stored_errors`)."""
-    if event is not None and event.erased:
-        with suppress(AccessDenied):
-            page = await store.read_partition(
-                event.partition, from_position=event.position, limit=1, prefix=prefix_for(event.stream)
-            )
-            if any(each.position == event.position for each in page.events):  # it is not deleted
-                return msgspec.to_builtins(ErrorMetadata(page.last_position))
-    return None
 
 
 class Parking:
@@ -225,20 +210,23 @@ class Parking:
     async def park(self, event: Event, reason: str, attempts: int) -> None:
         """Park an event."""
         # Without an attempt it has no error of its own, and no replay of its stream may end meanwhile.
-        metadata = await self._metadata(event) if attempts else None
+        reason, metadata = await self._error(event, reason) if attempts else (reason, None)
         await self._park(
             event.stream, event.position, event.version, event.type, reason, attempts, metadata
         )
 
     async def failed_again(self, event: Event, reason: str, attempts: int) -> None:
         """Store the error of a replay, unless the event was deleted and dropped meanwhile."""
-        metadata = await self._metadata(event)
+        reason, metadata = await self._error(event, reason)
         if self.is_parked(event):
             place = event.stream, event.position, event.version
             await self._park(*place, event.type, reason, attempts, metadata)
 
-    async def _metadata(self, event: Event) -> Any:
-        return await persist(partial(error_metadata, self._store, event), self._given_up)
+    async def _error(self, event: Event, reason: str) -> tuple[str, Any]:
+        """The error to store, and its metadata. A handler can fail after an erasure's receipt."""
+        if await persist(partial(was_removed, self._store, [event]), self._given_up):
+            return in_place_of(reason), None
+        return reason, await persist(partial(error_metadata, self._store, event), self._given_up)
 
     async def park_again(self, stream: str, position: int) -> None:
         """Park an event whose link a restore has lost. If it is deleted, its version and type are

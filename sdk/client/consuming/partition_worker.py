@@ -28,7 +28,7 @@ from traceback import clear_frames
 from typing import Any
 
 from allsource.client.consuming.attempts import AHEAD as AHEAD
-from allsource.client.consuming.attempts import CANCELLED_WITH, Attempts, PartlyHandled, was_removed
+from allsource.client.consuming.attempts import CANCELLED_WITH, Attempts, PartlyHandled
 from allsource.client.consuming.bound_store import BoundStore
 from allsource.client.consuming.claim import (
     AlreadyStarted,
@@ -46,6 +46,7 @@ from allsource.client.consuming.parking import Parking
 from allsource.client.consuming.positions import ClaimPosition
 from allsource.client.consuming.prefetch import BoundedFeed, size_of, stage_bytes
 from allsource.client.consuming.release import GIVEN_UP, Reason, Release
+from allsource.client.consuming.removals import was_removed
 from allsource.client.consuming.retry import FIRST_S, RetryAbandoned, aligned, pause, persist
 from allsource.client.consuming.retry_reports import RetryReports
 from allsource.client.consuming.shared_state import SharedState

@@ -20,7 +20,8 @@ from typing import NamedTuple, Protocol
 import msgspec
 
 from allsource.client.consuming.log import LOG
-from allsource.client.consuming.parking import error_metadata, storable
+from allsource.client.consuming.parking import storable
+from allsource.client.consuming.removals import error_metadata
 from allsource.client.consuming.retry import RetryAbandoned, persist
 from allsource.client.consuming.store import ConsumerStore
 from allsource.client.errors import PartitionLost

@@ -106,6 +106,11 @@ def error_in(event_type: str, data: bytes) -> StoredError | None:
     return stored if has_event and stored.error not in _WITHOUT_QUOTATIONS else None
 
 
+def in_place_of(error: str, text: str = REMOVED) -> str:
+    """The text that replaces an error. It still tells whether members crashed."""
+    return error if error in _WITHOUT_QUOTATIONS else f"{CRASHED}; {text}" if CRASHED in error else text
+
+
 def without_error(event_type: str, data: bytes, *, may_grow: bool = True, text: str = REMOVED) -> bytes:
     """The data of an event in a group's stream, with `text` in place of its error. Without
     `may_grow`, the text is the shortest possible, so that the event still fits into its chunk."""
@@ -113,8 +118,10 @@ def without_error(event_type: str, data: bytes, *, may_grow: bool = True, text: 
     if stored is None:
         return data
     record = msgspec.json.decode(data, type=dict[str, msgspec.Raw])
-    text, shortest = (f"{CRASHED}; {text}", CRASHED) if CRASHED in stored.error else (text, "")
-    return msgspec.json.encode({**record, "error": text if may_grow else shortest})
+    shortest = CRASHED if CRASHED in stored.error else ""
+    return msgspec.json.encode(
+        {**record, "error": in_place_of(stored.error, text) if may_grow else shortest}
+    )
 
 
 def served_link(event: PackedEvent, removed: Removed) -> PackedEvent:

@@ -9,6 +9,7 @@ import pytest
 from allsource import Backoff, EventsDeleted, HandlerFailed, NewEvent, Notice, SqliteTable
 from allsource.client.client import uses_database
 from allsource.client.consuming.attempts import Attempts
+from allsource.client.consuming.parking import Parking
 from allsource.client.consuming.partition_worker import PartitionWorker
 from allsource.storage.model.deletion.stored_errors import REMOVED
 from allsource.storage.model.partition import deletions_stream
@@ -208,6 +209,26 @@ async def test_a_failed_batch_saves_its_progress_and_no_error_of_an_erased_event
     assert (await client.group("g").state()).partitions[0].position == 3
     [stored] = (await client.read_stream(failures_stream("g"))).events
     assert stored.json()["error"] == REMOVED
+
+
+async def test_the_error_of_an_event_that_was_erased_meanwhile_is_never_stored(client, monkeypatch):
+    await fill(client, "a", 1)
+    stored, park = [], Parking._park
+
+    async def noting(self, stream, position, version, type_, reason, *more):
+        stored.append(reason)
+        await park(self, stream, position, version, type_, reason, *more)
+
+    monkeypatch.setattr(Parking, "_park", noting)
+
+    @client.consumer("g", retry=ONCE, poison="park")
+    async def handle(event, context):
+        await client.erase("a")
+        raise ValueError(MARKER)
+
+    async with running(handle):
+        await until(client.group("g").parked)
+    assert stored == [REMOVED]
 
 
 async def test_a_notice_does_not_overtake_the_events_of_its_stream(client):
