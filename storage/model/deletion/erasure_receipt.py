@@ -21,7 +21,7 @@ UNSEEN = (
     "what applications and consumer groups without a table or notices have stored, logged or sent",
     "what a read model has kept from the erasures before it was given notices=True",
     "what read models and exports keep of events that were deleted, and whose stream was not erased",
-    "after an erasure by label, the events and timers that lack the label",
+    "after an erasure by label, the events and timers that lack the label, such as the timers of 0.12",
     "rows of an outbox that are not relayed yet",
     "deleted rows of an outbox or a read model in their database's logs, statistics and unvacuumed files",
     "stream names, tags and event types, which an erasure keeps",
