@@ -65,9 +65,9 @@ def require_blanking(path: Path) -> None:
     fsync_directory(draft.parent)
 
 
-def blank(path: Path) -> int:
-    """Rewrite a complete export without the events that its lines erase, and without the data of the timers
-    that have ended. Returns the number of changed lines."""
+def blank(path: Path, snapshots: Erased) -> int:
+    """Rewrite a complete export without the events that its lines erase, these snapshots, and the data of
+    the timers that have ended. Returns the number of changed lines."""
     draft, deletions = draft_of(path), list[tuple[str, int, Ranges]]()
     pending, listed = set[bytes](), set[bytes]()
     for line in lines_in(path):
@@ -78,7 +78,7 @@ def blank(path: Path) -> int:
             listed.add(line)
         elif line.startswith(_SECTION_END):
             pending, listed = listed, set()
-    erased, changed = erased_in(deletions), 0
+    erased, changed = {**erased_in(deletions), **snapshots}, 0
 
     def blanked(line: bytes) -> bytes:
         if line.startswith(_TIMER):

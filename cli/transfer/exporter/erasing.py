@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -20,6 +20,7 @@ from allsource.cli.transfer.export_format.sections import what_is_in
 from allsource.cli.transfer.records import DeletionRecord, read_records
 from allsource.client import Client, InvalidRequest, NotFound
 from allsource.storage.model.partition import partition_of
+from allsource.storage.model.stream_names.snapshots import is_snapshot_stream
 
 
 def erased_by(records: Iterable[DeletionRecord]) -> Erased:
@@ -30,12 +31,12 @@ def erased_by(records: Iterable[DeletionRecord]) -> Erased:
     )
 
 
-async def has_erased_any(client: Client, partitions: int, snapshots: Collection[str]) -> bool:
-    """Whether any of these snapshot streams has lost the snapshots of a stream with an erasure."""
-    if not snapshots:
-        return False
+async def erased_snapshots(client: Client, partitions: int) -> Erased:
+    """The snapshots that were removed with their stream's events. An export's filter may leave out that
+    stream, and so its erasure."""
     found = [await read_records(client, partition, partitions) for partition in range(partitions)]
-    return not erased_by(record for each in found for record in each.records).keys().isdisjoint(snapshots)
+    erased = erased_by(record for each in found for record in each.records)
+    return {stream: state for stream, state in erased.items() if is_snapshot_stream(stream)}
 
 
 def options_of(filters: dict[str, object]) -> list[str]:

@@ -51,7 +51,7 @@ from allsource.cli.transfer.export_format.sections import (
     what_is_in,
 )
 from allsource.cli.transfer.exporter.deleted_ids import DeletedIds
-from allsource.cli.transfer.exporter.erasing import erased_by, has_erased_any, options_of
+from allsource.cli.transfer.exporter.erasing import erased_by, erased_snapshots, options_of
 from allsource.cli.transfer.exporter.selection import EndPositions, subscribed, type_options
 from allsource.cli.transfer.progress import ProgressLine, reporting_outages
 from allsource.cli.transfer.records import (
@@ -281,7 +281,8 @@ class Export:
                     sink = ResumedSink(path, file, existing.size)
                     await self._resume(client, until, header, sink, existing.last_line)
                 if draft_of(path).exists():
-                    self.blanked = await asyncio.to_thread(blank, path)
+                    snapshots = await erased_snapshots(client, header.partitions)
+                    self.blanked = await asyncio.to_thread(blank, path, snapshots)
 
     async def _resume(
         self, client: Client, until: EndPositions, header: Header, sink: Sink, saved: SectionEnd
@@ -342,6 +343,9 @@ class Export:
 
         records = [each async for _, new in self._new_deletions(client, partitions) for each in new.records]
         states, erased = {record.stream: record.state for record in records}, erased_by(records)
+        if any(map(is_snapshot_stream, states)):
+            snapshots = await erased_snapshots(client, partitions)
+            erased = {**erased, **{stream: snapshots[stream] for stream in snapshots.keys() & states}}
         if erased and not await asyncio.to_thread(has_applied, path, erased):
             self.blanked = await asyncio.to_thread(dataset.blank, erased)
         try:
@@ -534,7 +538,7 @@ class Export:
         snapshots = {
             one.stream for _, each in new for one in each.records if is_snapshot_stream(one.stream)
         }
-        if self._path is not None and await has_erased_any(client, header.partitions, snapshots):
+        if self._path and snapshots and snapshots & set(await erased_snapshots(client, header.partitions)):
             require_blanking(self._path)
         for partition, (records, _, removals) in new:
             barrier = self._barriers.get(partition)

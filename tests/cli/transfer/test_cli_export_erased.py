@@ -86,19 +86,20 @@ def test_a_continued_export_loses_the_data_of_erased_timers(start, is_cancelled)
     assert [(timer.stream, timer.event.data) for timer in target.db.scan_timers()] == [("other", b'"kept"')]
 
 
-def test_the_snapshots_of_an_erased_stream_go_also_if_a_later_run_gets_their_removal(start):
+@pytest.mark.parametrize("options", [[], ["--prefix", "snapshots-"]])
+def test_the_snapshots_of_an_erased_stream_go_also_if_a_later_run_gets_their_removal(start, options):
     source = start()
     names = {stream: stream_of_snapshots(stream, "a kind", is_scoped=False) for stream in ("s", "other")}
     source.add("s", 1)
     source.add(names["s"], MARKER)  # without a snapshot's metadata, so the store leaves it
     source.add(names["other"], "kept")
-    source.export()
+    source.export(*options)
     source.db.erase("s")
-    source.export()
+    source.export(*options)
     for name in names.values():
         source.db.truncate(name, 2)
     assert not is_clear(source)
-    source.export()
+    source.export(*options)
     assert [word in text_of(source.file) for word in (MARKER, "kept")] == [False, True]
 
 
