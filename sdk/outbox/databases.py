@@ -11,7 +11,7 @@ import re
 import sqlite3
 from collections.abc import AsyncIterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -260,7 +260,17 @@ class _Sqlite:
         return []
 
     async def vacuum(self) -> None:
-        """Each deletion has overwritten its rows."""
+        if not await self.run(("SELECT 1 FROM allsource_outbox LIMIT 1", ())):
+            assert self._thread is not None
+            await asyncio.wrap_future(self._thread.submit(self._truncate_log))
+
+    def _truncate_log(self) -> None:
+        """A deletion overwrites its rows, but not their copies in a write-ahead log. A checkpoint that
+        waits for a reader blocks the writers, so this one gives up at once."""
+        assert self._connection is not None
+        with suppress(sqlite3.OperationalError):
+            self._connection.execute("PRAGMA busy_timeout = 0")
+            self._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
 
     def _connect(self) -> sqlite3.Connection:
         self._connection = sqlite3.connect(f"{self._path.as_uri()}?mode=rw", isolation_level=None, uri=True)

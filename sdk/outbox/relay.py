@@ -212,7 +212,7 @@ class Relay:
         try:
             await database.vacuum()
         except AllsourceError as error:
-            LOG.warning("the outbox's files may keep stored rows, because VACUUM failed: %s", error.message)
+            LOG.warning("the outbox's files may keep rows that are stored: %s", error.message)
         finally:
             await database.close()
 

@@ -53,6 +53,15 @@ async def test_a_sqlite_file_keeps_no_relayed_data(sqlite, client):
     assert b"@example.com" not in file_of(sqlite).read_bytes()
 
 
+async def test_a_sqlite_log_keeps_no_relayed_data(sqlite, client):
+    with closing(sqlite.connect()) as connection:  # the last connection to close would remove the log
+        connection.execute("PRAGMA journal_mode = WAL")
+        OUTBOX.append(connection, "user-1", NewEvent.json("Joined", "ada@example.com"))
+        connection.commit()
+        await Relay(client, sqlite.url, once=True).run()
+        assert b"@example.com" not in file_of(sqlite).with_suffix(".db-wal").read_bytes()
+
+
 @pytest.mark.parametrize("keeps_running", [False, True])
 async def test_postgresql_files_keep_no_relayed_data(postgres, server, client, keeps_running, monkeypatch):
     monkeypatch.setattr("allsource.outbox.relay._VACUUM_INTERVAL_S", 0.05)
