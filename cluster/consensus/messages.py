@@ -241,6 +241,8 @@ class Heartbeat(NativeStruct):
     serves_http: bool = False
     """Since its start, the sender has had a load balancer's probe or an application's HTTP request, so its
     removal needs a notice (`membership.departure`). The shell fills this in."""
+    file_system_id: str = ""
+    """Equal for nodes whose data directories share a file system. Empty if it is unknown."""
 
     @property
     def readiness(self) -> Readiness:

@@ -133,6 +133,7 @@ class MultiRaft(Environment):
         """See `announce_copies`."""
         self.copy_space = CopySpace()
         self._space = NOT_MEASURED
+        self._file_system_id = ""
         self._random = random.Random(seed)
         self._now = now
         self._deadline = now
@@ -629,6 +630,10 @@ class MultiRaft(Environment):
         """Send this as `Heartbeat.space` from now on."""
         self._space = report
 
+    def announce_file_system(self, file_system_id: str) -> None:
+        """Send this as `Heartbeat.file_system_id` from now on."""
+        self._file_system_id = file_system_id
+
     def announce_repair(self, report: RepairReport) -> None:
         """Send this as `Heartbeat.repair` from now on."""
         self._repair = report
@@ -1036,6 +1041,7 @@ class MultiRaft(Environment):
                 events=events,
                 shortage=shortage,
                 space=self._space,
+                file_system_id=self._file_system_id,
             )
         return beats
 

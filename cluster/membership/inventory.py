@@ -54,6 +54,8 @@ class Inventory:
     """By running member whose copies wait for disk space."""
     senders: Collection[str] = ()
     """The running members that can send a replica as tables."""
+    file_systems: Mapping[str, str] = field(default_factory=dict)
+    """By machine, the id of its file system, if that is known. Containers of one host may share one."""
 
     @cached_property
     def sizes(self) -> dict[int, int]:
@@ -93,6 +95,14 @@ class Inventory:
         """Whether a running node says that it leads the partition."""
         held = self.replicas.get(partition, {})
         return any(each.leads and node not in self.down for node, each in held.items())
+
+    def seconds_left(self, machine: str) -> int | None:
+        """The time until the machine has only its reserve free, at the recent growth of all machines on its
+        file system. None if they do not grow."""
+        space, file_system = self.spaces[machine], self.file_systems.get(machine)
+        sharing = {machine} | {other for other, each in self.file_systems.items() if each == file_system}
+        growth = sum(self.spaces[other].growth_per_s for other in sharing & self.spaces.keys())
+        return max(0, space.available - space.reserve) // growth if growth else None
 
     def expecting(self, node: str) -> Inventory:
         """The inventory for a change after which this node will be running."""

@@ -11,7 +11,6 @@ A receiver ignores elements after the ones that it knows, so a later release may
 from __future__ import annotations
 
 from collections.abc import Sequence
-from operator import attrgetter
 from typing import Any
 
 from allsource.cluster.consensus import messages
@@ -111,9 +110,8 @@ MESSAGES = (
     _layout(9, Echo),
     _layout(10, EchoReply),
 )
-BEAT = _layout(Kind.BEAT, Heartbeat, optional=())
+BEAT = _layout(Kind.BEAT, Heartbeat, optional=("",))
 
-_beat_values = attrgetter(*BEAT.fields)
 _BEAT_INDEX = {name: index for index, name in enumerate(BEAT.fields, 1)}
 _FOR_NIL = {
     _BEAT_INDEX[name]: getattr(Heartbeat(0, []), name)
@@ -247,7 +245,7 @@ def _are_records(value: object) -> bool:
 
 def encode_beat(beat: Heartbeat) -> bytes:
     """A whole BEAT payload."""
-    return pack((BEAT.number, *_beat_values(beat)))
+    return pack((BEAT.number, *BEAT.values(beat)))
 
 
 def decode_beat(frame: list[Any]) -> Heartbeat:

@@ -79,6 +79,7 @@ def inventory_of(present: ClusterMap, beats: Mapping[str, Heartbeat], down: Coll
         down=[member.id for member in present.members if member.id in down and not is_awaited(member)],
         shortages={node: beat.shortage for node, beat in running.items() if beat.shortage},
         senders={node for node, beat in running.items() if beat.copies is not None and not beat.yields},
+        file_systems={machines[n]: beat.file_system_id for n, beat in beats.items() if beat.file_system_id},
     )
 
 

@@ -78,6 +78,7 @@ from allsource.node.retention.snapshots import Snapshots
 from allsource.node.retention.stored_errors import StoredErrors
 from allsource.node.retention.suspension import Suspension
 from allsource.storage.copies import forks_due
+from allsource.storage.files.site import file_system_id
 from allsource.storage.interface import IndexesInSteps, OnLocalDisk, Remote, Storage
 from allsource.storage.model.history import ORIGIN, history_id
 from allsource.storage.model.identity import FOUNDING_ID
@@ -228,6 +229,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
     meter = SpaceMeter(
         storage, settings.limits.disk_free_bytes_min, received_bytes, core.groups, clocks.steady
     )
+    core.announce_file_system(file_system_id(settings.node(core.node_id).data_dir))
     inventory_watch: InventoryWatch = InventoryWatch(core, map_store.map, meter.measure, clocks.steady)
     reconciler = _build_reconciler(context, local, driver, pages, damage, copies)
     times = _ClusterTime(context, cluster_clock, reconciler)

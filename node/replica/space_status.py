@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from math import nan
 
 from allsource.cluster.membership.inventory import Inventory
-from allsource.cluster.membership.space import Space
 from allsource.cluster.membership.status import (
     FILLING,
     FULL,
@@ -22,7 +21,7 @@ from allsource.node.observe.prometheus import Sample
 def space_view(inventory: Inventory, partitions: int) -> SpaceView:
     """The field `space` of `GET /v1/cluster`."""
     return SpaceView(
-        machines=tuple(_machine(machine, space) for machine, space in inventory.spaces.items()),
+        machines=tuple(_machine(inventory, machine) for machine in inventory.spaces),
         partitions=tuple(
             PartitionSize(
                 partition=partition,
@@ -42,7 +41,7 @@ def space_samples(inventory: Inventory, partitions: int, node: str, machine: str
         if node in inventory.replicas.get(partition, ()):
             yield "partition_bytes", inventory.bytes_at(partition, node), str(partition)
     if machine in inventory.spaces:
-        disk = _machine(machine, inventory.spaces[machine])
+        disk = _machine(inventory, machine)
         yield "disk_total_bytes", disk.total_bytes
         yield "disk_stored_bytes", disk.stored_bytes
         yield "disk_time_left_seconds", nan if disk.seconds_left is None else disk.seconds_left
@@ -50,9 +49,9 @@ def space_samples(inventory: Inventory, partitions: int, node: str, machine: str
             yield "disk_level", disk.level == level, level
 
 
-def _machine(machine: str, space: Space) -> MachineSpace:
+def _machine(inventory: Inventory, machine: str) -> MachineSpace:
+    space = inventory.spaces[machine]
     is_full = space.free < space.reserve
-    usable = max(0, space.available - space.reserve)
     return MachineSpace(
         machine=machine,
         level=FULL if is_full else TIGHT if space.is_tight else ROOMY if space.is_roomy else FILLING,
@@ -62,5 +61,6 @@ def _machine(machine: str, space: Space) -> MachineSpace:
         reserve_bytes=space.reserve,
         stored_bytes=space.stored,
         checkpointed=space.is_checkpointed,
-        seconds_left=usable // space.growth_per_s if space.growth_per_s else None,
+        seconds_left=inventory.seconds_left(machine),
+        file_system_id=inventory.file_systems.get(machine, ""),
     )

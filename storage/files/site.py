@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import hashlib
 import os
 import struct
 from contextlib import suppress
@@ -33,6 +34,16 @@ def site_of(directory: DataDirectory) -> Site:
     with suppress(FileNotFoundError):
         overwritten = str((directory.database / "LOCK").stat().st_ctime_ns)
     return Site(birth or str(status.st_ino), f"{boot}/{status.st_dev}/{overwritten}", mount, bool(birth))
+
+
+def file_system_id(path: Path) -> str:
+    """A name that all processes and containers of one running kernel give to the file system of `path`, and
+    to no other. Empty if the path does not exist, or the system does not identify its boot."""
+    try:
+        name = f"{_BOOT_ID.read_text().strip()}/{path.stat().st_dev}"
+    except OSError:
+        return ""
+    return hashlib.sha256(name.encode()).hexdigest()[:16]
 
 
 def _birth_and_mount(path: Path) -> tuple[str, str]:

@@ -61,7 +61,7 @@ SCALARS = {
     inspect.DictType: "map",
 }
 DEFINED_APART = {chunks.Chunk: "chunk", requests.ChunkSlice: "slice"}
-DEFAULTS = {"None": "nil", "False": "false", "()": "[]"}
+DEFAULTS = {"None": "nil", "False": "false", "()": "[]", "''": '""'}
 
 
 def type_notation(declared: Any) -> str:

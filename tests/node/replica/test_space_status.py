@@ -3,7 +3,9 @@
 import asyncio
 import math
 import os
+import sys
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
@@ -12,6 +14,7 @@ from allsource.cluster.membership.inventory import HeldReplica, Inventory
 from allsource.cluster.membership.space import Space
 from allsource.node.activity import growth
 from allsource.node.replica.space_status import space_samples, space_view
+from allsource.storage.files.site import file_system_id
 from allsource.storage.model.events import BINARY, NewEvent
 from tests.support.nodes import running
 from tests.waiting import DEADLINE_S
@@ -37,6 +40,14 @@ INVENTORY = Inventory(
 def test_the_space_lasts_until_the_reserve():
     found = [(each.level, each.seconds_left) for each in space_view(INVENTORY, 1).machines]
     assert found == [("roomy", None), ("filling", 40 * MIB), ("tight", 20), ("full", 0)]
+
+
+def test_machines_on_one_file_system_use_up_its_space_together():
+    spaces = {node: machine(70, growth_per_s=MIB) for node in ("n1", "n2", "n3", "n4", "n5")}
+    spaces["n6"] = machine(70)
+    file_systems = {"n1": "a", "n2": "a", "n3": "b", "n6": "a", "down": "b"}
+    machines = space_view(Inventory(spaces=spaces, file_systems=file_systems), 1).machines
+    assert [each.seconds_left for each in machines] == [30, 30, 60, 60, 60, 30]
 
 
 def test_a_node_exports_its_own_replicas_and_machine():
@@ -88,3 +99,11 @@ async def test_appends_give_every_machine_a_time_left(tmp_path, monkeypatch):
         async with asyncio.timeout(DEADLINE_S):
             while len(await times_left()) < 2:
                 await client.append("s", NewEvent("T", os.urandom(1000), encoding=BINARY))
+        machines = (await client.cluster())["space"]["machines"]
+        assert [each["file_system_id"] for each in machines] == [file_system_id(tmp_path)] * 2
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux identifies its boot")
+def test_only_paths_on_one_file_system_have_the_same_id(tmp_path):
+    assert file_system_id(tmp_path) == file_system_id(tmp_path.parent) != file_system_id(Path("/proc"))
+    assert file_system_id(tmp_path / "missing") == ""
