@@ -91,6 +91,15 @@ class Observations:
         """The longest setting; 0 for `never`."""
         return 0 if 0 in self.settings_us else max(filter(None, self.settings_us), default=0)
 
+    def wait_us(self, node: str) -> int:
+        """The time until the node's one deadline, before which no decision moves or replaces its replicas.
+        An empty disk's own time alone would also run while the cluster is down, or hears the old
+        directory."""
+        absent_us = self.silent_us.get(node, 0)
+        if disk := self.empty_disks.get(node):
+            absent_us = min(absent_us, disk.running_us)
+        return max(0, self.reassign_after_us - absent_us)
+
     def obstacle(self, now: ClusterMap, nodes: Collection[str]) -> Obstacle | None:
         """What prevents any decision from taking replicas from these nodes."""
         if not self.reassign_after_us:

@@ -17,6 +17,7 @@ from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
 from allsource.cluster.membership.decisions import Action, Decision, Observations, Obstacle
 from allsource.cluster.membership.exchanges import Exchanges
 from allsource.cluster.membership.inventory import Inventory
+from allsource.cluster.membership.replacement import to_be_replaced
 
 READMIT_AFTER_US_MAX = 300_000_000
 """The longest time for which a lost node must stay up before it gets replicas again."""
@@ -33,21 +34,22 @@ class Outlook(NamedTuple):
 
 
 def outlooks(now: ClusterMap, seen: Observations) -> dict[str, Outlook]:
-    """By node that is silent or marked as lost, what will happen. Only one of the decisions may be applied
-    to this version of the map."""
+    """By node that is silent or marked as lost, what will happen, unless it is to be replaced. Only one of
+    the decisions may be applied to this version of the map."""
     if not (seen.silent_us or now.lost):
         return {}
-    repair = _Repair(now, seen)
+    repair, replaced = _Repair(now, seen), to_be_replaced(now, seen)
     return {
         node: repair.of_silent(node) if node in seen.silent_us else repair.of_returned(node)
         for node in repair.staying
-        if node in seen.silent_us or node in now.lost
+        if (node in seen.silent_us or node in now.lost) and node not in replaced
     }
 
 
 def with_overdue(now: ClusterMap, seen: Observations) -> Inventory:
     """The inventory, with the nodes whose time is up."""
-    silent = [node for node, us in seen.silent_us.items() if us >= seen.reassign_after_us]
+    replaced = to_be_replaced(now, seen)
+    silent = [node for node in seen.silent_us if not seen.wait_us(node) and node not in replaced]
     overdue = [node for node in silent if node in seen.inventory.down and not seen.obstacle(now, [node])]
     return replace(seen.inventory, overdue=overdue) if overdue else seen.inventory
 
@@ -68,7 +70,7 @@ class _Repair:
         held = [partition for partition in range(now.control + 1) if node in now.nodes_of(partition)]
         if not held and node in now.lost:
             return Outlook()
-        wait_us = max(0, seen.reassign_after_us - seen.silent_us[node])
+        wait_us = seen.wait_us(node)
         if (obstacle := seen.obstacle(now, [node])) is not None:
             return Outlook(stays={obstacle: held} if held and not wait_us else {})
         exchanges, control = Exchanges(now, inventory), self._control_without(node)
@@ -115,7 +117,9 @@ class _Repair:
             return Outlook(wait_us, decision=Decision(Action.KEEP, node, rows))
         if node in now.cordoned:
             return Outlook(stays={Obstacle.STILL_CORDONED: ()})
-        if wait_us:
+        # A readmission would take a silent node's replicas early, and its repair would undo other moves.
+        others_us = [seen.wait_us(other) for other in seen.silent_us if other not in now.lost]
+        if wait_us := max([wait_us, *others_us]):
             return Outlook(wait_us)
         return Outlook(0, decision=Decision(Action.READMIT, node, {}, with_overdue(now, seen)))
 

@@ -1,7 +1,7 @@
 """Decides when a member that runs on an empty data directory is replaced (rule 58).
 
-The change is that of `allsource cluster replace`. The repair does not wait for it: while the node is silent
-in consensus, spare members may take its replicas, and the replacement then gives it its share back.
+The change is that of `allsource cluster replace`. It has the same deadline as the repair, and takes its
+place. Spare members take the node's replicas only if an obstacle prevents the replacement.
 """
 
 from __future__ import annotations
@@ -36,13 +36,17 @@ def replacements(now: ClusterMap, seen: Observations) -> dict[str, Replacement]:
     }
 
 
+def to_be_replaced(now: ClusterMap, seen: Observations) -> set[str]:
+    """The members whose replacement only waits for its time or its turn. It would undo their repair."""
+    found = replacements(now, seen).items()
+    return {node for node, each in found if each.obstacle in (None, Obstacle.ANOTHER_REPLACEMENT)}
+
+
 def _replacement(now: ClusterMap, seen: Observations, member: Member, disk: EmptyDisk) -> Replacement:
     inventory = _with_empty_disk(now, seen.inventory, member.id, disk)
     if (obstacle := _obstacle(now, seen, member, disk, inventory)) is not None:
         return Replacement(obstacle=obstacle)
-    # The node's own time alone would also run while the cluster is down, or hears the old directory.
-    empty_us = min(disk.running_us, seen.silent_us.get(member.id, 0))
-    if wait_us := max(0 if disk.can_join else 1, seen.reassign_after_us - empty_us):
+    if wait_us := max(0 if disk.can_join else 1, seen.wait_us(member.id)):
         return Replacement(wait_us)
     return Replacement(0, decision=Decision(Action.REPLACE, member.id, {}, inventory))
 

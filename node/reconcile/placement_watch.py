@@ -95,6 +95,10 @@ class PlacementWatch:
         elapsed_us = min(now - self._polled_at, core.config.suspicion_us) if self._is_in_touch() else 0
         self._polled_at, self._verdicts = now, None
         unheard = [member for member in present.members if not self._hears(member.id, now)]
+        empty_disks = self._empty_disks()
+        for member in unheard:
+            if disk := empty_disks.get(member.id):
+                self._absences.runs_empty(member, disk.running_us)
         counts = self._absences.advance(unheard, self._peer_reports(now).values(), elapsed_us)
         self._up_us = {
             node: self._up_us.get(node, -elapsed_us) + elapsed_us

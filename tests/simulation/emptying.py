@@ -144,6 +144,14 @@ class Emptying(Losses):
 
     def _check(self, by: SimNode, decision: Decision, before: ClusterMap) -> None:
         if decision.action is not Action.REPLACE:
+            process, is_repair = self._empty.get(decision.node), decision.action is Action.REASSIGN
+            unnoticed_us = NEWS_SUSPICIONS * self._suspicion_us
+            if (
+                is_repair
+                and process
+                and unnoticed_us < self._world.now - process.started_at < self._after_us
+            ):
+                raise Violation("rule 58, nothing moves before an empty disk's deadline", decision.node)
             super()._check(by, decision, before)
             return
         name, member = decision.node, before.member(decision.node)
@@ -479,7 +487,7 @@ EPISODES: dict[str, Callable[[Emptying, SimNode], None]] = {
 
 # -- mutants
 
-_decide = replacement._replacement
+_decide, _own = replacement._replacement, EmptyDisks.own
 
 
 def _misled(change: Callable[[ClusterMap, Observations, EmptyDisk], tuple[Any, Any, Any]]) -> _Broken:
@@ -501,7 +509,9 @@ def _all_silent(seen: Observations) -> Observations:
 EMPTY_DISK_MUTANTS: dict[str, tuple[str, _Broken]] = {
     "rule-58-counts-downtime": (
         "The time for which the node was down counts",
-        _misled(lambda now, seen, disk: (now, seen, disk._replace(running_us=1 << 60))),
+        _patched(
+            EmptyDisks, "own", lambda self, can_join: _own(self, can_join)._replace(running_us=1 << 60)
+        ),
     ),
     "rule-58-ignores-a-return": ("It does not matter that peers hear the node", _seeing(_all_silent)),
     "rule-58-ignores-quorums": (

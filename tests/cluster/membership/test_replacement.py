@@ -7,8 +7,9 @@ from dataclasses import replace
 import pytest
 
 from allsource.cluster.membership import changes
-from allsource.cluster.membership.decisions import EmptyDisk, Obstacle
-from allsource.cluster.membership.repair import outlooks
+from allsource.cluster.membership.absence import EMPTY_STARTS_MAX, Absences
+from allsource.cluster.membership.decisions import Action, EmptyDisk, Obstacle
+from allsource.cluster.membership.repair import outlooks, with_overdue
 from allsource.cluster.membership.replacement import Replacement, replacements
 from allsource.cluster.membership.space import Space
 from allsource.node.reconcile.placement_warnings import empty_disk_warnings
@@ -49,6 +50,54 @@ def test_1_the_warning_says_what_will_happen(obstacle):
 @pytest.mark.parametrize("count", [{"running_us": 18 * MINUTE}, {"silent_us": {"n3": 18 * MINUTE}}])
 def test_2_the_node_must_have_run_empty_and_its_directory_been_silent_for_the_whole_time(count):
     assert fate(founded(3), "n3", **count) == Replacement(12 * MINUTE)
+
+
+@pytest.mark.parametrize("running_us", [18 * MINUTE, AFTER])
+def test_2_no_spare_takes_the_replicas_of_a_node_that_will_be_replaced(running_us):
+    seen = seeing(now := founded(4), "n4", running_us=running_us)
+    assert replacements(now, seen)["n4"].wait_us == AFTER - running_us
+    assert (outlooks(now, seen), with_overdue(now, seen).overdue) == ({}, ())
+
+
+def test_2_no_spare_takes_the_replicas_of_a_node_that_is_replaced_next():
+    now = changes.lose(founded(7, factor=5), "n4")
+    seen = seeing(now, "n5", down=["n4"], silent_us={"n4": 1, "n5": AFTER})
+    assert replacements(now, seen)["n5"].obstacle is Obstacle.ANOTHER_REPLACEMENT
+    assert "n5" not in outlooks(now, seen)
+
+
+@pytest.mark.parametrize("obstacle", [{"can_join": False}, {"disk": RESERVE}])
+def test_2_spares_take_over_at_the_same_deadline_if_the_node_cannot_be_replaced(obstacle):
+    now = founded(4)
+    early = outlooks(now, seeing(now, "n4", running_us=18 * MINUTE, **obstacle))["n4"]
+    assert (early.wait_us, early.decision) == (12 * MINUTE, None)
+    assert outlooks(now, seeing(now, "n4", **obstacle))["n4"].decision.action is Action.REASSIGN
+
+
+def test_2_the_readmission_of_another_node_waits_for_the_deadline():
+    now = founded(5)
+    lost = outlooks(now, observed(now, "n5"))["n5"].decision(now)
+    seen = seeing(lost, "n4", running_us=18 * MINUTE, up_us={"n5": AFTER})
+    assert outlooks(lost, seen)["n5"] == (12 * MINUTE, {}, None)
+
+
+def test_3_the_deadline_outlasts_a_stop_of_the_node_but_a_crash_loop_cannot_postpone_it_for_ever():
+    absences, member = Absences(), founded(4).member("n4")
+
+    def count_after(minutes):
+        return dict(absences.advance([member], [], minutes * MINUTE))["n4"] // MINUTE
+
+    def count_after_a_start():
+        absences.runs_empty(member, 0)
+        count_after(10)
+        absences.runs_empty(member, 10 * MINUTE)
+        return count_after(5)  # stopped
+
+    for _ in range(2):
+        assert (count_after(0), count_after(25)) == (0, 25)
+        counts = [count_after_a_start() for _ in range(EMPTY_STARTS_MAX + 1)]
+        assert counts == [*[15] * EMPTY_STARTS_MAX, 30]
+        absences.advance([], [], 0)  # its old directory is back
 
 
 def test_2_the_change_is_that_of_cluster_replace():
