@@ -148,16 +148,27 @@ def pause(now: ClusterMap, *, paused: bool) -> ClusterMap:
 
 
 def join(
-    now: ClusterMap, node: Member, replication_factor: int = 1, inventory: Inventory = NOTHING_KNOWN
+    now: ClusterMap,
+    node: Member,
+    replication_factor: int = 1,
+    inventory: Inventory = NOTHING_KNOWN,
+    *,
+    is_wiped: bool = False,
 ) -> ClusterMap:
     """Add a node that asks to join; `node.replica_id` is the id of its data directory. If its config file
     has a higher replication factor, the cluster adopts it: a cluster of one node could only have a factor
-    of 1."""
+    of 1. A node that `is_wiped` only asks for its member's place, so it does not undo a removal."""
     known, others, inventory = now.member(node.id), _without(now, node.id), inventory.expecting(node.id)
     if (version := now.removed.get(node.replica_id)) is not None:
         raise InvalidRequest(
             f"the data directory of {node.id} was removed from the cluster in version {version} of the "
             "cluster map, and cannot rejoin: start the node with an empty one"
+        )
+    if is_wiped and known is None:
+        raise InvalidRequest(
+            f"{node.id} was removed from the cluster while it waited for its replacement. To add it again,"
+            " run `allsource cluster apply` with a file that names it, and start it",
+            removed=True,
         )
     # Its file may be from before the zones were applied or corrected.
     first = now.member(node.machine) if node.machine != node.id else None

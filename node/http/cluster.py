@@ -35,6 +35,7 @@ from allsource.node.http.queries import Query
 from allsource.node.http.responses import JSON_TYPE, VALUE_TYPES, answer, respond
 from allsource.node.observe.audit import Audit
 from allsource.node.reconcile.controller import Controller
+from allsource.node.reconcile.joining import WIPED_HEADER
 from allsource.storage.model.errors import (
     DiskFull,
     InvalidRequest,
@@ -315,7 +316,8 @@ class MembershipRoutes:
     )
     async def join(self, request: web.Request) -> web.Response:
         """Join the cluster (sent by a new node)."""
-        return await self._change(request, "join", Newcomer, _join)
+        act = partial(_join, is_wiped=WIPED_HEADER in request.headers)
+        return await self._change(request, "join", Newcomer, act)
 
     @Operation(
         "POST /v1/cluster/found",
@@ -410,7 +412,7 @@ async def _cordon(controller: Controller, asked: CordonMember, *, cordoned: bool
     return await controller.change(make, asked.map_version)
 
 
-async def _join(controller: Controller, asked: Newcomer) -> ClusterMap:
+async def _join(controller: Controller, asked: Newcomer, *, is_wiped: bool) -> ClusterMap:
     if asked.partitions != controller.map.partitions:
         raise InvalidRequest(
             f"this cluster has {controller.map.partitions} partitions, not {asked.partitions}, and the "
@@ -428,6 +430,7 @@ async def _join(controller: Controller, asked: Newcomer) -> ClusterMap:
             node=newcomer,
             replication_factor=asked.replication_factor,
             inventory=controller.inventory(),
+            is_wiped=is_wiped,
         )
     )
 

@@ -6,7 +6,7 @@ in turn until one accepts. The response is the cluster map that includes the nod
 idempotent: a known member gets the same map.
 
 A wiped node asks too, although the answer is no until its old directory is replaced. It learns from that
-answer that nothing else keeps it out.
+answer that nothing else keeps it out. It says that it was wiped, and stops if its member has been removed.
 
 Meanwhile the node must not found a cluster of its own. It serves only after it has met all founders or has
 been added (`bootstrap`).
@@ -34,6 +34,8 @@ from allsource.storage.model.entry import FORMAT_WITH_ARCHIVES
 from allsource.storage.model.errors import Corrupt
 
 JOIN_PATH = "/v1/cluster/join"
+WIPED_HEADER = "X-Allsource-Wiped"
+"""Not a field of the body, because release 0.12 rejects a body with an unknown field."""
 TIMEOUT_S = 10.0
 NEXT_S = 2.0
 """How long a request may be unanswered before the next address is asked too."""
@@ -53,13 +55,20 @@ class Joining:
         log: FilteringBoundLogger,
         *,
         on_admitted: Callable[[ClusterMap], None],
+        is_wiped: Callable[[], bool] = lambda: False,
+        on_removed: Callable[[str], None] = lambda reason: None,
         certificates: NodeCertificates | None = None,
         log_format: int = FORMAT_WITH_ARCHIVES,
         previous_secret: str = "",
     ) -> None:
         """`addresses`: the HTTP addresses to ask, as `host:port`. `about`: the request's body.
         `on_admitted` receives the cluster map once this node has been added. `log_format` is the newest
-        that its store can hold. `previous_secret` is for the members that reject `secret`."""
+        that its store can hold. `previous_secret` is for the members that reject `secret`. `is_wiped`
+        returns whether the cluster has had another directory for this node. `on_removed` receives the
+        reason if the cluster has since removed that member."""
+        self._is_wiped = is_wiped
+        self._was_told_wiped = False
+        self._on_removed = on_removed
         self._log_format = log_format
         self._refusals: dict[str, str] = {}
         """By address: the last reason why the request failed."""
@@ -106,6 +115,8 @@ class Joining:
             for secret in self._secrets:
                 headers = signed_headers(secret, "POST", JOIN_PATH, self._body)
                 headers[FORMAT_HEADER] = str(self._log_format)
+                if self._was_told_wiped or self._is_wiped():
+                    headers[WIPED_HEADER] = "1"
                 async with session.post(
                     f"{self._scheme}://{address}{JOIN_PATH}",
                     data=self._body,
@@ -119,7 +130,11 @@ class Joining:
                 return ClusterMap.decode(body)
             refusal = _error_in(body)
             reason = str(refusal.get("message") or f"HTTP status {response.status}")
-            self._refused(address, reason, needs_replacement=refusal.get("needs_replacement") is True)
+            needs_replacement = refusal.get("needs_replacement") is True
+            self._was_told_wiped |= needs_replacement
+            self._refused(address, reason, needs_replacement=needs_replacement)
+            if refusal.get("removed") is True:
+                self._on_removed(reason)
         except (aiohttp.ClientError, OSError, Corrupt) as error:
             self._refused(address, why_no_response(error))
         return None

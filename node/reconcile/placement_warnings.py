@@ -42,7 +42,7 @@ _EMPTY_ADVICE = {
     None: f"If its old directory exists, put it back before then. To replace it now, run {_REPLACE}.",
     Obstacle.NEEDED: "Start the nodes that are down, or put its old directory back. If a majority is lost"
     " for good, see `allsource unsafe-recover`.",
-    Obstacle.LEAVING: "Stop it, or it joins as a new node when it has left.",
+    Obstacle.LEAVING: "It exits when it has left. To keep it, run `allsource cluster cancel`.",
     Obstacle.PAUSED: _ADVICE[Obstacle.PAUSED],
     Obstacle.CORDONED: "Put its old directory back, or run `allsource cluster uncordon {node}`.",
     Obstacle.OWN_SPACE: "Check that its volume is mounted, and free space or enlarge the disk.",

@@ -9,9 +9,11 @@ import pytest
 import structlog
 
 from allsource.cli.control.status import ClusterStatus, node_rows
-from allsource.cli.members.command import _cordon
+from allsource.cli.members.api import ClusterApi
+from allsource.cli.members.command import _commit_unplanned, _cordon
 from allsource.cli.members.progress import progress
 from allsource.cli.members.report import missing_replicas, problems, status_json
+from allsource.cluster.membership.changes import apply, members_of
 from allsource.cluster.membership.decisions import Action, Decision
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.origin import EmptyPeer
@@ -164,6 +166,28 @@ async def test_2_a_node_that_could_not_join_is_not_replaced(tmp_path):
         await swap(nodes, "n3", away="new", back="old")
         await nodes.start("n3")
         await nodes.ready()
+
+
+@pytest.mark.parametrize("dead", [False, True])
+async def test_a_wiped_node_that_is_removed_stays_out_until_it_is_added_again(tmp_path, dead):
+    async with three_nodes(tmp_path) as nodes, ClusterApi(nodes.settings) as api:
+        await swap(nodes, "n3", away="old")
+        reasons = []
+        for start in (1, 2):
+            nodes.running["n3"] = await start_node(
+                nodes.settings, "n3", structlog.get_logger(), left=reasons.append
+            )
+            if start == 1:
+                await nodes.shows("n1", warns("will be replaced"))
+                await _commit_unplanned(api, "remove", {"node": "n3", "dead": dead})
+            await until(lambda: reasons)
+            await nodes.stop("n3")
+            reasons.clear()
+            assert (await api.map()).member("n3") is None
+
+        await controller_of(nodes, "n1").change(lambda now: apply(now, members_of(nodes.settings), 3))
+        await nodes.start("n3")
+        await nodes.ready("n3")
 
 
 @pytest.mark.parametrize("is_up", [True, False])
