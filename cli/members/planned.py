@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from allsource.cli.control.status import ClusterStatus
@@ -11,7 +11,8 @@ from allsource.cli.members.progress import holders, inventory, living, rates
 from allsource.cli.members.report import rate_limit, written_addresses
 from allsource.cli.numbers import duration, size
 from allsource.cli.output import to_type
-from allsource.cluster.membership.changes import is_awaited
+from allsource.cluster.consensus.reassignment import can_reach
+from allsource.cluster.membership.changes import by_id, is_awaited
 from allsource.cluster.membership.cluster_map import ClusterMap
 from allsource.cluster.membership.inventory import Inventory
 from allsource.cluster.membership.plan import ChangePlan, Move, SpaceChange, difference, space_changes
@@ -60,6 +61,8 @@ class Planned(NamedTuple):
     """The silent members whose replicas the change replaces."""
     largest: int = 0
     """The bytes of the largest partition."""
+    blocked: Mapping[int, Collection[str]] = {}
+    """By partition whose move cannot finish, the members that are down and that it waits for."""
 
     @classmethod
     def of(
@@ -77,9 +80,10 @@ class Planned(NamedTuple):
         spaces = space_changes(before, after, known) if known.spaces else ()
         lost = [node for node in after.lost if node not in before.lost]
         largest = max(known.sizes.values(), default=0)
-        return cls(
+        planned = cls(
             plan, after, sent.total(), seconds, used, file_rate, without_zone, down, spaces, lost, largest
         )
+        return planned._replace(blocked=_blocked(before, after, statuses))
 
     def rows(self) -> list[list[str]]:
         """A row for each node, before and after."""
@@ -121,6 +125,16 @@ class Planned(NamedTuple):
     def shortfalls(self) -> dict[str, int]:
         """By machine at which new copies would stop, the bytes that it lacks."""
         return {each.machine: each.lacks for each in self.spaces if each.lacks}
+
+    @property
+    def blockers(self) -> list[str]:
+        """The members that are down, and that moves of this change wait for."""
+        return sorted({node for nodes in self.blocked.values() for node in nodes}, key=by_id)
+
+    def blockage(self) -> str:
+        """Describe the moves that wait for the `blockers`."""
+        partitions, nodes = pluralize(len(self.blocked), "partition"), ", ".join(self.blockers)
+        return f"{partitions} cannot move while {nodes} {'are' if self.blockers[1:] else 'is'} down"
 
     def deviations(self, status: ClusterStatus) -> int:
         """How many of the planned replicas the cluster no longer wants where the plan put them."""
@@ -170,6 +184,7 @@ class Planned(NamedTuple):
             f"{node} is down, and this plan gives it replicas. Start, replace or remove it first"
             for node in self.down_receivers
         ]
+        warnings += [self.blockage()] if {*self.blockers} - {*self.down_receivers} else []
         warnings += self._space_warnings()
         warnings += [
             f"{node} gets no replica, because its machine lacks the disk space for a copy"
@@ -238,6 +253,21 @@ def _down_receivers(before: ClusterMap, after: ClusterMap, statuses: Sequence[Cl
     }
     down = gaining - living(statuses) if statuses else ()
     return [member.id for member in after.members if member.id in down and not is_awaited(member)]
+
+
+def _blocked(
+    before: ClusterMap, after: ClusterMap, statuses: Sequence[ClusterStatus]
+) -> dict[int, set[str]]:
+    """A node that has yet to be started is expected to run."""
+    joined = {member.id for member in before.members if not is_awaited(member)}
+    down = joined - living(statuses) - {member.id for member in after.members if is_awaited(member)}
+    return {
+        partition: waited_for
+        for partition, voters in holders(statuses).items()
+        if {*(target := after.nodes_of(partition))} != {*before.nodes_of(partition)}
+        and (waited_for := down.intersection(target))
+        and not can_reach(voters, target, down)
+    }
 
 
 def _bytes_by_sender(moves: Sequence[Move], known: Inventory) -> Counter[str]:

@@ -76,6 +76,16 @@ def next_configuration(
     return None
 
 
+def can_reach(voters: Sequence[str], target: Sequence[str], down: Collection[str]) -> bool:
+    """Whether a group can get from these voters to the target while the replicas in `down` stay away."""
+    present, ready = Configuration(tuple(voters)), {*voters, *target}.difference(down)
+    while leaders := sorted(ready.intersection(present.voters)):
+        if (following := next_configuration(present, target, leaders[0], ready)) is None:
+            break
+        present = following
+    return {*present.voters} == {*target}
+
+
 def _available_steps(
     voters: Sequence[str],
     target: Sequence[str],

@@ -23,9 +23,9 @@ changes here only where zones require it.
 The algorithm removes the replicas that may not stay and fills the gaps with the least loaded members. It
 then moves single replicas from more to less loaded members: if one member hosts two more than another, some
 partition is on the first and not on the second. Among the candidates it prefers a move that needs no extra
-copy (the replica was new on its node), then one that spares the preferred leader, which can keep leading
-until its successor is ready, and then one whose other replicas share the fewest partitions with the
-receiver, so that two lost nodes have few partitions in common.
+copy (the replica was new on its node), then one that waits for no node that is down, then one that spares
+the preferred leader, which can keep leading until its successor is ready, and then one whose other replicas
+share the fewest partitions with the receiver, so that two lost nodes have few partitions in common.
 
 The map's own partition is assigned last and separately, to at most `CONTROL_VOTERS_MAX` members on
 different machines, spread over the zones. Three vote instead if that keeps its quorum out of one zone.
@@ -301,14 +301,22 @@ class _Assignment:
                     return giver, taker, [partition for *_, partition in best]
         return None
 
-    def _moves(self, giver: str, taker: str) -> Iterator[tuple[int, bool, int, int]]:
-        """A sort key for each partition that may move: the extra copies that it costs, whether it loses its
-        preferred leader, the partitions that the taker shares with its other replicas, and its number."""
+    def _moves(self, giver: str, taker: str) -> Iterator[tuple[int, bool, bool, int, int]]:
+        """A sort key for each partition that may move: the extra copies that it costs, whether another of
+        its replicas is down, whether it loses its preferred leader, the partitions that the taker shares
+        with its other replicas, and its number."""
+        down = {*self._projection.inventory.down} - {giver}
         for partition, row in enumerate(self.rows):
             if giver in row and taker not in row and self._may_move(partition, giver, taker):
                 before = self._before[partition]
                 copied = (taker not in before) - (giver not in before)
-                yield copied, giver == row[0], self._in_common(taker, row), partition
+                yield (
+                    copied,
+                    not down.isdisjoint(row),
+                    giver == row[0],
+                    self._in_common(taker, row),
+                    partition,
+                )
 
     def _may_move(self, partition: int, giver: str, taker: str) -> bool:
         fit = self._projection.fit(partition, taker, giver)

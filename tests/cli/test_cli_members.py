@@ -360,7 +360,7 @@ def test_a_plan_that_does_something_else_needs_a_new_confirmation(
 ) -> None:
     config = [] if "FILE" in words else ["--config", str(file)]
     command = ["cluster", *words.replace("FILE", grown(file, 1, 2, 3, 4)).split(), *config, "--no-wait"]
-    first, toy.down = toy.map, {"n3"}
+    first, toy.down = toy.map, set() if "FILE" in words else {"n3"}
     for options, answers, status in ((["--yes"], (), 1), ([], (True, False), 130), ([], (True, True), 0)):
         toy.map, toy.races, toy.looks = first, [race], 10
         left = answer(monkeypatch, *answers)
@@ -433,6 +433,24 @@ def test_the_plan_shows_addresses_and_a_majority_is_not_cut_off(
 
     toy.down = {"n2", "n3"}
     assert run(["cluster", "apply", str(stale), "--dry-run"]) == 0, "nodes that are down may have moved"
+
+
+def test_a_node_is_not_added_with_moves_that_wait_for_a_member_that_is_down(
+    toy: ToyCluster, file: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    first, toy.down = toy.map, {"n3"}
+    add = ["cluster", "apply", grown(file, 1, 2, 3, 4), "--yes", "--no-wait"]
+    assert (run(add), toy.map) == (1, first)
+    assert "remove n3 --dead" in capsys.readouterr().err
+    assert (run([*add, "--force"]), members(toy)) == (0, ["n1", "n2", "n3", "n4"])
+
+    toy.map, toy.looks = first, 10
+    assert run(["cluster", "apply", grown(file, 1, 2, 4), "--yes", "--no-wait"]) == 0, "in its place"
+
+    toy.map, toy.looks = first, 10
+    assert run(["cluster", "remove", "n3", "--dead", "--config", str(file), "--yes", "--no-wait"]) == 0
+    toy.looks = 10
+    assert run(["cluster", "apply", grown(file, 1, 2, 4), "--yes", "--no-wait"]) == 0, "as advised"
 
 
 def test_a_member_is_removed(toy: ToyCluster, file: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -6,6 +6,7 @@ from random import Random
 
 import pytest
 
+from allsource.cluster.consensus.reassignment import can_reach
 from allsource.cluster.membership import changes
 from allsource.cluster.membership.cluster_map import Member
 from allsource.cluster.membership.decisions import Action, Obstacle
@@ -119,6 +120,14 @@ def test_4_a_plan_gives_nothing_to_a_node_that_is_down_unless_no_other_can_take_
     assert "n7" not in {*after.nodes_of(32)} - {*now.nodes_of(32)}
     four = founded(4)
     assert hosted(changes.leave(four, "n1", inventory(four, "n4")))["n4"] == 32
+
+
+@pytest.mark.parametrize("nodes", [5, 7])
+def test_4_a_new_node_gets_its_share_by_moves_that_finish_while_a_member_is_down(nodes):
+    now = founded(nodes)
+    after = changes.join(now, member(nodes + 1), inventory=inventory(now, "n2"))
+    assert max(hosted(after).values()) - min(hosted(after).values()) <= 1
+    assert all(can_reach(now.nodes_of(p), after.nodes_of(p), ["n2"]) for p in range(now.partitions))
 
 
 def test_4_zones_are_spread_also_to_a_node_that_is_down():
