@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import signal
-from collections.abc import Coroutine
-from contextlib import suppress
+from collections.abc import Coroutine, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
+from allsource.cli.output import note
 from allsource.storage.concurrency.event_loop import new_event_loop
 
 _Result = TypeVar("_Result")
+QUIET_S = 5.0
+"""How long a command may wait without saying why."""
 
 
 def run_loop(main: Coroutine[Any, Any, _Result]) -> _Result:
@@ -24,6 +27,16 @@ def run_loop(main: Coroutine[Any, Any, _Result]) -> _Result:
             if received:
                 raise KeyboardInterrupt from None
             raise
+
+
+@contextmanager
+def waiting_for(what: str) -> Iterator[None]:
+    """Surrounds an `await` that has no deadline. If it takes long, the command says what it waits for."""
+    timer = asyncio.get_running_loop().call_later(QUIET_S, note, f"allsource: waiting for {what}")
+    try:
+        yield
+    finally:
+        timer.cancel()
 
 
 async def _until_signal(main: Coroutine[Any, Any, _Result], received: list[signal.Signals]) -> _Result:

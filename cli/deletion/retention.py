@@ -15,7 +15,7 @@ import click
 
 from allsource.cli.admin import AdminClient, AdminError
 from allsource.cli.control.status import ClusterStatus
-from allsource.cli.loop import run_loop
+from allsource.cli.loop import run_loop, waiting_for
 from allsource.cli.options import (
     NOTHING_CHANGED,
     confirm,
@@ -303,7 +303,8 @@ async def _preview(
         for node in sorted(status.nodes, key=lambda node: node.state != UP):
             try:
                 request = admin.request_json(method, node.http_address, f"{path}?dry_run=true", body)
-                preview = await while_alive(request, partial(_responds, admin, node.http_address))
+                with waiting_for(f"{node.id} to find what the change deletes"):
+                    preview = await while_alive(request, partial(_responds, admin, node.http_address))
             except TimeoutError:
                 failures.append(f"{node.id}: it has stopped responding")
                 continue

@@ -13,7 +13,7 @@ from aiohttp import ClientTimeout
 from allsource.cli.admin import NO_ANSWER, UNREACHABLE, AdminClient, AdminError
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.cut import CutSearch, find_cut
-from allsource.cli.loop import run_loop
+from allsource.cli.loop import run_loop, waiting_for
 from allsource.cli.options import (
     ShorthandGroup,
     json_option,
@@ -222,7 +222,8 @@ async def _ask_one(admin: AdminClient, node: str, address: str, request: _Reques
         if not probe.ok:
             return probe
     try:
-        return _Response(node, ok=True, body=await request.send(admin, address))
+        with waiting_for(f"{node} to finish the request"):
+            return _Response(node, ok=True, body=await request.send(admin, address))
     except AdminError as error:
         if error.status:  # the node has responded, with an HTTP error
             return _Response(node, ok=False, body=dict(error.details))

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
 import click
 
 from allsource.cli.atomic_file import NewFile, put
+from allsource.cli.file_locks import awaited_directory
 from allsource.cli.output import display_path
 from allsource.cli.users.edit import UsersDocument
 from allsource.config.document import ConfigFault, Fault, read_text
@@ -25,10 +25,6 @@ from allsource.config.values import file_of
 from allsource.node.admission.file import ENCODED_MAX, users_in
 from allsource.node.admission.users import User, revoked_in
 from allsource.storage.files.durable import FILE_MODE
-from allsource.storage.platform import IS_POSIX
-
-if IS_POSIX:
-    import fcntl
 
 _HEAD = "# Users and grants of the cluster {name}. Nodes reload this file automatically.\n"
 
@@ -68,7 +64,7 @@ class UsersFiles(NamedTuple):
         """Create or replace the files with the result of `make`. A lock serializes concurrent commands."""
         for folder in {path.parent for path in self.paths}:
             folder.mkdir(parents=True, exist_ok=True)
-        with _locked(self.paths[0].parent):
+        with awaited_directory(self.paths[0].parent):
             after = make(before := self.read())
             if not _parses_as_intended(after):
                 raise click.ClickException(
@@ -129,18 +125,3 @@ def _parses_as_intended(document: UsersDocument) -> bool:
 def _mode_of(path: Path) -> int:
     """An existing file keeps its mode, because the node may read it through the file's group."""
     return stat.S_IMODE(path.stat().st_mode) if path.exists() else FILE_MODE
-
-
-@contextmanager
-def _locked(folder: Path) -> Iterator[None]:
-    """Lock the directory against other commands that change users. Windows has no such lock."""
-    if not IS_POSIX:
-        yield
-        return
-    opened = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        with suppress(OSError):  # a file system without locks for folders, such as NFS
-            fcntl.flock(opened, fcntl.LOCK_EX)
-        yield
-    finally:
-        os.close(opened)

@@ -1,22 +1,24 @@
 """`ConsumerGroup`: the client's handle on a consumer group.
 
-It is a `GroupControl` whose writes are retried until the cluster accepts them, and can also reset and
-delete the group.
+It is a `GroupControl` whose writes are retried through a short outage, and can also reset and delete the
+group.
 """
 
 from __future__ import annotations
 
 import asyncio
 from functools import partial
+from math import inf
 
 from allsource.client.consuming.bound_store import BoundStore
 from allsource.client.consuming.catching_up import CatchUp
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.outbox_wait import OutboxAppend, OutboxWait
-from allsource.client.consuming.retry import persist
+from allsource.client.consuming.retry import persist, persist_for
 from allsource.client.consuming.running_calls import untimed
 from allsource.client.consuming.store import Access
 from allsource.client.consuming.waiting import Appended, Wait
+from allsource.client.errors import ClientClosed
 from allsource.storage.appending.causes import current_call
 from allsource.storage.groups.group_control import ABOVE_CLAIMS, GroupControl
 from allsource.storage.groups.group_control import GroupPartition as GroupPartition
@@ -29,7 +31,13 @@ from allsource.storage.groups.pause_wait import PauseWait, unconfirmed_warning
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.arguments import describe_value, seconds
 from allsource.storage.model.entry import Mark
-from allsource.storage.model.errors import HistoryChanged, InvalidRequest, MarkRefused
+from allsource.storage.model.errors import (
+    HistoryChanged,
+    InvalidRequest,
+    MarkRefused,
+    OutcomeUnknown,
+    Unavailable,
+)
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.model.stream_names.groups import (
@@ -48,8 +56,11 @@ from allsource.storage.subscriptions.subscription import Start, check_start, fir
 class ConsumerGroup(GroupControl):
     """A handle to inspect and change a consumer group. Its calls raise the client's usual errors."""
 
-    def __init__(self, access: Access, name: str) -> None:
-        super().__init__(name, access.store, access.feed, access.beat, access.count_lag, persist)
+    def __init__(self, access: Access, name: str, retry_s: float = inf) -> None:
+        """`retry_s` is how long a failed write is retried."""
+        retry = partial(persist_for, retry_s)
+        super().__init__(name, access.store, access.feed, access.beat, access.count_lag, retry)
+        self._retry_s = retry_s
         self._access = access
 
     async def pause(self) -> tuple[str, ...]:
@@ -58,14 +69,21 @@ class ConsumerGroup(GroupControl):
 
         It waits for a member that does not respond for 10 seconds at most. It returns the names of such
         members, and logs a warning. In a handler of this group, it returns without waiting. It raises
-        `OutcomeUnknown` if an HTTP worker's batch takes over a minute.
+        `OutcomeUnknown` if an HTTP worker's batch takes over a minute, or the store fails during the wait.
         """
         await self._begin_pause()
         if (call := current_call()) is not None and call.is_running and call.group == self.name:
             return ()  # the wait would end the handler's own claim, which it needs to divide a failed batch
         wait = PauseWait()
-        with untimed():
-            await wait.run(partial(persist, partial(self._beat, self.name)))
+        try:
+            with untimed():
+                await wait.run(partial(persist_for, self._retry_s, partial(self._beat, self.name)))
+        except ClientClosed:
+            raise
+        except Unavailable as error:
+            raise OutcomeUnknown(
+                f"the group is paused, but its members may still start events: {error.message}"
+            ) from error
         if wait.unconfirmed:
             LOG.get().warning("%s", unconfirmed_warning(self.name, wait.unconfirmed))
         return wait.unconfirmed
@@ -188,7 +206,7 @@ class ConsumerGroup(GroupControl):
             ]
             forgotten = NewEvent.json(DELETED, {})
             try:
-                await persist(
+                await self._retry(
                     lambda: self._access.store.append(links, forgotten, marks=marks)  # noqa: B023 (awaited here)
                 )
             except MarkRefused:

@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from math import inf
 from typing import TypeVar
 
+from allsource.client.consuming.log import LOG
 from allsource.client.errors import ClientClosed
 from allsource.storage.model.backoff import backoff_s
 from allsource.storage.model.errors import OutcomeUnknown, Unavailable
@@ -42,6 +44,30 @@ async def persist(call: Callable[[], Awaitable[_T]], given_up: asyncio.Event | N
                 raise RetryAbandoned from away
             else:
                 await pause(wait_s, given_up)
+
+
+async def persist_for(limit_s: float, call: Callable[[], Awaitable[_T]]) -> _T:
+    """Like `persist`, but no attempt begins later than `limit_s` after the first failure. It then raises
+    the last error, or `OutcomeUnknown` if any attempt may have had an effect."""
+    now = asyncio.get_running_loop().time
+    failures, deadline = 0, inf
+    unknown: OutcomeUnknown | None = None
+    while True:
+        try:
+            return await call()
+        except ClientClosed:
+            raise
+        except (Unavailable, OutcomeUnknown) as error:
+            unknown = error if isinstance(error, OutcomeUnknown) else unknown
+            failures, deadline = failures + 1, min(deadline, now() + limit_s)
+            wait_s = backoff_s(failures, FIRST_S, MOST_S)
+            if now() + wait_s > deadline:
+                if unknown is None or unknown is error:
+                    raise
+                raise OutcomeUnknown(f"{unknown.message}; a retry has failed: {error.message}") from error
+            if failures == 1 and limit_s == inf:
+                LOG.get().warning("the store is unavailable, retrying: %s", error.message)
+        await asyncio.sleep(wait_s)
 
 
 async def unless_given_up(waiting: Awaitable[_T], given_up: asyncio.Event) -> _T | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import json
 import stat
 import threading
@@ -231,14 +232,14 @@ def test_concurrent_commands_lose_nothing(shop: Shop, monkeypatch: pytest.Monkey
     second = threading.Thread(
         target=place.change, args=(lambda document: document.with_user(User("second")),)
     )
-    lock = files.fcntl.flock
+    lock = fcntl.flock
     waits = threading.Event()
 
     def seen(descriptor: int, how: int) -> None:
         waits.set()
         lock(descriptor, how)
 
-    monkeypatch.setattr(files.fcntl, "flock", seen)
+    monkeypatch.setattr(fcntl, "flock", seen)
     second.start()
     assert waits.wait(60)
     go_on.set()
