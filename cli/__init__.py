@@ -16,6 +16,7 @@ Shared code:
 - `database` queries a store in PostgreSQL; `database_rules` says which commands work on one
 - `control` runs nodes as local processes
 - `output` and `numbers` format output; `atomic_file` writes files, and `file_locks` locks them
+- `output_disk` keeps a backup or an export from filling a node's disk
 - `event_text` parses and formats events
 - `cut` finds a consistent cut
 - `preflight` runs checks before a node starts

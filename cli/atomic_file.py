@@ -33,6 +33,10 @@ def put(*files: NewFile) -> None:
             _fill(descriptor, name, file)
         for name, file in zip(written, files, strict=True):
             os.replace(name, file.path)
+    except OSError as error:
+        if error.errno:  # a failed write names no file
+            error.filename = error.filename or str(file.path)
+        raise
     finally:
         for name in written:
             with contextlib.suppress(FileNotFoundError):

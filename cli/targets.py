@@ -106,6 +106,10 @@ class Target:
     """Empty without a config file."""
     previous_secret: str = field(default="", repr=False)
     """During a rotation, the client secret of the nodes that have not restarted yet."""
+    data_dirs: tuple[tuple[str, Path], ...] = ()
+    """The id and the data directory of each node that a config file lists."""
+    reserve_bytes: int = 0
+    """That file's `limits.disk_free_bytes_min`."""
 
     @property
     def database(self) -> str:
@@ -321,6 +325,8 @@ def find_target(
         tuple(http[address] for address in nodes or http if address in http),
         known.cluster_name if known else "",
         known.previous_secret if known and secret == known.secret else "",
+        known.data_dirs if known else (),
+        known.reserve_bytes if known else 0,
     )
 
 
@@ -366,4 +372,6 @@ def _target_of(settings: Settings) -> Target:
         http_addresses=http,
         cluster_name=settings.cluster_name,
         previous_secret=settings.previous_client_secret,
+        data_dirs=tuple((node.id, node.data_dir) for node in settings.nodes),
+        reserve_bytes=settings.limits.disk_free_bytes_min,
     )

@@ -7,6 +7,8 @@ Several commands can use a destination at once, without a lock. The danger is th
 on which a new backup builds. So `prune` first removes manifests, and then reads the remaining ones to find
 the unused segments. A backup first writes its manifest, and then checks that the backup on which
 it builds still exists. At least one of the two sees the other.
+
+Only `abandon` needs a lock, because it removes the segments of backups that may be about to finish.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from secrets import token_hex
@@ -35,6 +37,7 @@ from allsource.cli.backup.manifest import (
 )
 from allsource.cli.backup.stores import S3, Archival, Directory, Refused, Retained, Store
 from allsource.cli.backup.verdicts import Verdicts
+from allsource.cli.file_locks import awaited_directory
 from allsource.storage.model.entry import Entry
 from allsource.storage.model.errors import Corrupt, InvalidRequest
 from allsource.storage.model.printable import pluralize
@@ -86,10 +89,15 @@ class Archive:
     def __init__(self, destination: str) -> None:
         self.destination = destination
         self.store = open_store(destination)
+        self.directory = None if destination.startswith(S3) else Path(destination)
 
     def __reduce__(self) -> tuple[type[Archive], tuple[str]]:
         """A worker process opens its own connections."""
         return Archive, (self.destination,)
+
+    def locked(self) -> AbstractContextManager[None]:
+        """Keeps `abandon` and the completion of a backup apart. Only a directory is ever abandoned."""
+        return awaited_directory(self.directory) if self.directory else nullcontext()
 
     # -- manifests
 
@@ -214,6 +222,20 @@ class Archive:
         verdicts = Verdicts(self.store)  # first, so that it has no record of a later backup
         verdicts.keep_only(self._used(self.ids(UNFINISHED), without=()))
         return plan._replace(files=files)
+
+    def abandon(self) -> None:
+        """Remove the unfinished backups after the newest complete one, and the segments that they wrote. No
+        complete backup lists those, and the next backup builds on a complete one."""
+        if not self.ids(UNFINISHED):  # the directory may not exist
+            return
+        with self.locked():
+            newest = max(self.ids(), default="")
+            abandoned = [backup_id for backup_id in self.ids(UNFINISHED) if backup_id > newest]
+            for backup_id in abandoned:
+                self.discard(backup_id, UNFINISHED)
+            for name in self.store.sizes(SEGMENTS):
+                if (match := _SEGMENT.fullmatch(name)) and match[1] in abandoned:
+                    self.store.remove(name)
 
     def _check_gone(self, folder: str, names: Collection[str]) -> None:
         if listed := sorted(self.store.sizes(folder).keys() & set(names)):

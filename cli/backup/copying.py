@@ -31,6 +31,7 @@ from allsource.cli.backup.waiting import Waiting, waiting_deletions
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.cut import find_cut
 from allsource.cli.output import note
+from allsource.cli.output_disk import OutputDisk
 from allsource.cli.targets import Target
 from allsource.node.http.backups import LogPage
 from allsource.storage.model.deletion.stored_errors import error_in
@@ -141,12 +142,16 @@ class LogCopier:
         progress: Callable[[int, float | None], None],
         *,
         full: bool,
+        disk: OutputDisk | None = None,
     ) -> None:
         self.copied_bytes = 0
         self._is_full = full
         self._has_written = False
         self._nodes = nodes
         self._archive = archive
+        self._disk = disk
+        self._writes: dict[asyncio.Future[None], int] = {}
+        """The segments that threads are writing, with their sizes."""
         self._manifest = manifest
         self._progress = progress
         self._slots = asyncio.Semaphore(PARTITIONS_AT_ONCE)
@@ -181,6 +186,7 @@ class LogCopier:
     async def suspend(self) -> None:
         """Store the progress for the next command, or leave no trace if there is none. The start of a
         full backup counts as progress, because the next command would otherwise build on an old backup."""
+        await asyncio.gather(*self._writes, return_exceptions=True)
         await self._wait_for_save()
         if self._has_written or self._is_full:
             await asyncio.to_thread(self._archive.save, self._manifest, UNFINISHED)
@@ -249,8 +255,13 @@ class LogCopier:
 
     async def _store(self, partition: int, segment: Segment, content: bytes) -> None:
         """Write a segment, and save the unfinished manifest if that is due."""
+        if self._disk:
+            self._disk.check(segment.size + sum(self._writes.values()))
         self._has_written = True  # the thread completes the file even if this task is cancelled
-        await asyncio.to_thread(self._archive.store.write, segment.name, content)
+        write = asyncio.ensure_future(asyncio.to_thread(self._archive.store.write, segment.name, content))
+        self._writes[write] = segment.size
+        await asyncio.shield(write)
+        del self._writes[write]
         self._manifest.logs[partition].append(segment)
         self.copied_bytes += segment.size
         is_idle = self._saving is None or self._saving.done()

@@ -28,7 +28,9 @@ from allsource.cli.backup.verdicts import Verdicts
 from allsource.cli.backup.verifying import Verification
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.output import note
+from allsource.cli.output_disk import OutputDisk
 from allsource.cli.targets import Target
+from allsource.storage.files.disk_full import means_full
 from allsource.storage.model.errors import Corrupt, InvalidRequest, Unavailable
 
 
@@ -51,14 +53,18 @@ async def take_backup(
 ) -> Taken:
     """Add a backup to the archive. `progress` receives the number of positions in each page, and the
     completed fraction. With `verifying`, which receives the same, the backup is also read back. Raises
-    `AllsourceError` or `OSError`; what was copied by then is kept for the next call."""
+    `AllsourceError` or `OSError`; what was copied by then is kept for the next call, but see
+    `_when_full`."""
     async with AsyncExitStack() as stack:
+        disk = OutputDisk.of(archive.directory, target) if archive.directory else None
+        if disk:
+            stack.enter_context(_when_full(archive, disk))
         with _beginning(full=full):
             nodes, empty = await _connect(target, stack)
             earlier = await asyncio.to_thread(archive.ids)
         if verifying and not full:  # once a lost file is recorded, a new chain begins
             await asyncio.to_thread(lambda: Verification(archive, earlier[-1:]).check_sizes())
-        copy = partial(_copy, nodes, archive, empty, progress, allow_archived=allow_archived)
+        copy = partial(_copy, nodes, archive, disk, empty, progress, allow_archived=allow_archived)
         taken, cut_at = await copy(full=full)
         if fault := await _fault_in(archive, taken.manifest, verifying):
             note(f"allsource: backup {taken.manifest.id} is damaged ({fault}), so a new chain begins")
@@ -79,6 +85,28 @@ async def take_backup(
 
 
 @contextmanager
+def _when_full(archive: Archive, disk: OutputDisk) -> Iterator[None]:
+    """If the disk is full, give the space back to the node or to the existing chain. Otherwise every later
+    backup would resume one that does not fit. A first backup on a disk of its own is kept."""
+    try:
+        yield
+    except OSError as error:
+        if not means_full(error):
+            raise
+        has_backups = bool(archive.ids())
+        if not (has_backups or disk.node):
+            raise disk.full(error, "The backup is unfinished, and the next one resumes it") from error
+        archive.abandon()
+        outcome = "The unfinished backup was removed"
+        if has_backups:
+            outcome += (
+                ", so one without --full continues the existing chain. `allsource backup prune` removes"
+                " old chains"
+            )
+        raise disk.full(error, outcome) from error
+
+
+@contextmanager
 def _beginning(*, full: bool) -> Iterator[None]:
     try:
         yield
@@ -91,6 +119,7 @@ def _beginning(*, full: bool) -> Iterator[None]:
 async def _copy(
     nodes: Nodes,
     archive: Archive,
+    disk: OutputDisk | None,
     empty: Manifest,
     progress: Callable[[int, float | None], None],
     *,
@@ -102,7 +131,7 @@ async def _copy(
         manifest, resumed_id = await asyncio.to_thread(
             _begin, archive, empty, full=full, allow_archived=allow_archived
         )
-    copier = LogCopier(nodes, archive, manifest, progress, full=full)
+    copier = LogCopier(nodes, archive, manifest, progress, full=full, disk=disk)
     try:
         cut_at = await copier.run()
     except BaseException:
@@ -221,8 +250,9 @@ def _finish(archive: Archive, manifest: Manifest, resumed_id: str | None) -> Man
     _check_same_cluster(archive, manifest)
     if _newest_id(archive) < manifest.id:
         try:
-            archive.check_present(manifest.segments(), TAKE_FULL)
-            archive.save(manifest, BACKUPS)
+            with archive.locked():
+                archive.check_present(manifest.segments(), TAKE_FULL)
+                archive.save(manifest, BACKUPS)
         except Corrupt:
             if _newest_id(archive) < manifest.id:  # no later backup explains the missing segment
                 raise

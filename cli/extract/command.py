@@ -32,6 +32,7 @@ from allsource.cli.extract.undelete import erased_label_option
 from allsource.cli.loop import run_loop
 from allsource.cli.options import PREFIX
 from allsource.cli.output import note, say, to_type
+from allsource.cli.output_disk import OutputDisk
 from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.stream_state.deletions import copy_key
@@ -193,7 +194,12 @@ class _Extraction:
                 raise InvalidRequest(
                     f"{self._archive.destination} holds no readable backup of this cluster"
                 )
-            with new_files(directory, self._seen, count) as files, explaining_disk_errors():
+            disk = OutputDisk.of(directory, target)
+            with (
+                disk.explained("Nothing was changed"),
+                new_files(directory, self._seen, count, disk.check) as files,
+                explaining_disk_errors(),
+            ):
                 for partition in [partition_of(stream, count)] if stream else range(count):
                     with closing(Spool()) as spool:
                         await self._extract(client, partition, count, spool, files)

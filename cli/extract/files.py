@@ -15,7 +15,7 @@ from __future__ import annotations
 import hashlib
 import os
 import shutil
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO, Literal
@@ -127,7 +127,14 @@ def _sha256(file: Path) -> str:
 class Files:
     """Writes the events in sections of a bounded size, and the timers."""
 
-    def __init__(self, events_file: BinaryIO, timers_file: BinaryIO, uncertain_file: BinaryIO) -> None:
+    def __init__(
+        self,
+        events_file: BinaryIO,
+        timers_file: BinaryIO,
+        uncertain_file: BinaryIO,
+        check_space: Callable[[int], None],
+    ) -> None:
+        self._check_space = check_space
         self.event_count = self.timer_count = 0
         self._events_file, self._timers_file = events_file, timers_file
         self._uncertain_file = uncertain_file
@@ -148,6 +155,7 @@ class Files:
 
     def _write_section(self, end: SectionEnd) -> None:
         if self._section:
+            self._check_space(self._size)
             self._events_file.write(lines_of(StoredBatch.of_events(self._section)))
         self._events_file.write(other_bytes(end))
         self._section, self._size = [], 0
@@ -161,7 +169,9 @@ class Files:
 
 
 @contextmanager
-def new_files(directory: Path, extraction: Extraction, partitions: int) -> Iterator[Files]:
+def new_files(
+    directory: Path, extraction: Extraction, partitions: int, check_space: Callable[[int], None]
+) -> Iterator[Files]:
     """Create the directory with its files, and remove it if the block fails. The block completes
     `extraction`."""
     cluster_id, founding_id = extraction.identity
@@ -179,7 +189,7 @@ def new_files(directory: Path, extraction: Extraction, partitions: int) -> Itera
             (directory / UNCERTAIN).open("xb") as uncertain,
         ):
             events.write(other_bytes(header))
-            files = Files(events, timers, uncertain)
+            files = Files(events, timers, uncertain, check_space)
             yield files
             files.finish()
         extraction.timers, extraction.events_sha256 = files.timer_count, _sha256(directory / EVENTS)

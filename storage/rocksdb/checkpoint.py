@@ -99,16 +99,19 @@ def _check_free_space(database: Database, place: Path, disk_free_bytes_min: int,
         raise DiskFull(
             f"the disk is nearly full: {free >> 20} MiB free, {disk_free_bytes_min >> 20} MiB must"
             " stay free (a checkpoint retains files that compaction would remove); nothing was"
-            " created"
+            f" created. Free some space in {database.path.parent}, or take a backup to another disk"
         )
     if near:
         return
     needed = memtables + size_of(database.path)
+    if place.stat().st_dev == database.path.stat().st_dev:  # another mount of the same file system
+        needed += disk_free_bytes_min
     free = free_bytes(place)
     if free < needed:
         raise DiskFull(
             f"there is not enough space for the checkpoint in {place.parent}: it needs {needed >> 20}"
-            f" MiB, {free >> 20} MiB are free; nothing was created"
+            f" MiB, {free >> 20} MiB are free; nothing was created. Free some space, or choose another"
+            " disk"
         )
 
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import errno
 import gc
 import json
+import os
 import re
 import subprocess
 import sys
@@ -13,7 +15,7 @@ from pathlib import Path
 import click
 import pytest
 
-from allsource.cli import app, main
+from allsource.cli import app, atomic_file, main
 from allsource.cli.events.basic import events_of_lines
 from allsource.cli.targets import DEFAULT_CONFIG, find_target
 from allsource.config.load import load_settings
@@ -42,7 +44,7 @@ def fails_with(monkeypatch: pytest.MonkeyPatch, error: BaseException) -> None:
     [
         (NoMajority("two of three are down"), 1, "allsource: two of three are down [no_majority]"),
         (InvalidRequest("there is no partition 99"), 2, "allsource: there is no partition 99 [invalid]"),
-        (OSError(28, "No space left on device"), 1, "allsource: [Errno 28] No space left on device"),
+        (OSError(5, "Input/output error"), 1, "allsource: [Errno 5] Input/output error"),
         (click.UsageError("which cluster?"), 2, "allsource: which cluster?"),
         (click.ClickException("not today"), 1, "allsource: not today"),
     ],
@@ -333,3 +335,17 @@ def test_nan_is_rejected_as_a_time(option: str, capsys: pytest.CaptureFixture[st
 def test_lines_may_begin_with_a_byte_order_mark() -> None:
     (event,) = events_of_lines('{"type": "T", "data": 1}\r\n'.encode("utf-8-sig"))
     assert (event.type, event.data) == ("T", b"1")
+
+
+def test_a_full_disk_is_reported_with_the_file(
+    failing: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    def full(_: int) -> None:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    failing.setattr(atomic_file, "fsync", full)
+    with pytest.raises(OSError, match="users") as failure:
+        atomic_file.put(atomic_file.NewFile(tmp_path / "users.yaml", b"", 0o600))
+    fails_with(failing, failure.value)
+    assert app.run(["status"]) == 1
+    assert all(map(capsys.readouterr().err.__contains__, (str(tmp_path / "users.yaml"), "free")))

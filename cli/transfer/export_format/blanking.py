@@ -8,7 +8,7 @@ from __future__ import annotations
 import io
 import os
 import shutil
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -65,7 +65,7 @@ def require_blanking(path: Path) -> None:
     fsync_directory(draft.parent)
 
 
-def blank(path: Path, snapshots: Erased) -> int:
+def blank(path: Path, snapshots: Erased, check_space: Callable[[int], None]) -> int:
     """Rewrite a complete export without the events that its lines erase, these snapshots, and the data of
     the timers that have ended. Returns the number of changed lines."""
     draft, deletions = draft_of(path), list[tuple[str, int, Ranges]]()
@@ -90,6 +90,7 @@ def blank(path: Path, snapshots: Erased) -> int:
         return 0
     try:
         with draft.open("wb") as file:
+            check_space(path.stat().st_size)
             sink = sink_for(path, file)
             for line in lines_in(path):
                 new = blanked(line)

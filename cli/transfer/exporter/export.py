@@ -25,6 +25,7 @@ from allsource.cli.file_locks import lock, locked_directory
 from allsource.cli.loop import run_loop
 from allsource.cli.options import PREFIX, TAG, NewPath, start_of
 from allsource.cli.output import note
+from allsource.cli.output_disk import OutputDisk
 from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.export_format.blanking import blank, draft_of, require_blanking
 from allsource.cli.transfer.export_format.lines import (
@@ -86,6 +87,7 @@ SECTION_BYTES = 8 << 20
 """A section is ended and synced after this many bytes."""
 SECTION_S = 5.0
 """A section also ends after this time, which bounds the work repeated after a power cut."""
+_STANDARD_OUTPUT = Path("/dev/stdout")
 
 
 @click.command()
@@ -139,14 +141,17 @@ def export(
     selection = selection_of(None, tag, None, prefix or None, types, not_types)
     given = {"prefix": selection.prefix, "tag": tag, "type": types, "not_type": not_types, "from": from_}
     filters = {name: value for name, value in given.items() if value}
-    command = Export(selection, start_of(from_), filters)
+    disk = OutputDisk.of(_STANDARD_OUTPUT if str(file) == "-" else file, target)
+    command = Export(selection, start_of(from_), filters, disk.check)
     output_name = "standard output" if str(file) == "-" else str(file)
     if str(file) == "-" and sys.stdout.isatty():
         raise click.UsageError(
             "cannot export to a terminal: redirect the output, or view events with `allsource tail`"
         )
+    outcome = "The export is incomplete" + ("" if str(file) == "-" else ", and the same command resumes it")
     try:
-        run_loop(command.run_parquet(target, file) if form == "parquet" else command.run(target, file))
+        with disk.explained(outcome):
+            run_loop(command.run_parquet(target, file) if form == "parquet" else command.run(target, file))
     except HistoryChanged as error:
         raise HistoryChanged(
             f"{output_name} has events that a restore or a forced recovery has lost since, so it cannot be"
@@ -233,9 +238,17 @@ class _SectionWriter:
 
 
 class Export:
-    """One run of `export`. `filters` holds the selection options as the header stores them."""
+    """One run of `export`. `filters` holds the selection options as the header stores them.
+    `check_space` raises `OSError` if the disk cannot spare a number of bytes."""
 
-    def __init__(self, selection: Selection, start: Start, filters: dict[str, Any]) -> None:
+    def __init__(
+        self,
+        selection: Selection,
+        start: Start,
+        filters: dict[str, Any],
+        check_space: Callable[[int], None] = lambda size: None,
+    ) -> None:
+        self._check_space = check_space
         self.progress = ProgressLine("exported")
         self.deleted = 0
         """An upper bound for the events that were deleted before the export reached them."""
@@ -282,7 +295,7 @@ class Export:
                     await self._resume(client, until, header, sink, existing.last_line)
                 if draft_of(path).exists():
                     snapshots = await erased_snapshots(client, header.partitions)
-                    self.blanked = await asyncio.to_thread(blank, path, snapshots)
+                    self.blanked = await asyncio.to_thread(blank, path, snapshots, self._check_space)
 
     async def _resume(
         self, client: Client, until: EndPositions, header: Header, sink: Sink, saved: SectionEnd
@@ -326,7 +339,9 @@ class Export:
                     try:
                         async with reporting_outages(events):
                             async for exported, _, cursor in self._batches(events, until):
-                                if dataset.add(exported):
+                                is_due = dataset.add(exported)
+                                self._check_space(dataset.unwritten_bytes)
+                                if is_due:
                                     self.written += await asyncio.to_thread(dataset.end_section, cursor)
                     finally:
                         self.progress.end()
@@ -517,6 +532,7 @@ class Export:
             async for exported, deleted, cursor in self._batches(events, until, deleted_ids):
                 output.cursor = cursor
                 text = b"".join(map(other_bytes, deleted)) + lines_of(StoredBatch.of_events(exported))
+                self._check_space(len(text))
                 self._deletions_in_file += len(deleted)
                 self._events_in_file += len(exported)
                 self.written += len(exported)

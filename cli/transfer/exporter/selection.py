@@ -9,6 +9,7 @@ from typing import Any
 import click
 from msgspec import UNSET
 
+from allsource.cli.transfer.progress import reporting_outages
 from allsource.client import Client, Subscription
 from allsource.storage.model.history import pairs_of
 from allsource.storage.model.reads.subscriptions import (
@@ -89,7 +90,7 @@ class EndPositions:
             )
 
         if not is_confirmed(saved):
-            async with subscribed(client, selection, after=saved) as events:
+            async with subscribed(client, selection, after=saved) as events, reporting_outages(events):
                 async for batch in events.batches():
                     if is_confirmed(batch.cursor):
                         return
