@@ -1,18 +1,20 @@
-"""The cores and the memory that this process may use.
+"""The cores, the memory and the part of a disk that this process may use.
 
-systemd and container runtimes limit both through control groups (cgroups(7)). A limit can be on the
-process's own group or on any group above it, such as a slice, and the lowest one holds. Version 2 has one
-tree, version 1 a tree for each controller, and a machine can mix them.
+systemd and container runtimes limit the first two through control groups (cgroups(7)). A limit can be on
+the process's own group or on any group above it, such as a slice, and the lowest one holds. Version 2 has
+one tree, version 1 a tree for each controller, and a machine can mix them.
 """
 
 from __future__ import annotations
 
 import os
 import re
+import shutil
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
 
+KEEP_FREE_VARIABLE = "ALLSOURCE_KEEP_FREE"
 _SELF = Path("/proc/self")
 _MEMORY_LIMITS = ("memory.max", "memory.high", "memory.limit_in_bytes")
 """Above `memory.high`, systemd's `MemoryHigh=`, the kernel throttles a process instead of killing it."""
@@ -54,6 +56,22 @@ def _request(variable: str) -> int:
             f"${variable} is {text!r}; allowed: a whole number without a unit, or 0 if unknown"
         )
     return int(text)
+
+
+def withheld_bytes(path: Path) -> int:
+    """What must stay free on the file system of `path`, because an orchestrator would otherwise evict this
+    process. The variable names a share and a file system, as in `15%:/var`. Raises `ValueError` if it has
+    another form."""
+    if not (text := os.environ.get(KEEP_FREE_VARIABLE)):
+        return 0
+    if not (match := re.fullmatch(r"([0-9]{1,2})%:(/.*)", text)):
+        raise ValueError(
+            f"${KEEP_FREE_VARIABLE} is {text!r}; allowed: 0% to 99% and an absolute path, as in 15%:/var"
+        )
+    with suppress(OSError):  # a missing path is on no file system
+        if Path(match[2]).stat().st_dev == path.stat().st_dev:
+            return shutil.disk_usage(path).total * int(match[1]) // 100
+    return 0
 
 
 def _groups(controller: str, process: Path) -> Iterator[Path]:

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 import yaml
 
+from allsource.config.resources import KEEP_FREE_VARIABLE
 from integration.deploy.chart import CHART, INSECURE, SECURE, options, render, template
 from integration.deploy.containers import IMAGE, Network, Spec
 from integration.deploy.tools import DEPLOY, output, run, tool
@@ -150,6 +151,16 @@ def test_a_pod_learns_each_request_that_has_no_limit(values: tuple[str, ...], ex
         for one in pod["containers"][0]["env"]
         if (source := one.get("valueFrom", {}).get("resourceFieldRef"))
     }
+
+
+@pytest.mark.parametrize(
+    ("values", "percent"), [((), 15), (("eviction=null",), 15), (("eviction.thresholdPercent=0",), 0)]
+)
+def test_a_node_leaves_the_kubelets_disk_its_threshold(values: tuple[str, ...], percent: int) -> None:
+    pod = render(*INSECURE, *values)["StatefulSet", "allsource"]["spec"]["template"]["spec"]
+    (main,) = pod["containers"]
+    kubelets_file = main.get("terminationMessagePath", "/dev/termination-log")
+    assert {"name": KEEP_FREE_VARIABLE, "value": f"{percent}%:{kubelets_file}"} in main["env"]
 
 
 def as_a_secret_volume(folder: Path) -> None:

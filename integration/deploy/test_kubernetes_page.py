@@ -43,6 +43,7 @@ VALUES = {
     "antiAffinity": {"mode": "preferred"},
     "resources": SMALL,
     "persistence": {"size": "1Gi"},
+    "eviction": {"thresholdPercent": 0},  # as the kubelet of `machine.py`
     "helmTest": {"enabled": True},
     # February 29: no backup begins before the test asks for one.
     "backup": {"resources": SMALL, "schedule": "0 0 29 2 *"},

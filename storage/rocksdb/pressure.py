@@ -16,6 +16,7 @@ from pathlib import Path
 from time import monotonic
 from typing import NamedTuple
 
+from allsource.config.resources import KEEP_FREE_VARIABLE, withheld_bytes
 from allsource.storage.interface import Refusal
 from allsource.storage.model.appends.priority import Priority
 from allsource.storage.model.errors import DiskFull, Overloaded
@@ -52,12 +53,16 @@ class FreeSpace(NamedTuple):
 
     free_bytes: int
     inodes: int
+    withheld: int = 0
+    """Further free bytes, which only essential writes may use (`withheld_bytes`)."""
 
 
 def room(path: Path) -> FreeSpace:
     """The free space on the file system of `path`. Dynamically allocated inodes count as unlimited."""
     stat = os.statvfs(path)
-    return FreeSpace(stat.f_bavail * stat.f_frsize, stat.f_favail if stat.f_files else _UNKNOWN)
+    free = stat.f_bavail * stat.f_frsize
+    withheld = min(free, withheld_bytes(path))
+    return FreeSpace(free - withheld, stat.f_favail if stat.f_files else _UNKNOWN, withheld)
 
 
 def free_bytes(path: Path) -> int:
@@ -99,6 +104,7 @@ class Pressure:
         self._clock = clock
         self._measure = measure
         self._free = self._inodes = _UNKNOWN
+        self._withheld = 0
         self._refusal: Refusal | None = None
         self._look_at = self._disk_at = float("-inf")
 
@@ -130,7 +136,7 @@ class Pressure:
     def refuses_essential(self, size: int) -> str | None:
         """Why even an essential write of `size` bytes must be rejected, or None."""
         self._poll_disk(self._clock())
-        if self._free - size < self._last_bytes:
+        if self._free + self._withheld - size < self._last_bytes:
             return self._free_bytes_text()
         self._free -= size
         return None
@@ -182,7 +188,7 @@ class Pressure:
             self._disk_at = now + _DISK_EVERY_S
             self._database.fit_cache()  # a store has no other periodic call
             try:
-                self._free, self._inodes = self._measure(self._database.path)
+                self._free, self._inodes, self._withheld = self._measure(self._database.path)
             except OSError:
                 # Keep the last measurement. If the disk has failed, the next write or sync reports it.
                 return
@@ -194,6 +200,8 @@ class Pressure:
             left = (
                 f"{max(self._free, 0) >> 20} MiB free, {self.disk_free_bytes_min >> 20} MiB must stay free"
             )
+            if self._withheld:
+                left += f" ({KEEP_FREE_VARIABLE} withholds another {self._withheld >> 20} MiB)"
         else:
             return None
         return Refusal(DiskFull, f"the disk is nearly full: {left}", self._refused_priority())
@@ -201,7 +209,7 @@ class Pressure:
     def _refused_priority(self) -> Priority:
         """The highest priority that a nearly full disk rejects. Every priority stops before `refuses` or
         `refuses_essential` applies to it, because a replica that cannot write serves no reads either."""
-        if self._free < 2 * self._last_bytes or self._stall_reason() is not None:
+        if self._free + self._withheld < 2 * self._last_bytes or self._stall_reason() is not None:
             return Priority.CLUSTER_MAP
         if self._has_less_than(_MEMBERSHIP_RESERVES):
             return Priority.MEMBERSHIP

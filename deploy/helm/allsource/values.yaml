@@ -69,6 +69,11 @@ persistence:
   size: 20Gi
   storageClass: ""
 
+# The kubelet evicts pods if less than this share of its disk is free. If a pod's volume is on that disk, as a
+# local path often is, its nodes leave that share free. A volume with its own file system is used in full.
+eviction:
+  thresholdPercent: 15
+
 service:
   annotations: {}
 
