@@ -12,7 +12,7 @@ the keys show where the stream ends. Whole keys have Bloom filters.
 from __future__ import annotations
 
 import resource
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from rocksdict import (
@@ -36,8 +36,11 @@ BLOB_FILE_BYTES = 256 << 20
 _NEVER = 1 << 20
 _NEVER_BYTES = 1 << 50
 _BLOOM_BITS = 10
-_LEVEL0_FILES = 4
+LEVEL0_FILES = 4
 TABLES_PER_JOB = 2
+_BUFFER_BYTES_MIN = 1 << 20
+_BUFFERS_PER_DISK = 256
+"""The working space is about 20 write buffers, so this keeps it below a tenth of the disk."""
 BLOB_BYTES_MIN = 4 << 10
 _ARENA_BLOCK_BYTES = 256 << 10
 """The step by which a write buffer grows. RocksDB's default of 1 MiB would be mapped and faulted in each
@@ -69,9 +72,21 @@ class RocksOptions:
     write-ahead log, so call `database.opens_without_indexes` first."""
 
 
+def for_disk(options: RocksOptions, disk_bytes: int) -> RocksOptions:
+    """The options with write buffers that suit a disk of this size."""
+    largest = max(_BUFFER_BYTES_MIN, disk_bytes // _BUFFERS_PER_DISK)
+    return replace(options, write_buffer_bytes=min(options.write_buffer_bytes, largest))
+
+
+def buffer_bytes(write_buffer_bytes: int, family: str) -> int:
+    """The size of a family's write buffers. A put into a smaller one is quicker, but flushes and
+    compactions cost more than that saves."""
+    return write_buffer_bytes if family == EVENTS else max(_BUFFER_BYTES_MIN, write_buffer_bytes // 4)
+
+
 def table_bytes(write_buffer_bytes: int) -> int:
-    """The size at which a compaction starts a new table."""
-    return min(_LEVEL0_FILES * write_buffer_bytes, 64 << 20)
+    """The size at which a compaction starts a new table, in every family."""
+    return min(write_buffer_bytes, 64 << 20)
 
 
 def database_options(options: RocksOptions) -> Options:
@@ -114,16 +129,7 @@ def cache_capacity(options: RocksOptions, pinned_bytes: int) -> int:
 def family_options(options: RocksOptions, cache: Cache | None = None) -> dict[str, Options]:
     """Options of each column family."""
     cache = cache or Cache(options.block_cache_bytes)
-    # A put into a smaller write buffer is quicker, but flushes and compactions cost more than that saves.
-    index_bytes = max(1 << 20, options.write_buffer_bytes // 4)
-    families = {
-        name: _family(
-            cache,
-            options.write_buffer_bytes if name == EVENTS else index_bytes,
-            background_jobs=options.background_jobs,
-        )
-        for name in COLUMN_FAMILIES
-    }
+    families = {name: _family(cache, options, name) for name in COLUMN_FAMILIES}
     # Big entries are written once to a file of their own instead of with every compaction.
     events = families[EVENTS]
     events.set_enable_blob_files(True)
@@ -139,7 +145,8 @@ def family_options(options: RocksOptions, cache: Cache | None = None) -> dict[st
     return families
 
 
-def _family(cache: Cache, write_buffer_bytes: int, *, background_jobs: int) -> Options:
+def _family(cache: Cache, options: RocksOptions, name: str) -> Options:
+    write_buffer_bytes = buffer_bytes(options.write_buffer_bytes, name)
     # Insert hints: the memtable search starts at the partition's previous insert. Entries and ids usually
     # go directly after it, and other keys skip the other partitions.
     o = _from_file()[1]["by_partition"]
@@ -162,16 +169,16 @@ def _family(cache: Cache, write_buffer_bytes: int, *, background_jobs: int) -> O
     o.set_arena_block_size(min(_ARENA_BLOCK_BYTES, write_buffer_bytes // 8))
     o.set_max_write_buffer_number(MEMTABLES_MAX)
     # Each compaction of level 0 rewrites the whole next level, so keep that about as large as level 0.
-    o.set_max_bytes_for_level_base(_LEVEL0_FILES * write_buffer_bytes)
-    o.set_target_file_size_base(table_bytes(write_buffer_bytes))
+    o.set_max_bytes_for_level_base(LEVEL0_FILES * write_buffer_bytes)
+    o.set_target_file_size_base(table_bytes(options.write_buffer_bytes))
     # A new table spans all partitions. If that fits into one job, a purge moves it down whole, and then
     # rewrites all tables below it. This limit makes RocksDB split it at their boundaries. Small jobs also
     # need little free space, and leave the threads to other families in between.
-    o.set_max_compaction_bytes(TABLES_PER_JOB * table_bytes(write_buffer_bytes))
+    o.set_max_compaction_bytes(TABLES_PER_JOB * table_bytes(options.write_buffer_bytes))
     o.set_level_compaction_dynamic_level_bytes(True)
-    o.set_max_subcompactions(background_jobs)
+    o.set_max_subcompactions(options.background_jobs)
     # Never stall the writer, which is the event loop.
-    o.set_level_zero_file_num_compaction_trigger(_LEVEL0_FILES)
+    o.set_level_zero_file_num_compaction_trigger(LEVEL0_FILES)
     o.set_level_zero_slowdown_writes_trigger(_NEVER)
     o.set_level_zero_stop_writes_trigger(_NEVER)
     o.set_soft_pending_compaction_bytes_limit(_NEVER_BYTES)

@@ -3,8 +3,9 @@
 RocksDB blocks its writer when flushes or compactions lag, and fails permanently if the disk fills up during
 a write. That writer is the event loop, which also sends heartbeats. The node therefore checks here before
 it assigns versions. It rejects appends while space remains for entries that another leader has already
-sent, and for appends of a higher `Priority`. It rejects those while space remains for `reclaim`, and for
-the small, *essential* writes that can end a shortage: votes, changes of the cluster map, and drops.
+sent, and for appends of a higher `Priority`. It rejects those at the *floor*, which is half of the reserve.
+All these limits apply to the usable space (`working_space`). Only the small, *essential* writes that can
+end a shortage may use whatever is free: votes, changes of the cluster map, and drops.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from allsource.storage.model.errors import DiskFull, Overloaded
 from allsource.storage.rocksdb.database import Database
 from allsource.storage.rocksdb.keys import COLUMN_FAMILIES
 from allsource.storage.rocksdb.options import MEMTABLES_MAX
+from allsource.storage.rocksdb.working_space import UsableSpace
 
 _LOOK_EVERY_S = 0.02
 _DISK_EVERY_S = 0.1
@@ -34,18 +36,16 @@ _LEVEL0_MAX = 64
 _LEVEL0_UNCOMPACTED_MAX = 2048
 # Assume free space until the first measurement. A write that does not fit fails anyway.
 _UNKNOWN = 1 << 62
-# The space reserved for writes that must not be rejected early (see `refuses`).
-_RESERVE_BYTES_MAX = 64 << 20
-# The free space that appends of these priorities need, in multiples of that reserve.
-_BOOKKEEPING_RESERVES = 2.0
-_MEMBERSHIP_RESERVES = 1.125
+# The usable space that appends of these priorities need, in multiples of the floor.
+_BOOKKEEPING_FLOORS = 1.5
+_MEMBERSHIP_FLOORS = 1.125
 LAST_BYTES = 128 << 10
 """What even essential writes and `reclaim` leave free, for RocksDB's MANIFEST, options and log messages."""
 
 # RocksDB creates a file for each flush, compaction and write-ahead log. New appends need the first number
 # of free inodes, and other entries the second: 40 files last for some minutes of flushing.
 _INODES_MIN = 128
-_INODES_RESERVE = 40
+_INODES_FLOOR = 40
 
 
 class FreeSpace(NamedTuple):
@@ -93,8 +93,8 @@ class Pressure:
         """The families that may not be compacted."""
         self._database = database
         self.disk_free_bytes_min = disk_free_bytes_min
-        self._reserve_bytes = min(disk_free_bytes_min // 4, _RESERVE_BYTES_MAX)
-        self._last_bytes = min(self._reserve_bytes, LAST_BYTES)
+        self.floor_bytes = disk_free_bytes_min // 2
+        self._last_bytes = min(self.floor_bytes, LAST_BYTES)
         self._claim = Claim(0, 0)
         self.written = 0
         """The bytes of all entries that were admitted."""
@@ -103,10 +103,21 @@ class Pressure:
         self._is_reclaiming = False
         self._clock = clock
         self._measure = measure
+        self._usable_space = UsableSpace(database)
         self._free = self._inodes = _UNKNOWN
         self._withheld = 0
+        self._set_aside = 0
+        """How much of `_free` is working space."""
         self._refusal: Refusal | None = None
         self._look_at = self._disk_at = float("-inf")
+
+    @property
+    def _usable(self) -> int:
+        return self._free - self._set_aside
+
+    def usable_bytes(self, free: int) -> int:
+        """The usable space, given the free space that was measured just now."""
+        return self._usable_space.of(free, self._claim.size)
 
     def refusal(self) -> Refusal | None:
         """Why new appends must be rejected now, or None."""
@@ -126,7 +137,7 @@ class Pressure:
         if self._free - size < self._kept_bytes(size):
             self._refused = size
             return self._free_bytes_text()
-        if self._inodes < _INODES_RESERVE:
+        if self._inodes < _INODES_FLOOR:
             return f"{self._inodes} inodes are free on the disk of {self._database.path}"
         self._free -= size  # an estimate until the next measurement
         self.written += size
@@ -144,25 +155,30 @@ class Pressure:
     def _kept_bytes(self, size: int) -> int:
         """The free space that these entries must leave. A node that catches up would otherwise take what
         each step of `reclaim` frees, before the next step can use it."""
-        kept, claim = self._reserve_bytes, self._claim
-        if self._is_reclaiming and self._refused:
-            kept = self.disk_free_bytes_min
+        waits = self._is_reclaiming and self._refused
+        kept = self._set_aside + (self.disk_free_bytes_min if waits else self.floor_bytes)
+        claim = self._claim
         return max(kept, claim.size) if self.written + size > claim.written_max else kept
 
     def _free_bytes_text(self) -> str:
-        return f"{max(self._free, 0)} bytes are free on the disk of {self._database.path}"
+        return (
+            f"{max(self._free, 0)} bytes are free on the disk of {self._database.path}{self._kept_text()}"
+        )
+
+    def _kept_text(self) -> str:
+        return f", and compactions need {mib} MiB" if (mib := self._set_aside >> 20) else ""
 
     def missing_bytes(self, awaited: int) -> int:
         """See `OnLocalDisk`. `awaited` is the free space for which `reclaim` waits, or 0."""
         self._poll_disk(self._clock())
-        needed = max(awaited, self._reserve_bytes + self._refused)
+        needed = max(awaited, self._set_aside + self.floor_bytes + self._refused)
         if self._free >= needed or (self._is_reclaiming and not awaited):
             return 0
-        return max(needed, self.disk_free_bytes_min) - self._free
+        return max(needed, self._set_aside + self.disk_free_bytes_min) - self._free
 
     def spare_bytes(self, free: int) -> int:
         """How much of `free` can be used without rejecting a kind of write that is accepted now."""
-        return free - (self.disk_free_bytes_min if free > self.disk_free_bytes_min else self._reserve_bytes)
+        return free - (self.disk_free_bytes_min if free > self.disk_free_bytes_min else self.floor_bytes)
 
     @contextmanager
     def reclaiming(self) -> Iterator[None]:
@@ -192,14 +208,14 @@ class Pressure:
             except OSError:
                 # Keep the last measurement. If the disk has failed, the next write or sync reports it.
                 return
+            self._set_aside = max(0, self._free - self.usable_bytes(self._free))
 
     def _low_space(self) -> Refusal | None:
         if self._inodes < _INODES_MIN:
             left = f"{self._inodes} inodes free (files it can hold)"
-        elif self._free < self.disk_free_bytes_min:
-            left = (
-                f"{max(self._free, 0) >> 20} MiB free, {self.disk_free_bytes_min >> 20} MiB must stay free"
-            )
+        elif self._usable < self.disk_free_bytes_min:
+            free, reserve = max(self._free, 0) >> 20, self.disk_free_bytes_min >> 20
+            left = f"{free} MiB free, {reserve} MiB must stay free{self._kept_text()}"
             if self._withheld:
                 left += f" ({KEEP_FREE_VARIABLE} withholds another {self._withheld >> 20} MiB)"
         else:
@@ -211,12 +227,12 @@ class Pressure:
         `refuses_essential` applies to it, because a replica that cannot write serves no reads either."""
         if self._free + self._withheld < 2 * self._last_bytes or self._stall_reason() is not None:
             return Priority.CLUSTER_MAP
-        if self._has_less_than(_MEMBERSHIP_RESERVES):
+        if self._has_less_than(_MEMBERSHIP_FLOORS):
             return Priority.MEMBERSHIP
-        return Priority.BOOKKEEPING if self._has_less_than(_BOOKKEEPING_RESERVES) else Priority.EVENTS
+        return Priority.BOOKKEEPING if self._has_less_than(_BOOKKEEPING_FLOORS) else Priority.EVENTS
 
-    def _has_less_than(self, reserves: float) -> bool:
-        return self._free <= reserves * self._reserve_bytes or self._inodes <= reserves * _INODES_RESERVE
+    def _has_less_than(self, floors: float) -> bool:
+        return self._usable <= floors * self.floor_bytes or self._inodes <= floors * _INODES_FLOOR
 
     def _stall(self) -> Refusal | None:
         reason = self._stall_reason()

@@ -33,9 +33,10 @@ from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.blobs import in_groups, live_blobs
 from allsource.storage.rocksdb.database import BlobFile, Database
 from allsource.storage.rocksdb.pressure import free_bytes
-from allsource.storage.rocksdb.reclaim import collecting, files_to_collect, property_of, unshared
+from allsource.storage.rocksdb.reclaim import collecting, files_to_collect, unshared
 from allsource.storage.rocksdb.superseded import EVERYTHING, Extent, Superseded
 from allsource.storage.rocksdb.tables import Table, table_names, tables_of
+from allsource.storage.rocksdb.working_space import property_of
 
 WORTHWHILE = 1 / 4
 """The share of garbage at which a background purge rewrites files."""

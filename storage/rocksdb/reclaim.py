@@ -18,7 +18,6 @@ Tombstones and the garbage counts are stored in the database, so the work resume
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, suppress
@@ -32,10 +31,11 @@ from rocksdict import BottommostLevelCompaction, CompactOptions, Rdict
 from allsource.storage.model.errors import Overloaded, StorageFault
 from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.database import BlobFile, Database
-from allsource.storage.rocksdb.options import BLOB_FILE_BYTES, TABLES_PER_JOB, table_bytes
+from allsource.storage.rocksdb.options import BLOB_FILE_BYTES
 from allsource.storage.rocksdb.pressure import LAST_BYTES, Pressure, free_bytes
 from allsource.storage.rocksdb.repair import Damage
 from allsource.storage.rocksdb.tables import tables_by_name
+from allsource.storage.rocksdb.working_space import compaction_bytes, property_of
 
 RETRY_S = 10.0
 """The longest pause while the work waits for free space, or for a checkpoint to be removed."""
@@ -46,7 +46,6 @@ _LEVELS = 4
 """The compaction of one partition rewrites its neighbours' data in about so many levels."""
 _MARGIN = 1.1
 """The node keeps writing while an operator frees the space that it has asked for."""
-_LEVEL_MIB = re.compile(r"^ +\d+ +\d+ +(\d+)", re.MULTILINE)
 _NOT_COLLECTING = {"enable_blob_garbage_collection": "false", "blob_file_size": str(BLOB_FILE_BYTES)}
 
 
@@ -74,22 +73,6 @@ def _gain(file: BlobFile) -> float:
 
 def _live(files: Sequence[BlobFile]) -> int:
     return sum(file.size - file.garbage for file in files)
-
-
-def property_of(family: Rdict, name: str) -> int:
-    """A numeric property of RocksDB."""
-    return family.property_int_value(f"rocksdb.{name}") or 0
-
-
-def compaction_bytes(database: Database, family: Rdict) -> int:
-    """The most that a compaction writes, besides collected blobs, before it frees any space. It flushes,
-    merges all of level 0 with the base level, and continues with a few tables at a time."""
-    mib = [int(size) + 1 for size in _LEVEL_MIB.findall(family.property_value("rocksdb.levelstats") or "")]
-    first_job = (mib[0] + mib[property_of(family, "base-level")]) << 20
-    later_job = (TABLES_PER_JOB + 1) * table_bytes(database.write_buffer_bytes)
-    tables, flushed = (property_of(family, n) for n in ("live-sst-files-size", "cur-size-all-mem-tables"))
-    # The flushed table is written twice. It is small if all tables are, because blob files get the rest.
-    return flushed + min(flushed, tables) + min(tables, max(first_job, later_job))
 
 
 def files_to_collect(files: Sequence[BlobFile], free: int) -> int:
@@ -145,8 +128,6 @@ class Reclaimer:
         """The free space for which the work waits, or 0."""
         self.awaits_checkpoint = False
         """Whether the work waits until a checkpoint is removed."""
-        self.claimed_bytes = 0
-        """The most that a step of the running work may have written, and not yet freed."""
         self._database = database
         self._damage = damage
         self._pressure = pressure
@@ -218,7 +199,7 @@ class Reclaimer:
                 self._retry_later()
                 awaited = waits.needed and int(_MARGIN * max(waits.needed, self._largest_step()))
                 awaits_checkpoint = isinstance(waits, _WaitsForCheckpoint)
-        self.awaited_bytes, self.awaits_checkpoint, self.claimed_bytes = awaited, awaits_checkpoint, 0
+        self.awaited_bytes, self.awaits_checkpoint = awaited, awaits_checkpoint
 
     def _compact_dropped(self) -> None:
         """A small family frees space for a larger one. `events` comes last in any case: its tombstones tell
@@ -288,7 +269,6 @@ class Reclaimer:
         if needed > free:
             raise _Waits(needed)
         self.awaited_bytes, self.awaits_checkpoint = 0, False
-        self.claimed_bytes = max(self.claimed_bytes, needed)
         return self._pressure.claiming(needed, free)
 
     def _compact(self, family: str, begin: bytes | None, end: bytes | None) -> None:

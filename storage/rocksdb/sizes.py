@@ -26,8 +26,9 @@ from allsource.storage.model.printable import pluralize
 from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.database import BlobFile, Database
 from allsource.storage.rocksdb.file_shares import blob_shares, table_shares
-from allsource.storage.rocksdb.reclaim import is_linked, property_of, unshared
+from allsource.storage.rocksdb.reclaim import is_linked, unshared
 from allsource.storage.rocksdb.tables import Table, tables_by_name
+from allsource.storage.rocksdb.working_space import property_of
 from allsource.storage.rocksdb.written import Written
 
 ROUND_S = 0.5
@@ -176,10 +177,9 @@ class ReplicaSizes:
         return {p: max(_BYTES_MIN, sizes[p] + int(_STORED_ROW_SHARE * rows[p])) for p in held}
 
     def unowned(self, held: Collection[int]) -> int:
-        """The bytes of the files and write buffers that belong to none of these partitions."""
+        """The bytes of the live files and write buffers that belong to none of these partitions."""
         with self._reporting_errors():
-            files = self._sum(keys.BY_PARTITION, "total-sst-files-size")
-            files += self._sum([keys.EVENTS], "total-blob-file-size", "obsolete-sst-files-size")
+            files = self._sum(keys.BY_PARTITION, "live-sst-files-size", "live-blob-file-size")
             entries, rows = self._buffered()
             return max(0, files + entries + int(_STORED_ROW_SHARE * rows) - sum(self.of(held).values()))
         return 0

@@ -12,7 +12,6 @@ through markers in `meta`, and holes by counting keys (`contiguity`).
 from __future__ import annotations
 
 import shutil
-import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
@@ -61,7 +60,7 @@ from allsource.storage.rocksdb.label_backlog import BEHIND_LABELS, LABELS_AT_ONC
 from allsource.storage.rocksdb.loading import RocksEngine
 from allsource.storage.rocksdb.metrics import database_metrics, unflushed_bytes
 from allsource.storage.rocksdb.opening import open_database, with_missing_bytes
-from allsource.storage.rocksdb.options import RocksOptions
+from allsource.storage.rocksdb.options import RocksOptions, for_disk
 from allsource.storage.rocksdb.pressure import Pressure, free_bytes
 from allsource.storage.rocksdb.purge import Purge
 from allsource.storage.rocksdb.reader import RocksReader
@@ -112,6 +111,8 @@ class RocksStorage(RocksReader):
         self._reclaimer: Reclaimer | None = None
         self._defers_indexing = False
         options = replace(options or RocksOptions(), compacts=not directory.is_suspect)
+        with suppress(OSError):  # opening reports it
+            options = for_disk(options, self.disk_bytes())
         try:
             self._directory = migrated(directory, RocksEngine(options), read_only=read_only)
             self.has_deletions = self._directory.format.has_deletions
@@ -123,9 +124,6 @@ class RocksStorage(RocksReader):
             raise
         self._padding = Padding(self._database.path)
         self._sizes = ReplicaSizes(self._database, self.partition_count + 1, self.path / CHECKPOINTS)
-        self._space_after_drops = sys.maxsize
-        """The free space that the drops will lead to, plus `Pressure.written` at the time of that estimate.
-        It is unknown for work that a start resumes."""
         self._pressure = Pressure(self._database, disk_free_bytes_min)
         if not read_only:
             self._superseded = Superseded(self._database, self._commit, self.sync)
@@ -415,7 +413,6 @@ class RocksStorage(RocksReader):
         self.pause_gate.run_deferred()  # a drop causes compactions, which must not read a corrupt block
         batch = NotingBatch(self._database, dropping(self._database, partitions, meta or {}))
         self._admit(self._pressure.refuses_essential(batch.size_in_bytes()))
-        self._expect_space_of(partitions)
         batch.note_dropped(partitions)
         self._superseded.commit(batch)
         self._backlog.forget(partitions)
@@ -588,7 +585,7 @@ class RocksStorage(RocksReader):
 
     def disk_space(self) -> tuple[int, int]:
         """See `OnLocalDisk`."""
-        return free_bytes(self.path), unflushed_bytes(self._database)
+        return max(0, self._pressure.usable_bytes(free_bytes(self.path))), unflushed_bytes(self._database)
 
     def replica_bytes(self) -> Mapping[int, int]:
         """See `OnLocalDisk`."""
@@ -596,28 +593,9 @@ class RocksStorage(RocksReader):
 
     def reclaimable_bytes(self) -> int:
         """See `OnLocalDisk`."""
-        pending = self._pending_bytes()
-        return 0 if self._awaits_checkpoint() else pending
-
-    def _pending_bytes(self) -> int:
-        """What the reclaimer will free. That includes the output of a running compaction, which RocksDB
-        does not list yet, and which only the fall of the free space shows."""
-        work = self._reclaimer
-        if work is None or not work.has_work:
+        if self._reclaimer is None or not self._reclaimer.has_work or self._awaits_checkpoint():
             return 0
-        unowned = self._sizes.unowned(self._held())
-        with suppress(OSError):
-            free = free_bytes(self.path) + self._pressure.written
-            if not work.claimed_bytes:
-                self._space_after_drops = free + unowned
-            return max(unowned, min(self._space_after_drops - free, unowned + work.claimed_bytes))
-        return unowned
-
-    def _expect_space_of(self, dropped: Sequence[int]) -> None:
-        with suppress(OSError):
-            freed = sum(size for partition, size in self.replica_bytes().items() if partition in dropped)
-            freed += self._pending_bytes()
-            self._space_after_drops = free_bytes(self.path) + freed + self._pressure.written
+        return self._sizes.unowned(self._held())
 
     def _awaits_checkpoint(self) -> bool:
         """The checkpoint of a copy does not count, because it is removed by itself."""

@@ -265,7 +265,8 @@ def test_the_output_of_a_running_step_does_not_lower_the_space_that_a_drop_leads
         while sum(storage.replica_bytes().values()) < 0.8 * used(tmp_path):  # until the files are measured
             sleep(0.01)
         disks.leave(tmp_path, 64 * MIB)
-        expected, has_begun, may_end = 64 * MIB + 2 * storage.replica_bytes()[0], Event(), Event()
+        expected = storage.disk_space()[0] + 2 * storage.replica_bytes()[0]
+        has_begun, may_end = Event(), Event()
 
         def held(*arguments):
             has_begun.set()
@@ -276,7 +277,7 @@ def test_the_output_of_a_running_step_does_not_lower_the_space_that_a_drop_leads
         storage.drop(0, 2)
         assert has_begun.wait(60)
         disks.enlarge(tmp_path, -2 * MIB)  # the step's output
-        seen = disks.free(tmp_path) + storage.reclaimable_bytes()
+        seen = storage.disk_space()[0] + storage.reclaimable_bytes()
         may_end.set()
         assert seen > expected - MIB // 4
 

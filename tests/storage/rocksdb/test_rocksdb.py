@@ -392,12 +392,12 @@ def test_backpressure_comes_before_rejection(tmp_path: Path) -> None:
     ("free_mib", "inodes", "refused"),
     [
         (255, 10**6, Priority.EVENTS),
-        (129, 10**6, Priority.EVENTS),
-        (127, 10**6, Priority.BOOKKEEPING),
-        (73, 10**6, Priority.BOOKKEEPING),
-        (71, 10**6, Priority.MEMBERSHIP),
+        (193, 10**6, Priority.EVENTS),
+        (191, 10**6, Priority.BOOKKEEPING),
+        (145, 10**6, Priority.BOOKKEEPING),
+        (143, 10**6, Priority.MEMBERSHIP),
         (1000, 127, Priority.EVENTS),
-        (1000, 79, Priority.BOOKKEEPING),
+        (1000, 59, Priority.BOOKKEEPING),
         (1000, 44, Priority.MEMBERSHIP),
     ],
 )
