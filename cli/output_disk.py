@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from allsource.cli.targets import Target
+from allsource.config.disk import reserve_on
 from allsource.storage.files.disk_full import means_full
 from allsource.storage.model.errors import DiskFull
 
@@ -36,10 +37,11 @@ class OutputDisk(NamedTuple):
     @classmethod
     def of(cls, path: Path, target: Target) -> OutputDisk:
         """Look for a node of `target` on the disk of `path`."""
-        reserve = target.reserve_bytes
         for node, data_dir in target.data_dirs:
             with suppress(OSError):  # the node runs on another machine
                 if data_dir.stat().st_dev == _nearest_existing(path).stat().st_dev:
+                    size = shutil.disk_usage(data_dir).total
+                    reserve = reserve_on(size, target.reserve_bytes)
                     return cls(path, node, reserve + min(reserve, MARGIN_BYTES_MAX))
         return cls(path)
 

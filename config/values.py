@@ -119,6 +119,21 @@ class Size:
 
 
 @dataclass(frozen=True)
+class SizeOrAuto(Size):
+    """A `Size`, or `auto`."""
+
+    @property
+    def allowed(self) -> str:
+        return f"auto, or {super().allowed}"
+
+    def parse(self, text: str) -> int:
+        return AUTO if text.lower() == "auto" else super().parse(text)
+
+    def show(self, value: int) -> str:
+        return "auto" if value == AUTO else super().show(value)
+
+
+@dataclass(frozen=True)
 class Duration:
     """A time in whole milliseconds: `100ms`, `1.5s` or `2m`. Only 0 needs no unit."""
 
@@ -189,7 +204,7 @@ class Count:
 
 
 AUTO = -1
-"""The value of `processes: auto`."""
+"""The value of a setting that is `auto`."""
 
 
 @dataclass(frozen=True)

@@ -79,7 +79,7 @@ from allsource.node.retention.stored_errors import StoredErrors
 from allsource.node.retention.suspension import Suspension
 from allsource.storage.copies import forks_due
 from allsource.storage.files.site import file_system_id
-from allsource.storage.interface import IndexesInSteps, OnLocalDisk, Remote, Storage
+from allsource.storage.interface import IndexesInSteps, OnLocalDisk, Remote, Storage, reserve_of
 from allsource.storage.model.history import ORIGIN, history_id
 from allsource.storage.model.identity import FOUNDING_ID
 from allsource.storage.model.log import PartitionState
@@ -226,9 +226,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
     pages = Pages(storage, entries, settings.limits, lambda: timestamp_us() - window_us)
     copies = _build_copies(context, local, driver, damage, lambda: inventory_watch.inventory())
     received_bytes = copies.arrivals.received_bytes if copies else dict
-    meter = SpaceMeter(
-        storage, settings.limits.disk_free_bytes_min, received_bytes, core.groups, clocks.steady
-    )
+    meter = SpaceMeter(storage, reserve_of(storage), received_bytes, core.groups, clocks.steady)
     core.announce_file_system(file_system_id(settings.node(core.node_id).data_dir))
     inventory_watch: InventoryWatch = InventoryWatch(core, map_store.map, meter.measure, clocks.steady)
     reconciler = _build_reconciler(context, local, driver, pages, damage, copies)
@@ -372,7 +370,7 @@ def _build_copies(
     nodes_here = list(machines.values()).count(machines.get(context.node_id, "")) or 1
     capacity = capacity_of(*within_requests(usable_cores(), usable_memory()), nodes_here)
     cores = asyncio.Semaphore(capacity.cores)
-    reserve = settings.limits.disk_free_bytes_min
+    reserve = storage.reserve_bytes
     arrivals = Arrivals(
         storage,
         driver.replica,
@@ -628,7 +626,7 @@ def _build_copy_space(context: ReplicaContext) -> CopySpace:
         except OSError:  # if the disk has failed, the next write reports it
             return None
 
-    return CopySpace(context.settings.limits.disk_free_bytes_min, measure)
+    return CopySpace(storage.reserve_bytes, measure)
 
 
 def _build_requests(

@@ -14,7 +14,7 @@ from structlog.typing import FilteringBoundLogger
 from allsource.cluster.consensus.messages import Heartbeat
 from allsource.cluster.shell.replica import Replica
 from allsource.config.schema import Settings
-from allsource.storage.interface import Storage
+from allsource.storage.interface import Storage, reserve_of
 from allsource.storage.model.cleanup.backup_wait import (
     LAST_BACKUP,
     LAST_COPY,
@@ -61,7 +61,7 @@ class LastBackup:
     ) -> None:
         self._storage = storage
         self._replica = replica
-        self._free_bytes_min = settings.limits.disk_free_bytes_min
+        self._free_bytes_min = reserve_of(storage)
         self._wall_us = wall_us
         self.timestamp_us = timestamp_us
         self._passed_us = passed_us

@@ -12,7 +12,7 @@ the keys show where the stream ends. Whole keys have Bloom filters.
 from __future__ import annotations
 
 import resource
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from rocksdict import (
@@ -25,6 +25,7 @@ from rocksdict import (
     Options,
 )
 
+from allsource.config.disk import BUFFER_BYTES_MIN
 from allsource.config.resources import usable_cores
 from allsource.storage.files.descriptors import database_files
 from allsource.storage.rocksdb.keys import COLUMN_FAMILIES, EVENTS, IDS
@@ -38,9 +39,6 @@ _NEVER_BYTES = 1 << 50
 _BLOOM_BITS = 10
 LEVEL0_FILES = 4
 TABLES_PER_JOB = 2
-_BUFFER_BYTES_MIN = 1 << 20
-_BUFFERS_PER_DISK = 256
-"""The working space is about 20 write buffers, so this keeps it below a tenth of the disk."""
 BLOB_BYTES_MIN = 4 << 10
 _ARENA_BLOCK_BYTES = 256 << 10
 """The step by which a write buffer grows. RocksDB's default of 1 MiB would be mapped and faulted in each
@@ -72,16 +70,10 @@ class RocksOptions:
     write-ahead log, so call `database.opens_without_indexes` first."""
 
 
-def for_disk(options: RocksOptions, disk_bytes: int) -> RocksOptions:
-    """The options with write buffers that suit a disk of this size."""
-    largest = max(_BUFFER_BYTES_MIN, disk_bytes // _BUFFERS_PER_DISK)
-    return replace(options, write_buffer_bytes=min(options.write_buffer_bytes, largest))
-
-
 def buffer_bytes(write_buffer_bytes: int, family: str) -> int:
     """The size of a family's write buffers. A put into a smaller one is quicker, but flushes and
     compactions cost more than that saves."""
-    return write_buffer_bytes if family == EVENTS else max(_BUFFER_BYTES_MIN, write_buffer_bytes // 4)
+    return write_buffer_bytes if family == EVENTS else max(BUFFER_BYTES_MIN, write_buffer_bytes // 4)
 
 
 def table_bytes(write_buffer_bytes: int) -> int:

@@ -19,6 +19,7 @@ from itertools import starmap
 from pathlib import Path
 from threading import Lock
 
+from allsource.config.disk import reserve_on, write_buffer_on
 from allsource.storage.files.directory import CHECKPOINTS, DataDirectory, claim_directory
 from allsource.storage.files.disk_full import disk_ran_full, means_full
 from allsource.storage.files.durable import explained
@@ -60,7 +61,7 @@ from allsource.storage.rocksdb.label_backlog import BEHIND_LABELS, LABELS_AT_ONC
 from allsource.storage.rocksdb.loading import RocksEngine
 from allsource.storage.rocksdb.metrics import database_metrics, unflushed_bytes
 from allsource.storage.rocksdb.opening import open_database, with_missing_bytes
-from allsource.storage.rocksdb.options import RocksOptions, for_disk
+from allsource.storage.rocksdb.options import RocksOptions
 from allsource.storage.rocksdb.pressure import Pressure, free_bytes
 from allsource.storage.rocksdb.purge import Purge
 from allsource.storage.rocksdb.reader import RocksReader
@@ -105,15 +106,13 @@ class RocksStorage(RocksReader):
         self._fault: StorageFault | None = None  # once set, all writes raise it
         self._closed = False
         self._directory = directory
-        self._disk_free_bytes_min = disk_free_bytes_min
         self._checkpointing, self._syncing_meta, self._writing = Lock(), Lock(), Lock()
         self._damage: Damage | None = None
         self._reclaimer: Reclaimer | None = None
         self._defers_indexing = False
         options = replace(options or RocksOptions(), compacts=not directory.is_suspect)
-        with suppress(OSError):  # opening reports it
-            options = for_disk(options, self.disk_bytes())
         try:
+            options = self._fit_to_disk(options, disk_free_bytes_min)
             self._directory = migrated(directory, RocksEngine(options), read_only=read_only)
             self.has_deletions = self._directory.format.has_deletions
             self.has_format_4 = self._directory.format.has_format_4
@@ -124,7 +123,7 @@ class RocksStorage(RocksReader):
             raise
         self._padding = Padding(self._database.path)
         self._sizes = ReplicaSizes(self._database, self.partition_count + 1, self.path / CHECKPOINTS)
-        self._pressure = Pressure(self._database, disk_free_bytes_min)
+        self._pressure = Pressure(self._database, self.reserve_bytes)
         if not read_only:
             self._superseded = Superseded(self._database, self._commit, self.sync)
             self._damage = Damage(self._database, directory, self, self.partition_count + 1)
@@ -142,6 +141,12 @@ class RocksStorage(RocksReader):
         except BaseException:
             self.close()
             raise
+
+    @named_faults
+    def _fit_to_disk(self, options: RocksOptions, disk_free_bytes_min: int) -> RocksOptions:
+        size = self.disk_bytes()
+        self.reserve_bytes = reserve_on(size, disk_free_bytes_min)
+        return replace(options, write_buffer_bytes=write_buffer_on(size, options.write_buffer_bytes))
 
     @named_faults
     def _open_or_repair(self, options: RocksOptions, *, read_only: bool) -> None:
@@ -632,7 +637,7 @@ class RocksStorage(RocksReader):
                 self._directory,
                 self.identity.incarnation,
                 target,
-                self._disk_free_bytes_min,
+                self.reserve_bytes,
             )
         finally:
             self._checkpointing.release()

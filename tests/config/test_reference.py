@@ -9,7 +9,16 @@ import pytest
 
 from allsource.config.fields import SettingField, all_settings, fields_of
 from allsource.config.schema import NodeSettings
-from allsource.config.values import Count, Duration, File, Name, PeriodOrNever, Secret, Size, Uuid
+from allsource.config.values import Count, Duration, File, Name, PeriodOrNever, Secret, Size, SizeOrAuto, Uuid
+    Count,
+    Duration,
+    File,
+    Name,
+    PeriodOrNever,
+    Secret,
+    Size,
+    Uuid,
+)
 from tests.examples import page
 
 README = Path(__file__).resolve().parents[2] / "config" / "README.md"
@@ -53,6 +62,8 @@ def default(key: str, knob: SettingField) -> str:
 def allowed(knob: SettingField) -> str:
     """The allowed values as the errors state them, shortened for a table."""
     match knob.kind:
+        case SizeOrAuto(least, most):
+            return f"auto, or size, {knob.kind.show(least)} to {knob.kind.show(most)}"
         case Size(least, most):
             return f"size, {knob.kind.show(least)} to {knob.kind.show(most)}"
         case PeriodOrNever(least, most):

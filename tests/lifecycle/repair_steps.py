@@ -4,9 +4,11 @@ tight machine."""
 from __future__ import annotations
 
 import asyncio
+from shutil import disk_usage
 from unittest.mock import patch
 
 from allsource.cluster.membership.space import RESERVES_KEPT
+from allsource.config.disk import reserve_on
 from allsource.config.load import load_settings
 from allsource.storage.model.partition import partition_of
 from allsource.storage.rocksdb.storage import RocksStorage
@@ -92,7 +94,9 @@ async def relieve_machine(world: World) -> None:
     await oracle.check(world)
     before = await _hosted(world)
     node = max(sorted(before), key=lambda node: len(before[node]))
-    kept_bytes = RESERVES_KEPT * load_settings(cluster.config).limits.disk_free_bytes_min
+    kept_bytes = RESERVES_KEPT * reserve_on(
+        disk_usage(cluster.config).total, load_settings(cluster.config).limits.disk_free_bytes_min
+    )
     measure = RocksStorage.disk_space
 
     def disk_space(storage: RocksStorage) -> tuple[int, int]:

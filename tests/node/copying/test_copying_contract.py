@@ -336,7 +336,7 @@ async def test_a_copy_waits_for_disk_space_and_the_status_says_so(tmp_path, monk
         return len(map_commits) == 1 and all(core.copy_waits("n2", p) for p in range(PARTITIONS))
 
     async with Growing(tmp_path, copy_bytes_min=0 if as_tables else 1 << 30) as nodes:
-        free = 2 * nodes.settings.limits.disk_free_bytes_min
+        free = 2 * nodes.storage("n1").reserve_bytes
         for module in (space.__name__, f"{COPYING}.arrivals"):
             monkeypatch.setattr(f"{module}.SMALL_BYTES", 1000)
         monkeypatch.setattr(RocksStorage, "disk_space", disk_space)
@@ -378,7 +378,7 @@ async def test_tables_need_space_only_for_a_compaction_that_they_cause(tmp_path,
 
     async with Growing(tmp_path) as nodes:
         size = len(STREAMS) * len(data_of(STREAMS[0])) // PARTITIONS
-        free = 2 * nodes.settings.limits.disk_free_bytes_min + size // 2
+        free = 2 * nodes.storage("n1").reserve_bytes + size // 2
         monkeypatch.setattr(RocksStorage, "disk_space", disk_space)
         if overlaps:
             monkeypatch.setattr(incoming.Installation, "overlaps", lambda _: True)
@@ -414,7 +414,7 @@ async def test_a_machine_that_is_not_roomy_keeps_a_checkpoint_only_during_a_copy
     async with Growing(tmp_path) as nodes:
         await nodes.start("n2")
         await until(lambda: pages.held)
-        free = 2 * nodes.settings.limits.disk_free_bytes_min + len(STREAMS) * len(data_of(STREAMS[0])) // 6
+        free = 2 * nodes.storage("n1").reserve_bytes + len(STREAMS) * len(data_of(STREAMS[0])) // 6
         folder, measure = nodes.member("n1").tasks.copies.sender.folder, RocksStorage.disk_space
         monkeypatch.setattr(
             RocksStorage,
