@@ -9,7 +9,7 @@ import pytest
 
 from allsource.config.fields import SettingField, all_settings, fields_of
 from allsource.config.schema import NodeSettings
-from allsource.config.values import Count, Duration, File, Name, PeriodOrNever, Secret, Size, SizeOrAuto, Uuid
+from allsource.config.values import (
     Count,
     Duration,
     File,
@@ -17,6 +17,7 @@ from allsource.config.values import Count, Duration, File, Name, PeriodOrNever, 
     PeriodOrNever,
     Secret,
     Size,
+    SizeOrAuto,
     Uuid,
 )
 from tests.examples import page
