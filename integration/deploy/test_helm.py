@@ -168,6 +168,8 @@ def test_the_service_monitor_selects_each_node_once() -> None:
     targets = {port["name"]: numbers[port["targetPort"]] for port in service["spec"]["ports"]}
     assert [targets[endpoint["port"]] for endpoint in monitor["endpoints"]] == [8101, 8102, 8103]
     assert len({endpoint["relabelings"][0]["replacement"] for endpoint in monitor["endpoints"]}) == 3
+    # The API server would add a missing one, and Argo CD compares lists of a custom resource as a whole.
+    assert all("action" in rule for endpoint in monitor["endpoints"] for rule in endpoint["relabelings"])
 
 
 def test_peers_can_resolve_a_pod_that_is_not_ready() -> None:

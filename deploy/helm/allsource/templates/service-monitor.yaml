@@ -25,8 +25,10 @@ spec:
     - port: http{{ $suffix }}
       scheme: {{ include "allsource.scheme" $ | lower }}
       # The default, the pod's address, changes at each restart.
+      # The API server would add a missing action, which Argo CD then reports as a difference.
       relabelings:
-        - sourceLabels: [__meta_kubernetes_pod_name]
+        - action: replace
+          sourceLabels: [__meta_kubernetes_pod_name]
           targetLabel: instance
           replacement: "{{ $.Release.Namespace }}/${1}{{ $suffix }}"
       {{- with $.Values.tls.existingSecret }}
