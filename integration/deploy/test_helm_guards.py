@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing
@@ -240,7 +241,14 @@ def test_only_an_install_on_new_volumes_restores(namespace: Namespace) -> None:
     assert cluster_id
     jobs = namespace.names("jobs", batch)
     assert len(jobs) == 3
-    for job in jobs:
+    first, *others = jobs
+    namespace.request("PATCH", f"jobs/{first}/status", {"status": {"succeeded": 1}}, batch)
+    (advice,) = re.findall(
+        r"kubectl (.* delete job .*)", output(namespace.helm("get", "notes", "allsource"))
+    )
+    output(namespace.plane.call("kubectl", *advice.split()))
+    assert namespace.names("jobs", batch) == others
+    for job in others:
         namespace.request("PATCH", f"jobs/{job}/status", {"status": {"succeeded": 1}}, batch)
 
     pod = namespace.request("GET", "statefulsets/allsource", group="apis/apps/v1")["spec"]["template"]

@@ -76,6 +76,11 @@ def test_a_job_follows_its_pod_and_the_pod_cannot_read_the_backups() -> None:
     assert [volume["name"] for volume in pod["volumes"]] == ["config"]
 
 
+def test_a_finished_job_stays_for_a_helm_that_waits_for_the_pods() -> None:
+    jobs = [one for (kind, _), one in render(*RESTORE).items() if kind == "Job"]
+    assert ["ttlSecondsAfterFinished" in job["spec"] for job in jobs] == [False, False]
+
+
 def test_a_restore_fills_all_volumes_from_one_backup_and_never_repeats(network: Network) -> None:
     old = Release(network, "old", render(*VALUES, "replicas=1", "clusterDomain=old")).node(0)
     wait_for(old.is_healthy, "the old cluster")

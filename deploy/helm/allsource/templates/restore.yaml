@@ -20,11 +20,11 @@ metadata:
   namespace: {{ $.Release.Namespace | quote }}
   labels:
     {{- include "allsource.labels" $ | nindent 4 }}
+    app.kubernetes.io/component: restore
 spec:
-  # It never gives up, because its pod waits for it.
+  # It never gives up, because its pod waits for it. It has no time to live, because `helm install --wait`
+  # fails if a Job is gone before all pods are ready.
   backoffLimit: 1000000
-  # A claim cannot be deleted while a finished pod names it.
-  ttlSecondsAfterFinished: 120
   template:
     metadata:
       labels:
