@@ -26,10 +26,7 @@ EVERYTHING = (
     *("extraEnv[0].name=A", "extraEnv[0].value=b", "persistence.storageClass=fast"),
     *("allowedHosts={events.example}", "zones={a,b,c,a,b}", "shutdown.waitSeconds=0", "processes=2"),
     *("backup.destination=s3://bucket/shop", "backup.existingSecret=aws", "backup.serviceAccountName=s3"),
-    *(
-        "restore.source=s3://bucket/old --until 2026-01-31T12:00:00Z --undelete",
-        "upgradeCheck.enabled=true",
-    ),
+    "restore.source=s3://bucket/old --until 2026-01-31T12:00:00Z --undelete",
     "topologySpreadConstraints[0].topologyKey=topology.kubernetes.io/zone",
     "topologySpreadConstraints[0].maxSkew=1",
     "topologySpreadConstraints[0].whenUnsatisfiable=DoNotSchedule",

@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 import re
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from itertools import count
 from typing import Any
@@ -20,7 +21,7 @@ from integration.deploy.tools import output, wait_for
 from tests.releases.builds import PREVIOUS, RELEASE_0_11
 
 NUMBERS = count()
-CHECKED = "upgradeCheck.enabled=true"
+CHECKED, UNCHECKED = "upgradeCheck.enabled=true", "upgradeCheck.enabled=false"
 RESTORE = (*INSECURE, "restore.source=s3://bucket/shop")
 
 
@@ -89,7 +90,7 @@ def namespace(plane: ControlPlane) -> Namespace:
 
 
 def test_an_upgrade_keeps_the_settings_that_the_data_and_the_peers_need(namespace: Namespace) -> None:
-    namespace.start(*INSECURE, CHECKED)
+    namespace.start(*INSECURE)
     assert "hooks" not in json.loads(output(namespace.plan("config.partitions=8"))), "no quorum is at risk"
     namespace.make_ready()
     for value, named in {
@@ -112,8 +113,8 @@ def test_an_upgrade_keeps_the_settings_that_the_data_and_the_peers_need(namespac
 def test_the_check_is_a_restricted_pod_outside_the_services(namespace: Namespace) -> None:
     namespace.start(*SECURE)
     namespace.make_ready()
-    assert "hooks" not in json.loads(output(namespace.plan("replicas=4")))
-    (hook,) = json.loads(output(namespace.plan("replicas=4", "processes=2", CHECKED)))["hooks"]
+    assert "hooks" not in json.loads(output(namespace.plan("replicas=4", UNCHECKED)))
+    (hook,) = json.loads(output(namespace.plan("replicas=4", "processes=2")))["hooks"]
     pod = yaml.safe_load(hook["manifest"])
     selector = namespace.request("GET", "services/allsource-nodes")["spec"]["selector"]
     assert not selector.items() <= pod["metadata"]["labels"].items()
@@ -136,7 +137,7 @@ def test_the_files_that_pods_mount_stay_in_the_release(namespace: Namespace) -> 
         assert listed == {name for name in found if name.startswith("allsource")}
         return {name: found[name]["data"]["allsource.yaml"] for name in listed - {"allsource"}}
 
-    namespace.start(*INSECURE)
+    namespace.start(*INSECURE, UNCHECKED)
     first = files()
     for timeout in ("2s", "3s"):
         output(namespace.upgrade(f"config.suspicion_timeout={timeout}"))
@@ -150,11 +151,12 @@ def test_the_files_that_pods_mount_stay_in_the_release(namespace: Namespace) -> 
     assert files() == first
 
 
-def test_an_account_needs_no_more_rights_than_for_the_chart_of_0_11(namespace: Namespace) -> None:
+def narrow_account(namespace: Namespace, *verbs_on_pods: str) -> Callable[..., Any]:
+    """Runs Helm on the chart as a user who may change only the chart's kinds of objects."""
     kinds = ["configmaps", "secrets", "services", "statefulsets", "poddisruptionbudgets"]
     rules = [
         {"apiGroups": ["*"], "resources": kinds, "verbs": ["*"]},
-        {"apiGroups": [""], "resources": ["pods"], "verbs": ["get"]},
+        {"apiGroups": [""], "resources": ["pods"], "verbs": verbs_on_pods},
     ]
     rbac, name = "apis/rbac.authorization.k8s.io/v1", {"name": "narrow"}
     namespace.request("POST", "roles", {"metadata": name, "rules": rules}, rbac)
@@ -169,11 +171,32 @@ def test_an_account_needs_no_more_rights_than_for_the_chart_of_0_11(namespace: N
         return namespace.helm("--kube-as-user=narrow", *arguments, "allsource", CHART, values=INSECURE)
 
     wait_for(lambda: helm("install", "--dry-run=server").returncode == 0, "the role to apply")
+    return helm
+
+
+def test_the_check_needs_only_the_documented_rights(namespace: Namespace) -> None:
+    helm = narrow_account(namespace, "get", "list", "watch", "create", "patch", "delete")
+    namespace.start(*INSECURE)
+    namespace.make_ready()
+    with ThreadPoolExecutor(1) as thread:
+        upgrade = thread.submit(helm, "upgrade")
+        wait_for(lambda: upgrade.done() or "allsource-check" in namespace.names("pods"), "the check")
+        assert not upgrade.done(), upgrade.result().stderr
+        namespace.request("PATCH", "pods/allsource-check/status", {"status": {"phase": "Succeeded"}})
+        output(upgrade.result())
+
+
+def test_an_account_that_may_only_get_pods_upgrades_without_the_check(namespace: Namespace) -> None:
+    helm = narrow_account(namespace, "get")
     for _ in range(2):
         output(helm("install"))
         wait_for(lambda: len(namespace.names("pods")) == 3, "the pods")
         namespace.make_ready()
-        output(helm("upgrade"))
+        before = namespace.names("configmaps")
+        refused = helm("upgrade", "--set=config.suspicion_timeout=2s").stderr
+        assert "allsource-check" in refused and "forbidden" in refused
+        assert namespace.names("configmaps") == before
+        output(helm("upgrade", f"--set={UNCHECKED}"))
         namespace.uninstall()
     assert "forbidden" in helm("install", "--set=replicas=2").stderr
 

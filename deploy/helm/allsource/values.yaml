@@ -22,10 +22,10 @@ processes: 0
 # them out of the cluster. The message names the revision that overrides this for one upgrade.
 forceRevision: 0
 
-# `helm upgrade` first checks the new values in a pod. That needs the rights to create and delete pods, and
-# quota for one more.
+# `helm upgrade` first checks the new values in a pod. That needs quota for one more pod, and the rights to
+# list, watch, create, patch and delete pods, and to list ConfigMaps.
 upgradeCheck:
-  enabled: false
+  enabled: true
 
 # The zone that each pod runs in, by its number, such as [a, b, c, a]. The replicas of a partition go to
 # different zones. This does not place the pods: topologySpreadConstraints does.

@@ -1,7 +1,7 @@
 {{- /*
 A pod that is recreated ahead of its turn gets the new template. So the new image first checks the new config
 file, before Helm changes anything. Without a ready pod there is no quorum to protect.
-The check needs rights and quota that the nodes do not, so it is optional.
+The check needs rights and quota that the nodes do not, so it can be turned off.
 */ -}}
 {{- include "allsource.prepare" . -}}
 {{- if and (.Values.upgradeCheck | default dict).enabled .Found.ready -}}
