@@ -91,6 +91,25 @@ def test_a_parked_event_is_discarded_and_its_stream_goes_on(page, cluster):
         assert [event["version"] for event in discarded] == [1]
 
 
+def test_after_a_discard_the_next_event_of_the_stream_can_be_discarded_too(page, cluster):
+    append(cluster, "next-1", 0, 1, 2)
+    with working(page, cluster, "next", "next-", broken={0}):
+        page.goto(cluster.url(route("next")))
+        expect(fact(page, "Parked")).to_have_text("3")
+        assert cluster.call("POST", "/v1/groups/next/pause?wait=30s")[0] == 200  # no replay follows
+        parked = page.get_by_role("region", name="Parked events")
+        for version in (1, 2):
+            expect(parked.get_by_role("row").filter(has_text="Behind")).to_contain_text(
+                f"{3 - version} event"
+            )
+            expect(parked.get_by_role("button", name="Discard")).to_have_count(1)
+            parked.get_by_role("button", name=f"Discard next-1 #{version}").click()
+            page.get_by_role("dialog").get_by_role("button", name="Discard", exact=True).click()
+        expect(parked.get_by_role("link")).to_have_text(["next-1 #3"])
+        expect(parked).not_to_contain_text("Behind")
+        expect(parked.get_by_role("button", name="Replay stream")).to_be_visible()
+
+
 def test_parked_events_are_shown_paged_and_replayed(page, cluster):
     group = f"{MARKUP} & ?#%"
     append(cluster, "parks-<i>", *range(22))

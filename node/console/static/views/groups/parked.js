@@ -12,6 +12,10 @@ const ROWS_COLLAPSED = 5;
 /** A failed replay changes an event's error, but no count. */
 const STALE_MS = 10_000;
 const HINT = "Events on which the handler failed, and the later events of their streams. They wait for a replay or a discard.";
+/** Why the handler has not had an event. Symbols, because the other reasons are the texts of errors. */
+const NEXT = Symbol("Next in its stream, and not tried yet");
+const MAYBE_NEXT = Symbol("Not tried yet. Its stream may have earlier events on a previous page");
+const BEHIND = Symbol("Behind an earlier parked event of the same stream");
 
 /**
  * @param {?string} after Where the page starts.
@@ -27,7 +31,7 @@ export function parkedEvents(id, after, controls, refresh, signal) {
   function draw() {
     const { start, events, next_after: next } = shown;
     update(body,
-      events.length ? eventTable(events, controls, expanded, draw) : empty("No parked events on this page"),
+      events.length ? eventTable(byReason(events, start), controls, expanded, draw) : empty("No parked events on this page"),
       (start || next) && h("p", { class: "hint group-pager" }, `The counts cover the ${plural(events.length, "event")} on this page.`),
       pager(start, next, turn));
   }
@@ -56,37 +60,47 @@ export function parkedEvents(id, after, controls, refresh, signal) {
   return { element: card({ title: "Parked events", hint: HINT }, body), load };
 }
 
-/** The events as `[error, events]`, the most frequent error first. The last has null, for those that only wait. */
-function byError(events) {
-  const groups = Map.groupBy(events, (event) => (event.attempts ? event.error : null));
-  return [...groups].sort(([a, ofA], [b, ofB]) => (a === null) - (b === null) || ofB.length - ofA.length);
+/**
+ * A page's events as `[reason, events]`: the most frequent reason first, and `BEHIND` last.
+ * @param {?string} start The partition and position after which the page starts.
+ */
+function byReason(events, start) {
+  const firsts = new Map(events.toReversed().map((event) => [event.stream, event]));
+  const groups = Map.groupBy(events, (event) => {
+    if (event.attempts) return event.error;
+    if (firsts.get(event.stream) !== event) return BEHIND;
+    return start?.startsWith(`${event.partition}:`) ? MAYBE_NEXT : NEXT;
+  });
+  return [...groups].sort(([a, ofA], [b, ofB]) => (a === BEHIND) - (b === BEHIND) || ofB.length - ofA.length);
 }
 
-/** One table, so that the columns of all errors line up. `expanded` has the errors whose events are all shown. */
-function eventTable(events, controls, expanded, redraw) {
+/** One table, so that the columns of all reasons line up. `expanded` has the reasons whose events are all shown. */
+function eventTable(groups, controls, expanded, redraw) {
   const columns = ["Event", { label: "Type", class: "group-wide" }, "Parked at", { label: "Attempts", numeric: true, class: "group-wide" }];
   if (controls.isAllowed) columns.push({ label: h("span", { class: "visually-hidden" }, "Actions"), class: "numeric" });
   const replay = ({ stream }) =>
     button("Replay…", () => controls.replay(stream), { "aria-label": `Replay stream ${visible(stream)}` });
   const discard = (event) =>
     button("Discard…", () => controls.discard(event), { "aria-label": `Discard ${visible(event.stream)} #${event.version}` });
-  const row = (event) => [
+  const row = (reason, event) => [
     streamLink(event.stream, event.version),
     name(event.type),
     h("time", { datetime: event.time }, time(event.time)),
     count(event.attempts),
-    controls.isAllowed && event.attempts > 0 && [replay(event), " ", discard(event)],
+    controls.isAllowed && reason !== BEHIND && [replay(event), " ", discard(event)],
   ].slice(0, columns.length);
-  const heading = (error, { length }) => {
+  const heading = (reason, { length }) => {
     const toggle = () => {
-      if (!expanded.delete(error)) expanded.add(error);
+      if (!expanded.delete(reason)) expanded.add(reason);
       redraw();
     };
     return h("tr", { class: "group-cause" }, h("th", { colspan: columns.length }, h("div", null,
       h("strong", null, plural(length, "event")),
-      error === null ? h("span", null, "Behind an earlier parked event of the same stream") : errorText(error),
-      length > ROWS_COLLAPSED && button(expanded.has(error) ? "Show fewer" : "Show all", toggle))));
+      typeof reason === "symbol" ? h("span", null, reason.description) : errorText(reason),
+      length > ROWS_COLLAPSED && button(expanded.has(reason) ? "Show fewer" : "Show all", toggle))));
   };
-  return table(columns, byError(events).flatMap(([error, ofError]) =>
-    [heading(error, ofError), ...ofError.slice(0, expanded.has(error) ? undefined : ROWS_COLLAPSED).map(row)]));
+  return table(columns, groups.flatMap(([reason, events]) => [
+    heading(reason, events),
+    ...events.slice(0, expanded.has(reason) ? undefined : ROWS_COLLAPSED).map((event) => row(reason, event)),
+  ]));
 }
