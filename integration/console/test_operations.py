@@ -103,10 +103,26 @@ def test_a_policy_is_saved_only_after_its_dry_run(
     dialog = page.get_by_role("dialog")
     save, limit = dialog.get_by_role("button", name="Save"), dialog.get_by_label("Events per stream")
     dialog.get_by_label("Prefix").fill(prefix)
-    limit.fill("many")
     limit.press("Enter")
-    expect(dialog.get_by_role("alert")).to_contain_text("max_count")
-    expect(save).to_be_disabled()
+    expect(dialog.get_by_role("alert")).to_contain_text("at least one")
+    for label, values in {
+        "Events per stream": ("many", "0", "1.5", "9" * 30),
+        "Maximum age": ("30",),
+        "Total size": ("0", "10 gigs"),
+    }.items():
+        for value in values:
+            dialog.get_by_label(label).fill(value)
+            limit.press("Enter")
+            expect(dialog.get_by_role("alert")).to_contain_text(f"{label} must be")
+            expect(save).to_be_disabled()
+        dialog.get_by_label(label).clear()
+    limit.fill("1")
+    for wrong in ("$system", "x" * 5000):
+        dialog.get_by_label("Prefix").fill(wrong)
+        limit.press("Enter")
+        expect(dialog.get_by_role("alert")).to_contain_text(re.compile("prefix", re.IGNORECASE))
+        expect(dialog.get_by_role("alert")).not_to_contain_text("policies[")
+    dialog.get_by_label("Prefix").fill(prefix)
 
     limit.fill("1")
     limit.press("Enter")

@@ -13,9 +13,9 @@ const PREVIEW_MS = 2 ** 31 - 1;
 
 const POLL_MS = 5000;
 const LIMITS = [
-  { key: "max_age", label: "Maximum age", hint: "Such as 12h or 30d" },
-  { key: "max_count", label: "Events per stream", hint: "Keeps the newest" },
-  { key: "max_bytes", label: "Total size", hint: "Such as 10GiB" },
+  { key: "max_age", label: "Maximum age", hint: "Such as 12h or 30d", rule: "a positive number with a unit: ms, s, m, h or d" },
+  { key: "max_count", label: "Events per stream", hint: "Keeps the newest", rule: "a positive whole number, such as 1000" },
+  { key: "max_bytes", label: "Total size", hint: "Such as 10GiB", rule: "a positive number of bytes, or a size such as 500MB or 10GiB" },
 ];
 
 // A limit can exceed 2**53, and a PUT replaces every policy. The page therefore keeps these numbers as text.
@@ -139,7 +139,7 @@ function changeDialog(stored, title, content, change) {
   }
 
   async function onFailure(error) {
-    if (error.code !== "precondition_failed") return show(errorBox(error));
+    if (error.code !== "precondition_failed") return show(errorBox(inFormTerms(error)));
     await stored.reload();
     ({ policies, etag } = stored);
     show(notice("warn", "Someone else has changed the policies, so nothing was saved. Preview your change again."));
@@ -177,6 +177,16 @@ function changeDialog(stored, title, content, change) {
     h("div", { class: "actions end" }, button("Cancel", () => element.close(), { kind: "quiet" }), preview, save));
   const element = dialog(title, form);
   return form;
+}
+
+/** The node checks a policy, and names a wrong value by its place in the request. The user knows only the form. */
+function inFormTerms(error) {
+  const [, key] = error.message.match(/policies\[\d+\](?:\.|: )(\w+)/) ?? [];
+  if (error.status !== 400 || !key) return error;
+  const limit = LIMITS.find((one) => one.key === key);
+  if (limit) return { message: `${limit.label} must be ${limit.rule}.` };
+  if (LIMITS.every((one) => error.message.includes(one.key))) return { message: "Enter at least one of the three limits." };
+  return { message: error.message.match(/^policies\[\d+\]: (.*)/s)?.[1] ?? "The prefix is too long." };
 }
 
 function effects(dryRun) {
