@@ -122,6 +122,11 @@ class Nodes:
         self.run(wait_for(self.process, is_accepted, f"the nodes to accept {name}"))
         return token.text
 
+    def set_grants(self, name: str, *grants: dict[str, list[str]]) -> None:
+        """Replace a user's grants, and keep its token. The nodes notice within a second or two."""
+        self._users[name]["grants"] = list(grants)
+        write_users(self.process.config.parent, list(self._users.values()))
+
     def remove_user(self, name: str) -> None:
         """Remove a user. The nodes notice within a second or two."""
         del self._users[name]

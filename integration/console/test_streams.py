@@ -347,6 +347,7 @@ def test_erase_truncate_and_delete_need_the_typed_name(page, cluster, allowed_er
     confirm(page, stream, "Delete")
     expect(page.get_by_text("expected 5, got 6")).to_be_visible()
     assert len(stored(cluster, stream)) == 4
+    expect_numbers(page, [6, 5, 4, 3])
 
     button(page, "Delete…").click()
     confirm(page, stream, "Delete")
@@ -357,6 +358,51 @@ def test_erase_truncate_and_delete_need_the_typed_name(page, cluster, allowed_er
     confirm(page, stream, "Delete")
     expect(page.get_by_text("This stream is deleted forever")).to_be_visible()
     expect(button(page, "Append event")).to_have_count(0)
+
+
+@pytest.mark.parametrize("action", ["Delete", "Erase"])
+def test_a_removal_spares_the_events_that_the_page_does_not_show(page, cluster, allowed_errors, action):
+    allowed_errors.append("status of 4(04|09)")
+    stream = f"unseen-{action}"
+
+    def is_refused(version, guard=""):
+        append(cluster, stream, 1)
+        button(page, f"{action}…").click()
+        expect(page.get_by_label(guard or f"still at version {version}")).to_be_checked()
+        confirm(page, stream, action)
+        expect(page.get_by_text(f"got {version + 1}")).to_be_visible()
+        assert not stored(cluster, stream)[-1].get("erased")
+
+    append(cluster, stream, 1)
+    assert cluster.call("DELETE", f"/v1/streams/{stream}")[0] == 200
+    open_view(page, cluster, "/stream", id=stream)
+    expect(page.get_by_text("This stream is deleted")).to_be_visible()
+    is_refused(1, "still has no events")
+    expect_numbers(page, [2])
+    is_refused(2)
+    expect_numbers(page, [3, 2])
+
+    link(page, "Follow live").click()
+    expect(page.get_by_role("status", name="Live view")).to_have_text("Live")
+    append(cluster, stream, 1)
+    expect(rows(page).first).to_contain_text("4")
+    button(page, "Pause").click()
+    is_refused(4)
+
+
+def test_a_change_of_grants_waits_until_the_dialog_is_closed(page, secured, sign_in):
+    append(secured, "typed-1", 1)
+    token = secured.add_user("typist", {"roles": ["read", "append"], "streams": ["typed-*"]})
+    sign_in(token, "/stream?id=typed-1")
+    button(page, "Append event").click()
+    data = page.get_by_role("dialog").get_by_label("Data", exact=True)
+    data.fill('"a long text"')
+    secured.set_grants("typist", {"roles": ["read", "append", "delete"], "streams": ["typed-*"]})
+    for _ in range(2):  # the second request shows that the page has handled the first response
+        page.wait_for_event("response", lambda found: "/v1/me" in found.url and "delete" in found.text())
+    expect(data).to_have_value('"a long text"')
+    page.keyboard.press("Escape")
+    expect(button(page, "Delete…")).to_be_visible()
 
 
 def test_a_user_is_offered_only_what_is_granted(page, secured, sign_in):

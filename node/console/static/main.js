@@ -46,6 +46,13 @@ async function render(reason) {
   }
 }
 
+/** Rendering closes the dialogs, which would lose what the user has typed. A new view makes the wait needless. */
+function renderAfterDialogs() {
+  const dialog = document.querySelector("dialog[open]");
+  if (dialog) dialog.addEventListener("close", renderAfterDialogs, { signal: leaving() });
+  else render();
+}
+
 function renderNotFound(root) {
   const hint = h("a", { href: href("/") }, "Go to the overview");
   root.append(page("Page not found", null, card(null, empty("The console has no page at this address.", hint))));
@@ -72,7 +79,7 @@ startMasthead(() => renderSignIn(nextView().root, { cancel: navigate }));
 nextView().root.append(loading());
 for (;;) {
   try {
-    await start(render);
+    await start(render, renderAfterDialogs);
     break;
   } catch (error) {
     const title = outage() === error ? "The database is unavailable" : "Connecting";

@@ -21,6 +21,7 @@ let hasPollFailed = false;
 let isTokenOptional = false;
 let polling = new AbortController();
 let onChange = () => {};
+let onRights = () => {};
 
 /** The response to `GET /v1/me`; null while nobody is signed in. */
 export function me() {
@@ -93,11 +94,11 @@ export function nodeColor(id) {
 
 /**
  * Resume this tab's session, or start one without a token if the cluster allows that.
- * @param {function(string=)} callback Called when the user or the grants change; with the reason if a token
- *   is no longer valid.
+ * @param {function(string=)} callback Called when the user changes; with the reason if a token is no longer valid.
+ * @param {function()} rightsCallback Called when what the user may do changes.
  */
-export async function start(callback) {
-  onChange = callback;
+export async function start(callback, rightsCallback) {
+  [onChange, onRights] = [callback, rightsCallback];
   takeTokenOfLink();
   try {
     await begin(sessionStorage.getItem(TOKEN_KEY));
@@ -185,7 +186,7 @@ async function fetchStatus(signal) {
   updates.dispatchEvent(new Event("status"));
   if (hasPollFailed) updates.dispatchEvent(new Event("available"));
   hasPollFailed = false;
-  if (identity && wasReadOnly !== isReadOnly()) onChange(); // the server has restarted with other options
+  if (identity && wasReadOnly !== isReadOnly()) onRights(); // the server has restarted with other options
 }
 
 let isChecking = false;
@@ -198,7 +199,7 @@ async function checkIdentity() {
     const found = await get("/v1/me", null, { signal: polling.signal });
     if (JSON.stringify(found) === JSON.stringify(identity)) return;
     identity = found;
-    onChange();
+    onRights();
   } catch (error) {
     if (error.status === 401) await end();
   } finally {

@@ -8,11 +8,11 @@ import { confirmTyped, field, toast } from "../../lib/ui.js";
 
 const ERASURE = "The id, type, time and version stay. This cannot be undone.";
 
-/** Offers the three ways to delete a stream's events. */
-export async function deleteStream(stream) {
-  const version = await versionOf(stream);
+/** Offers the three ways to delete a stream's events. `shown` is the stream's version on the page, if it has one. */
+export async function deleteStream(stream, shown) {
+  const version = shown ?? (await versionOf(stream));
   const guard = versionGuard(version);
-  const before = h("input", { type: "number", min: 1, max: version && version + 1, required: true, disabled: true });
+  const before = h("input", { type: "number", min: 1, max: version ? version + 1 : null, required: true, disabled: true });
   const beforeField = field("First version to keep", before);
   beforeField.hidden = true;
   let way = "delete";
@@ -36,22 +36,22 @@ export async function deleteStream(stream) {
   ];
   if (!(await confirmTyped({ title: ["Delete from ", name(stream)], body, name: stream, action: "Delete" }))) return;
   if (way === "truncate") {
-    await send("POST", "/v1/streams/-/truncate", { query: { id: stream }, body: { before: before.valueAsNumber } });
-    finish(`Deleted the events below version ${count(before.valueAsNumber)}`);
+    await change("POST", "/truncate", { query: { id: stream }, body: { before: before.valueAsNumber } });
+    toast(`Deleted the events below version ${count(before.valueAsNumber)}`);
   } else {
     const query = { id: stream, forever: way === "forever", expected_version: guard.expected() };
-    await send("DELETE", "/v1/streams/-", { query });
-    finish("Deleted the stream");
+    await change("DELETE", "", { query });
+    toast("Deleted the stream");
   }
 }
 
-/** Erases all events of a stream. */
-export async function eraseStream(stream) {
-  const guard = versionGuard(await versionOf(stream));
+/** Erases all events of a stream. For `shown`, see `deleteStream`. */
+export async function eraseStream(stream, shown) {
+  const guard = versionGuard(shown ?? (await versionOf(stream)));
   const body = [h("p", null, `Removes the data, metadata and labels of every event in the stream, and cancels its timers. ${ERASURE}`), guard.element];
   if (!(await confirmTyped({ title: ["Erase ", name(stream)], body, name: stream, action: "Erase" }))) return;
-  await send("POST", "/v1/streams/-/erase", { query: { id: stream }, body: { expected_version: guard.expected() } });
-  finish("Erased the stream's events");
+  await change("POST", "/erase", { query: { id: stream }, body: { expected_version: guard.expected() } });
+  toast("Erased the stream's events");
 }
 
 /** Erases one event. */
@@ -59,32 +59,37 @@ export async function eraseEvent({ stream, version }) {
   const title = [`Erase version ${count(version)} of `, name(stream)];
   const body = `Removes the data, metadata and labels of this event. ${ERASURE}`;
   if (!(await confirmTyped({ title, body, name: stream, action: "Erase" }))) return;
-  await send("POST", "/v1/streams/-/erase", { query: { id: stream }, body: { versions: [version] } });
-  finish(`Erased version ${count(version)}`);
+  await change("POST", "/erase", { query: { id: stream }, body: { versions: [version] } });
+  toast(`Erased version ${count(version)}`);
 }
 
-/** The stream's version now; null if the user may not read it, or it has no events. */
+/** The stream's version now: 0 if it has no events, and null if the user may not read it. */
 async function versionOf(stream) {
   if (!can("read", stream)) return null;
   try {
     return (await get("/v1/streams/-", { id: stream })).current_version;
   } catch (error) {
-    if (error.code === "not_found") return null;
+    if (error.code === "not_found") return 0;
     throw error;
   }
 }
 
-/** A checkbox that protects the events that are appended while the dialog is open. */
+/** A checkbox that protects the events that the user has not seen. */
 function versionGuard(version) {
   const box = h("input", { type: "checkbox", checked: true });
+  const label = version ? `Only if the stream is still at version ${count(version)}` : "Only if the stream still has no events";
   return {
-    element: version && field(`Only if the stream is still at version ${count(version)}`, box),
-    expected: () => (version && box.checked ? version : "any"),
+    element: version !== null && field(label, box),
+    expected: () => (version !== null && box.checked ? version || "no_stream" : "any"),
   };
 }
 
-function finish(message) {
-  toast(message);
+/** Sends a request about a stream. A failure too can mean that the page is out of date. */
+function change(method, action, options) {
+  return send(method, `/v1/streams/-${action}`, options).finally(refresh);
+}
+
+function refresh() {
   const { path, params } = current();
   // A live view updates its rows itself, and would lose them.
   if (path !== "/live" && !params.has("live")) go(path, params); // renders the view again

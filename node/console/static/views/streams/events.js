@@ -22,9 +22,11 @@ export function renderEvents(kind, root, params, signal) {
   const isLive = params.has("live");
   const facts = h("span");
   const content = h("div", { class: "stack" });
+  /** The stream's version on the page: 0 without events, and undefined if the page does not tell. */
+  let shown = () => undefined;
   const removals = kind === "stream" && canChange("delete", id) && h("div", { class: "actions" },
-    button("Erase…", () => eraseStream(id), { class: "destructive" }),
-    button("Delete…", () => deleteStream(id), { class: "destructive" }));
+    button("Erase…", () => eraseStream(id, shown()), { class: "destructive" }),
+    button("Delete…", () => deleteStream(id, shown()), { class: "destructive" }));
   const actions = [
     removals,
     kind === "stream" && canAppend(id) && button("Append event", () => openAppend(id), { kind: "primary" }),
@@ -44,7 +46,11 @@ export function renderEvents(kind, root, params, signal) {
       { id: "live", label: "Follow live", href: href(`/${kind}`, { ...filters, live: 1 }) },
     ], isLive ? "live" : "pages"),
     filterForm(params, { unit: source.unit, isLive, hasPrefix: kind === "partition" }));
-  if (isLive) return content.append(liveCard(source, source.prefix, selection.types, signal));
+  if (isLive) {
+    const live = liveCard(source, source.prefix, selection.types, signal);
+    shown = live.newest;
+    return content.append(live.element);
+  }
 
   const result = content.appendChild(h("div"));
   let standings = null;
@@ -53,6 +59,7 @@ export function renderEvents(kind, root, params, signal) {
     try {
       const found = await pageCard(source, selection, signal);
       result.replaceChildren(found.element);
+      shown = () => found.page.newest;
       facts.replaceChildren(...factsOf(source, found.page));
       if (kind === "stream" && !id.startsWith("$") && !standings) {
         standings = content.insertBefore(h("div", { class: "group-standings" }), result.nextSibling);
@@ -62,6 +69,7 @@ export function renderEvents(kind, root, params, signal) {
       if (signal.aborted) return;
       if (error.name !== "ApiError") throw error;
       const absence = absenceOf(error);
+      if (absence) shown = () => 0;
       if (absence && removals) removals.hidden = !error.details.deleted_at;
       if (error.code === "stream_deleted") for (const action of actions) if (action) action.hidden = true;
       result.replaceChildren(absence ? card(null, absence) : errorBox(error, load));
@@ -79,7 +87,7 @@ export function renderLive(root, params, signal) {
   if (!canReadAll(prefix)) return content.append(denied({}, "/live"));
   const selection = validSelection(params, content, href("/live", { prefix }));
   if (!selection) return;
-  content.append(filterForm(params, { isLive: true, hasPrefix: true }), liveCard(null, prefix, selection.types, signal));
+  content.append(filterForm(params, { isLive: true, hasPrefix: true }), liveCard(null, prefix, selection.types, signal).element);
 }
 
 function backLink(prefix) {

@@ -21,6 +21,8 @@ const STATES = {
 /**
  * A card that follows a source, or without one, all streams with the prefix.
  * @param {?Source} source
+ * @returns {{element: Element, newest: function(): (number|undefined)}} `newest` gives the number of the source's
+ *   newest row, unless a filter may hide later events.
  */
 export function liveCard(source, prefix, types, signal) {
   const selection = { ...(source && { [source.kind]: source.id }), ...(prefix && { prefix }), type: types };
@@ -89,7 +91,10 @@ export function liveCard(source, prefix, types, signal) {
     copyButton("Copy as curl", () => curl({ path: "/v1/subscribe", query: { ...selection, from: "end" } })),
     copyButton("Copy as Python", () => pythonSubscribe(selection)),
   ];
-  return card({ title: "Live events", actions }, failure, element, waiting, dropped);
+  return {
+    element: card({ title: "Live events", actions }, failure, element, waiting, dropped),
+    newest: () => (types.length ? undefined : shown()[0]?.number),
+  };
 }
 
 /** @returns {import("./removals.js").Shown} */
