@@ -194,7 +194,8 @@ def test_an_account_that_may_only_get_pods_upgrades_without_the_check(namespace:
         namespace.make_ready()
         before = namespace.names("configmaps")
         refused = helm("upgrade", "--set=config.suspicion_timeout=2s").stderr
-        assert "allsource-check" in refused and "forbidden" in refused
+        assert "allsource-check" in refused
+        assert "forbidden" in refused
         assert namespace.names("configmaps") == before
         output(helm("upgrade", f"--set={UNCHECKED}"))
         namespace.uninstall()
