@@ -6,14 +6,18 @@ A node may use the same disk. The command then stops early enough for the node t
 from __future__ import annotations
 
 import errno
+import os
 import shutil
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from allsource.cli.targets import Target
-from allsource.config.disk import reserve_on
+from allsource.config.disk import reserve_on, working_bytes_on
+from allsource.config.resources import withheld_bytes
+from allsource.storage.files.checkpoint import size_of
 from allsource.storage.files.disk_full import means_full
 from allsource.storage.model.errors import DiskFull
 
@@ -32,18 +36,26 @@ class OutputDisk(NamedTuple):
     node: str = ""
     """A node that uses the disk; empty if none is known."""
     kept_bytes: int = 0
-    """What must stay free for that node."""
+    """What must stay free for the nodes on the disk."""
 
     @classmethod
     def of(cls, path: Path, target: Target) -> OutputDisk:
-        """Look for a node of `target` on the disk of `path`."""
+        """Look for the nodes of `target` on the disk of `path`."""
+        place, nodes = _nearest_existing(path), dict[Path, str]()
         for node, data_dir in target.data_dirs:
             with suppress(OSError):  # the node runs on another machine
-                if data_dir.stat().st_dev == _nearest_existing(path).stat().st_dev:
-                    size = shutil.disk_usage(data_dir).total
-                    reserve = reserve_on(size, target.reserve_bytes)
-                    return cls(path, node, reserve + min(reserve, MARGIN_BYTES_MAX))
-        return cls(path)
+                if data_dir.stat().st_dev == place.stat().st_dev:
+                    nodes.setdefault(data_dir, node)
+        if not nodes:
+            return cls(path)
+        size = shutil.disk_usage(place).total
+        # A node sizes its reserve at its start, and a file system in a pool may have shrunk since.
+        reserve = reserve_on(sys.maxsize, target.reserve_bytes)
+        margin = min(reserve_on(size, target.reserve_bytes), MARGIN_BYTES_MAX)
+        most = working_bytes_on(size, target.buffer_bytes)
+        # A store's working space is at most its size.
+        working = sum(min(most, size_of(each)) if os.access(each, os.R_OK) else most for each in nodes)
+        return cls(path, next(iter(nodes.values())), withheld_bytes(place) + working + reserve + margin)
 
     def check(self, size: int) -> None:
         """Raise `NodeNeedsSpace` unless the node can spare `size` more bytes."""

@@ -110,6 +110,8 @@ class Target:
     """The id and the data directory of each node that a config file lists."""
     reserve_bytes: int = 0
     """That file's `limits.disk_free_bytes_min`."""
+    buffer_bytes: int = 0
+    """Its `storage.write_buffer_bytes`."""
 
     @property
     def database(self) -> str:
@@ -327,6 +329,7 @@ def find_target(
         known.previous_secret if known and secret == known.secret else "",
         known.data_dirs if known else (),
         known.reserve_bytes if known else 0,
+        known.buffer_bytes if known else 0,
     )
 
 
@@ -374,4 +377,5 @@ def _target_of(settings: Settings) -> Target:
         previous_secret=settings.previous_client_secret,
         data_dirs=tuple((node.id, node.data_dir) for node in settings.nodes),
         reserve_bytes=settings.limits.disk_free_bytes_min,
+        buffer_bytes=settings.storage.write_buffer_bytes,
     )

@@ -37,6 +37,7 @@ from allsource.storage.files.synced import SyncedMark
 from allsource.storage.model.errors import Corrupt, DiskFull, InvalidRequest
 from allsource.storage.rocksdb.database import Database, fault_of
 from allsource.storage.rocksdb.pressure import free_bytes
+from allsource.storage.rocksdb.working_space import working_bytes
 
 _FLUSHES_MIN, _FLUSHES_MAX = 3, 6
 _LITTLE_BYTES = 4 << 20
@@ -105,7 +106,7 @@ def _check_free_space(database: Database, place: Path, disk_free_bytes_min: int,
         return
     needed = memtables + size_of(database.path)
     if place.stat().st_dev == database.path.stat().st_dev:  # another mount of the same file system
-        needed += disk_free_bytes_min
+        needed += disk_free_bytes_min + working_bytes(database)
     free = free_bytes(place)
     if free < needed:
         raise DiskFull(

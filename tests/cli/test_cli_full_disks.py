@@ -20,7 +20,10 @@ from allsource.cli.file_locks import awaited_directory
 from allsource.cli.output_disk import OutputDisk
 from allsource.cli.targets import Target, find_target
 from allsource.client import BINARY, Client, NewEvent
+from allsource.config.disk import reserve_on, working_bytes_on
 from allsource.config.load import load_settings
+from allsource.config.resources import KEEP_FREE_VARIABLE
+from allsource.config.values import AUTO
 from allsource.node import backups
 from allsource.storage.files.checkpoint import size_of
 from allsource.storage.model.errors import DiskFull, OutcomeUnknown
@@ -61,8 +64,10 @@ def own_volume(site, monkeypatch, size):
 
 def spare(site, monkeypatch, size):
     """Let the node's disk spare this many bytes for the destination. Returns the least that was left."""
-    kept, usage = OutputDisk.of(site.dest, find_target(site.old, (), None, 5)).kept_bytes, shutil.disk_usage
-    assert kept > load_settings(site.old).limits.disk_free_bytes_min
+    disk, usage = OutputDisk.of(site.dest, find_target(site.old, (), None, 5)), shutil.disk_usage
+    kept = disk.kept_bytes
+    assert kept > STORED_BYTES
+    monkeypatch.setattr(OutputDisk, "of", lambda path, _: disk._replace(path=path))  # the store may grow
     lowest = [size]
 
     def measured(path):
@@ -131,6 +136,27 @@ async def test_an_export_leaves_a_node_its_space_and_resumes(site, monkeypatch, 
     spare(site, monkeypatch, 3 * STORED_BYTES)
     assert await command(site, *export) == 0
     assert size_of(site.dest) >= STORED_BYTES
+
+
+def test_each_store_on_the_disk_keeps_its_working_space(tmp_path, monkeypatch):
+    total, reserve, buffer = shutil.disk_usage(tmp_path).total, 1000, 100
+    most = working_bytes_on(total, buffer)
+    for name, size in {"small": most // 2, "large": 2 * most}.items():
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "table").write_bytes(bytes(size))
+    # Machines often have the same path.
+    data_dirs = ("n1", tmp_path / "small"), ("n1-2", tmp_path / "large"), ("n2", tmp_path / "large")
+    target = Target((), "", data_dirs=data_dirs, reserve_bytes=reserve, buffer_bytes=buffer)
+    kept = most // 2 + most + 2 * reserve
+    assert OutputDisk.of(tmp_path / "dest", target).kept_bytes == kept
+    monkeypatch.setenv(KEEP_FREE_VARIABLE, f"10%:{tmp_path}")
+    assert OutputDisk.of(tmp_path / "dest", target).kept_bytes == kept + total // 10
+
+
+def test_a_disk_that_has_shrunk_keeps_the_reserve_of_the_nodes_start(tmp_path, monkeypatch):
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=200 << 20))
+    target = Target((), "", data_dirs=(("n1", tmp_path),), reserve_bytes=AUTO)
+    assert OutputDisk.of(tmp_path / "dest", target).kept_bytes > reserve_on(1 << 40, AUTO)
 
 
 def test_a_node_on_another_machine_or_disk_takes_no_space(tmp_path):
