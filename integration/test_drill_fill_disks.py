@@ -17,7 +17,7 @@ from allsource.cli.drill.small_disks import why_unavailable
 from integration.harness import PATIENCE_S
 from tests.support.command_line import ALLSOURCE, allsource, exists
 
-DRILL = ("drill", "fill-disks", "--disk-mib", "192", "--event-bytes", "65536")
+DRILL = ("drill", "fill-disks", "--disk-mib", "192", "--event-bytes", "65536", "--mib-per-s", "6")
 
 
 @pytest.fixture

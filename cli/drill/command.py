@@ -264,14 +264,14 @@ def lose_nodes(config: Path | None, nodes: int | None, **options: Any) -> int:
 @click.option(
     "--event-bytes",
     type=click.IntRange(1024, 65_536),
-    default=32_768,
+    default=2000,
     show_default=True,
-    help="The size of an event.",
+    help="The largest event. The smallest has a tenth of it.",
 )
 @click.option(
     "--mib-per-s",
     type=click.IntRange(1, 100),
-    default=6,
+    default=2,
     show_default=True,
     help="How fast the writers append. They use a tenth of it during a relief.",
 )
@@ -280,9 +280,9 @@ def lose_nodes(config: Path | None, nodes: int | None, **options: Any) -> int:
 def fill_disks(disk_mib: int, event_bytes: int, mib_per_s: int, seed: int | None, as_json: bool) -> int:
     """Fill unequal disks, and then add a node.
 
-    Five temporary nodes, one with a third of the others' disk, take writes until 80 % of their space is
-    used and a machine is tight. Then a sixth node joins. At the end, the drill compares all replicas with
-    the acknowledged writes.
+    Five temporary nodes, one with a third of the others' disk, take single appends until 80 % of their
+    space is used and a machine is tight. Then a sixth node joins. At the end, the drill compares all
+    replicas with the acknowledged writes.
 
     It fails if a disk becomes full, an append is rejected for lack of space, or a machine stays tight for
     ten minutes. The disks are in memory, and need Linux with user namespaces, but not root. The drill uses

@@ -13,6 +13,7 @@ import subprocess
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -32,9 +33,10 @@ from allsource.storage.model.errors import DiskFull
 FOUNDERS, SMALL, JOINER = ("n1", "n2", "n3", "n4", "n5"), "n5", "n6"
 RESERVE_BYTES = 8 << 20
 USE_WANTED = 0.8
+_USE_STEP = 0.01
 _PARTITIONS = 32
-_GROWTH_DURING_RELIEF = 0.1
-"""Copies must outpace the growth. Even a small move takes seconds, and these disks fill in a minute."""
+_SLOWDOWN_DURING_RELIEF = 10
+"""Copies must outpace the growth. Even a small move takes seconds, and these disks fill in minutes."""
 _MEASURE_EVERY_S, _ASK_EVERY_S, _PRINT_EVERY_S = 0.02, 0.25, 5.0
 _SETTINGS: dict[str, Any] = {
     "cluster_name": "fill-disks",
@@ -55,9 +57,15 @@ class FillOptions(NamedTuple):
     bytes_per_s: int
 
     @property
+    def event_sizes(self) -> range:
+        """From a tenth of `event_bytes` to all of it."""
+        return range(self.event_bytes // 10, self.event_bytes + 1)
+
+    @property
     def pause_s(self) -> float:
-        """Between one writer's appends. With batches and conflicts, each stores about one event."""
-        return _PARTITIONS * WRITERS_PER_PARTITION * self.event_bytes / self.bytes_per_s
+        """Between one writer's appends. One writer of each partition loses its conflicts."""
+        mean_bytes = (self.event_sizes[0] + self.event_sizes[-1]) / 2
+        return _PARTITIONS * (WRITERS_PER_PARTITION - 1) * mean_bytes / self.bytes_per_s
 
     def disks(self) -> dict[str, int]:
         """By node, the size of its disk."""
@@ -128,9 +136,10 @@ class FillDrill:
 
     async def _steps(self) -> None:
         writers, filling = self._writers, self._filling
-        fill_s = sum(self._options.disks().values()) / self._options.bytes_per_s
-        await self._until(self._fill, "the disks to fill", fill_s + MOVE_TIMEOUT_S)
-        writers.enlarge(0, 0)
+        while not self._is_filled():  # a slow machine only has to make progress
+            progress = partial(self._fill, until_use=filling.used + _USE_STEP)
+            await self._until(progress, "the disks to fill", MOVE_TIMEOUT_S)
+        writers.fill(None, self._options.pause_s * _SLOWDOWN_DURING_RELIEF)
         filling.tight, started = self._tight(), writers.now()
         self._print_bars()
         note(f"adding {JOINER}")
@@ -141,14 +150,19 @@ class FillDrill:
         if rejected := sum(attempt.code == DiskFull.code for attempt in writers.history.attempts):
             raise ClusterFault(f"appends were rejected for lack of space: {rejected:,}")
 
-    def _fill(self) -> bool:
-        """Pace the writers. Returns whether the disks are used enough, and a machine needs relief."""
+    def _is_filled(self) -> bool:
+        """Whether the disks are used enough, and a machine needs relief."""
+        return self._filling.used >= USE_WANTED and not self._is_moving and bool(self._tight())
+
+    def _fill(self, until_use: float) -> bool:
+        """Pace the writers. Returns whether the disks are filled, or used to this share."""
         is_relieving = self._is_moving or (self._tight() and not self._is_relief_blocked)
-        self._writers.enlarge(_GROWTH_DURING_RELIEF if is_relieving else 1, self._options.event_bytes)
+        slowdown = _SLOWDOWN_DURING_RELIEF if is_relieving else 1
+        self._writers.fill(self._options.event_sizes, self._options.pause_s * slowdown)
         total = sum(map(self._options.disks().__getitem__, FOUNDERS))
         free = sum(map(self._free, FOUNDERS)) + sum(each.reclaimable_bytes for each in self._machines)
         self._filling.used, self._filling.moves = 1 - free / total, self._moves
-        return self._filling.used >= USE_WANTED and not self._is_moving and bool(self._tight())
+        return self._is_filled() or self._filling.used >= until_use
 
     async def _join(self) -> None:
         cluster = self._cluster

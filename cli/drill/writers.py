@@ -40,6 +40,7 @@ _POLL_S = 0.005
 _BATCH = 3
 _PADDING = "." * 120
 """Makes an event's data about 200 bytes, as the benchmark's."""
+_UNPADDED_BYTES = 60
 
 
 Part = tuple[str, Sequence[NewEvent], int | str]
@@ -79,7 +80,7 @@ class Writers:
         self.history = History()
         self._clock = clock
         self._pause_s = pause_s
-        self._large_share, self._large_bytes = 0.0, 0
+        self._event_bytes: range | None = None
         self._random = Random(seed)
         self._stopping = False
         self._tasks: list[asyncio.Task[None]] = []
@@ -99,15 +100,21 @@ class Writers:
         self._stopping = True
         await asyncio.gather(*self._tasks)
 
-    def enlarge(self, share: float, event_bytes: int) -> None:
-        """From now on, fill this share of the events with so many random bytes."""
-        self._large_share, self._large_bytes = share, event_bytes
+    def fill(self, event_bytes: range | None, pause_s: float) -> None:
+        """From now on, append single random events of these sizes. None returns to the usual appends."""
+        self._event_bytes, self._pause_s = event_bytes, pause_s
+
+    @property
+    def are_filling(self) -> bool:
+        """Whether `fill` has set the sizes."""
+        return self._event_bytes is not None
 
     def padding(self) -> str:
         """The filler of the next event."""
-        if not self._large_share or self._random.random() >= self._large_share:
+        if self._event_bytes is None:
             return _PADDING
-        return b64encode(self._random.randbytes(self._large_bytes * 3 // 4)).decode()
+        length = self._random.choice(self._event_bytes) - _UNPADDED_BYTES
+        return b64encode(self._random.randbytes(max(0, length) * 3 // 4)).decode()
 
     def now(self) -> float:
         """The drill's time."""
@@ -205,7 +212,7 @@ class _PlainWriter(_DrillWriter):
     def _next(self) -> tuple[list[Part], int | None]:
         stream, other = self._streams
         self._turn += 1
-        match self._turn % 4:
+        match 0 if self._writers.are_filling else self._turn % 4:
             case 0 | 1:
                 return [(stream, [self._event()], "any")], None
             case 2:

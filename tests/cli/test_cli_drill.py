@@ -12,6 +12,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from allsource.cli.drill.checks import Fault, judge
+from allsource.cli.drill.filling import FillOptions
 from allsource.cli.drill.history import ACKNOWLEDGED, CONFLICT, REJECTED, UNKNOWN, History
 from allsource.cli.drill.readback import log_up_to
 from allsource.cli.drill.report import Report, report_json, round_line, verdict_lines
@@ -105,9 +106,10 @@ def writers_for(store: Store) -> Writers:
     return Writers(store, partitions=PARTITIONS, run="test", seed=7, clock=Clock(), pause_s=0.001)
 
 
-async def drilled(store: Store, attempts: int = 600) -> History:
+async def drilled(store: Store, attempts: int = 600, event_bytes: range | None = None) -> History:
     """The history of a short drill."""
     writers = writers_for(store)
+    writers.fill(event_bytes, pause_s=0.001)
     writers.start()
     async with asyncio.timeout(TIMEOUT_S):
         while len(writers.history.attempts) < attempts:
@@ -128,6 +130,16 @@ async def test_a_correct_store_passes_and_all_kinds_of_writes_happen() -> None:
     }
     assert shapes == {(1, 1), (3, 1), (2, 2)}
     assert {attempt.partition for attempt in history.attempts} == set(range(PARTITIONS))
+
+
+async def test_writers_that_fill_disks_append_single_events_of_the_given_sizes() -> None:
+    store = Store()
+    history = await drilled(store, event_bytes=FillOptions(0, 2000, 1).event_sizes)
+    assert judge(history, store.logs) == []
+    assert {len(attempt.events) for attempt in history.attempts} == {1}
+    sizes = [len(event.data) for log in store.logs.values() for event in log]
+    assert 180 <= min(sizes) < 400
+    assert 1800 < max(sizes) <= 2020
 
 
 async def test_rejections_and_unknown_outcomes_are_not_faults() -> None:
