@@ -13,8 +13,8 @@ from allsource.node.daemon import EXIT_SETTINGS, run_node
 from allsource.storage.model.appends.priority import Priority
 from allsource.storage.model.errors import DiskFull
 from allsource.storage.rocksdb.pressure import Pressure, free_bytes
-from tests.storage.rocksdb.test_rocksdb import open_rocks
 from tests.support.nodes import settings_in
+from tests.support.rocksdb import open_rocks
 from tests.support.small_disks import MIB
 
 DISK_BYTES, RESERVE_BYTES = 100_000 * MIB, 256 * MIB
