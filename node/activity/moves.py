@@ -43,6 +43,24 @@ class _Copy(NamedTuple):
     missing: int
     size: int
     """The bytes of the complete replica; 0 if they are unknown."""
+    shown_bytes: float | None = None
+    """The copied bytes, where they differ from the share of the size (`after`)."""
+
+    @property
+    def copied_bytes(self) -> float:
+        return self.bytes_of(self.copied) if self.shown_bytes is None else self.shown_bytes
+
+    @property
+    def bytes_left(self) -> float:
+        return max(0, self.size - self.copied_bytes) if self.missing else 0
+
+    def after(self, before: _Copy | None) -> _Copy:
+        """Appends and compactions change the bytes of an average item, but not what has been copied."""
+        if before is None or not before.size or self.copied < before.copied:
+            return self
+        has_advanced = self.copied > before.copied or not self.missing
+        copied = max(before.copied_bytes, self.copied_bytes if has_advanced else 0)
+        return self._replace(shown_bytes=copied, size=max(self.size, round(copied)))
 
     def bytes_of(self, items: int) -> float:
         return self.size * items / (self.copied + self.missing or 1)
@@ -204,7 +222,7 @@ class MoveHistory:
         elapsed_s, queues = now_s - self._samples[0][0], self._queues()
         stalled = {node for node, queue in queues.items() if elapsed_s >= WINDOW_S and queue.is_stalled()}
         lacks = seen.lacks(self._copies)
-        moves = tuple(_move(seen, p, moving[p], stalled, lacks) for p in moving)
+        moves = tuple(_move(seen, p, moving[p], self._copies, stalled, lacks) for p in moving)
         times_s = [queue.seconds_left(elapsed_s) for queue in queues.values() if queue.missing]
         has_end = elapsed_s >= 1 and all(times_s) and all(move.state != BLOCKED for move in moves)
         sent = sum(queue.sent_bytes for queue in queues.values())
@@ -221,13 +239,13 @@ class MoveHistory:
 
     def _record(self, seen: Observation, moving: Mapping[int, Collection[str]], now_s: float) -> None:
         running = {
-            (partition, node): seen.copy_to(node, partition)
+            (partition, node): seen.copy_to(node, partition).after(self._copies.get((partition, node)))
             for partition, holders in moving.items()
             for node in seen.map.nodes_of(partition)
             if node not in holders and partition != seen.map.control
         }
         finished = {
-            (partition, node): copy._replace(copied=copy.copied + copy.missing, missing=0)
+            (partition, node): copy._replace(copied=copy.copied + copy.missing, missing=0, shown_bytes=None)
             for (partition, node), copy in self._copies.items()
             if moving and (partition, node) not in running and node in seen.map.nodes_of(partition)
         }
@@ -263,11 +281,13 @@ def _move(
     seen: Observation,
     partition: int,
     holders: tuple[str, ...],
+    recorded: _Copies,
     stalled: Collection[str | None],
     lacks: Mapping[str, str],
 ) -> MoveProgress:
     leader, wanted = seen.unsettled[partition].leader, seen.map.nodes_of(partition)
-    copies = {node: seen.copy_to(node, partition) for node in wanted if node not in holders}
+    new = [node for node in wanted if node not in holders]
+    copies = {node: recorded.get((partition, node)) or seen.copy_to(node, partition) for node in new}
     lagging = sorted(node for node, copy in copies.items() if copy.missing)
     obstacle = seen.obstacle(partition, holders, lacks)
     by_raft = [node for node in lagging if copies[node].sender == leader]
@@ -289,7 +309,7 @@ def _move(
 
 def _amounts(copies: Collection[_Copy]) -> tuple[float, int, int]:
     """The copied fraction, the bytes in total, and the bytes left."""
-    missing = sum(copy.work_of(copy.missing) for copy in copies)
-    total = missing + sum(copy.work_of(copy.copied) for copy in copies)
-    left = sum(copy.bytes_of(copy.missing) for copy in copies)
+    missing = sum(copy.bytes_left if copy.size else copy.missing for copy in copies)
+    total = sum(copy.size or copy.copied + copy.missing for copy in copies)
+    left = sum(copy.bytes_left for copy in copies)
     return 1 - missing / total if total else 1.0, sum(copy.size for copy in copies), round(left)

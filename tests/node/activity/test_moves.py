@@ -143,6 +143,16 @@ def test_each_move_has_the_size_of_its_own_partition_if_that_is_known(sizes, pro
     )
 
 
+@pytest.mark.parametrize(("entries", "size"), [(5000, 11_000), (1000, 4000)], ids=["appends", "compaction"])
+def test_the_copied_bytes_stay_while_nothing_is_copied(entries, size):
+    history = MoveHistory()
+    history.observe(seen(500), 0)
+    held = dict.fromkeys(OLD, hosted(entries, size)) | {"n4": hosted(500, generation=1)}
+    view = history.observe(replace(seen(500), inventory=Inventory({0: held})), 1)
+    assert [each.bytes_total - each.bytes_left for each in (view, *view.moves)] == [5000, 5000]
+    assert view.progress == pytest.approx(5000 / view.bytes_total)
+
+
 def test_a_large_partition_outweighs_a_small_one_with_as_many_entries():
     assert MoveHistory().observe(seen(0, 1000, sizes=(900, 100)), 0).progress == pytest.approx(0.1)
 
