@@ -76,7 +76,7 @@ class _Repair:
         exchanges, control = Exchanges(now, inventory), self._control_without(node)
         movable = [p for p in held if p != now.control and exchanges.spreading(p, node, self._uncordoned)]
         if wait_us:
-            return Outlook(wait_us if movable or control else None)
+            return Outlook(wait_us if control or any(map(inventory.is_led, movable)) else None)
         left = sorted({*held} - {*movable, *control})
         has_cordoned = any(exchanges.spreading(p, node, self._available) for p in left if p != now.control)
         reported = [partition for partition in movable if partition in inventory.voters]

@@ -159,6 +159,13 @@ def test_a_partition_without_a_quorum_keeps_its_row():
     assert outlook(after, "n4", *down).stays == {Obstacle.NO_LEADER: stopped}
 
 
+@pytest.mark.parametrize(("nodes", "wait_us"), [(4, None), (5, 12 * MINUTE)])
+def test_a_time_is_announced_only_if_a_partition_with_a_quorum_will_move(nodes, wait_us):
+    down = f"n{nodes - 1}", f"n{nodes}"
+    found = outlook(founded(nodes), down[1], *down, silent_us=dict.fromkeys(down, 18 * MINUTE))
+    assert found == Outlook(wait_us)
+
+
 def test_3_a_cordoned_node_keeps_its_replicas_until_the_cordon_ends():
     now = changes.cordon(founded(5), "n2", cordoned=True)
     assert decided(now, "n2") is now
