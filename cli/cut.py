@@ -9,9 +9,9 @@ from itertools import starmap
 from typing import NamedTuple
 
 from allsource.cli.admin import AdminClient, AdminError
-from allsource.cli.numbers import ranges
 from allsource.cli.web import ask_together
 from allsource.node.cut import HOLD_S
+from allsource.storage.model.printable import ranges
 
 ATTEMPTS_MIN = 5
 _PAUSE_S = 0.2

@@ -7,8 +7,6 @@ import re
 from collections.abc import Sequence
 from decimal import Decimal
 
-from allsource.storage.model.printable import pluralize
-
 _PRINTED_SIZE = re.compile(r"([0-9]+(?:,[0-9]{3})?(?:\.[0-9]+)?) ?([KMGT])(?:iB)?")
 
 
@@ -31,25 +29,6 @@ def show_ms(seconds: float) -> str:
 def show_rate(per_second: float) -> str:
     """Format a rate: `12,345`."""
     return f"{per_second:,.0f}"
-
-
-def ranges(numbers: Sequence[int]) -> str:
-    """Format numbers as sorted ranges: `0-3, 7, 9-10`; `-` for none."""
-    parts: list[str] = []
-    start = previous = None
-    for number in [*sorted(numbers), None]:
-        if previous is not None and number == previous + 1:
-            previous = number
-            continue
-        if start is not None:
-            parts.append(str(start) if start == previous else f"{start}-{previous}")
-        start = previous = number
-    return ", ".join(parts) or "-"
-
-
-def describe_partitions(numbers: Sequence[int]) -> str:
-    """`3 partitions (0-1, 7)`."""
-    return f"{pluralize(len(numbers), 'partition')} ({ranges(numbers)})"
 
 
 def duration(seconds: float) -> str:

@@ -50,7 +50,7 @@ check_option = click.option(
     "--check",
     is_flag=True,
     help="Exit with status 1 if some partition accepts no writes, and with 3 if all do but a node is down,"
-    " damaged, nearly full or unable to catch up.",
+    " damaged, full or unable to catch up.",
 )
 
 NOTHING_CHANGED = "dry run: nothing was changed"

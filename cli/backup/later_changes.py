@@ -13,11 +13,11 @@ from allsource.cli.backup.manifest import Manifest, Segment
 from allsource.cli.backup.restored_log import RestoredLog
 from allsource.cli.backup.stores import Archived
 from allsource.cli.backup.unhandled import groups_in, groups_that_need
-from allsource.cli.numbers import ranges
 from allsource.storage.model.deletion.retention import Policies, StoredPolicies, policy_for
 from allsource.storage.model.entry import NewAppend
 from allsource.storage.model.errors import Corrupt, InvalidRequest
 from allsource.storage.model.partition import POLICY_STREAM, partition_of
+from allsource.storage.model.printable import ranges
 from allsource.storage.model.recovery.restore_deletions import LaterDeletions, LogRepair
 from allsource.storage.model.timer_state.restore_timers import ErasedTimers, ScavengedTimers
 

@@ -9,11 +9,17 @@ import click
 import msgspec
 from msgspec.structs import replace
 
-from allsource.cli.numbers import ranges
-from allsource.cli.output import to_type
+from allsource.cluster.membership.health import assessed
 from allsource.cluster.membership.liveness import DOWN
-from allsource.cluster.membership.status import ClusterView, ClusterWarning, NodeView, PartitionView
+from allsource.cluster.membership.status import (
+    ClusterView,
+    ClusterWarning,
+    NodeView,
+    PartitionView,
+    StatusCondition,
+)
 from allsource.config.version import is_too_old, too_old
+from allsource.storage.model.printable import ranges
 
 
 class NodeTooOld(click.ClickException):
@@ -29,7 +35,8 @@ class ClusterStatus(ClusterView, frozen=True, kw_only=True):
         `NodeTooOld`."""
         if "node" in value and "partitions" in value and is_too_old(version := value.get("version")):
             raise NodeTooOld(too_old(value["node"], version))
-        return msgspec.convert(value, cls)
+        status = msgspec.convert(value, cls)
+        return status if status.health else assessed(status)  # the previous release does not send it
 
     @property
     def lacking(self) -> int:
@@ -42,8 +49,12 @@ class ClusterStatus(ClusterView, frozen=True, kw_only=True):
 
     def ownerless(self) -> list[int]:
         """The partitions that have no leader and so cannot accept appends."""
-        down = {node.id for node in self.nodes if node.state == DOWN or node.disk_hangs}
-        return [part.partition for part in self.partitions if part.owner is None or part.owner in down]
+        return [part.partition for part in self.partitions if part.owner is None]
+
+    def conditions(self) -> list[StatusCondition]:
+        """Those of the cluster, and then those of its members."""
+        own = self.health.conditions if self.health else ()
+        return [*own, *(condition for node in self.nodes for condition in node.conditions)]
 
     def machines(self) -> dict[str, list[NodeView]]:
         """The members by machine, which has the id of its first node."""
@@ -126,16 +137,9 @@ def stop_lines(status: ClusterStatus) -> list[str]:
     ]
 
 
-def lost_lines(status: ClusterStatus, node: NodeView) -> list[str]:
+def lost_lines(node: NodeView) -> list[str]:
     """What to do about a node, if it is lost and down."""
-    if not node.lost or node.state != DOWN or node.empty_disk:
-        return []
-    if status.ownerless():
-        return [
-            f"{node.id} is lost. Keep its data: a partition that has no leader may need it for a quorum"
-        ]
-    remove = to_type("cluster", "remove", node.id, "--dead")
-    return [f"{node.id} is lost. If it will not return, run `{remove}`"]
+    return [_explained(each) for each in node.conditions if each.kind == "lost" and each.steps]
 
 
 def merge_warnings(statuses: Iterable[ClusterStatus]) -> tuple[ClusterWarning, ...]:
@@ -160,8 +164,18 @@ def with_expired_members(status: ClusterStatus, failures: Mapping[str, str]) -> 
 
 
 def warning_lines(status: ClusterStatus) -> list[str]:
-    """A line for each warning, with its advice."""
-    return [f"{warning.kind.upper()}: {warning.message}. {warning.advice}" for warning in status.warnings]
+    """A line for each condition that has a next step, and for each warning that no condition repeats."""
+    conditions = [each for each in status.conditions() if each.steps]
+    shown = {text for each in conditions for text in (each.kind, each.reason)}
+    warnings = [each for each in status.warnings if shown.isdisjoint((each.kind, each.message))]
+    return [
+        *(f"{each.kind.upper()}: {_explained(each)}" for each in conditions),
+        *(f"{each.kind.upper()}: {each.message}. {each.advice}" for each in warnings),
+    ]
+
+
+def _explained(condition: StatusCondition) -> str:
+    return " ".join((f"{condition.reason}.", *condition.steps))
 
 
 def node_rows(status: ClusterStatus) -> list[list[str]]:
@@ -169,7 +183,7 @@ def node_rows(status: ClusterStatus) -> list[list[str]]:
     return [
         [
             node.id,
-            _state(node),
+            state_of(node),
             node.address,
             node.http_address,
             _CODE[node.compiled],
@@ -181,40 +195,11 @@ def node_rows(status: ClusterStatus) -> list[list[str]]:
     ]
 
 
-def why_it_yields(node: NodeView) -> str:
-    """What keeps a node that yields from storing appends."""
-    return "database outage" if node.outage else "disk full" if node.full else "disk nearly full"
+def state_of(node: NodeView) -> str:
+    """A node's state in a few words, such as `up, cordoned`."""
+    return ", ".join(condition.label for condition in node.conditions)
 
 
-def _state(node: NodeView) -> str:
-    words = [EMPTY_DISK if node.empty_disk else node.state]
-    if node.membership != "member":
-        words.append(node.membership)
-    if node.yields:
-        words.append(why_it_yields(node))
-    if node.disk_hangs:
-        words.append("disk hangs")
-    if node.pausing:
-        words.append("pauses repeatedly")
-    if node.cordoned:
-        words.append("cordoned")
-    if node.lost:
-        words.append("lost")
-    if node.reassign_in_s is not None:
-        verb = "return" if node.lost and node.state == "up" else "move"
-        words.append(f"replicas {verb} in {_time(node.reassign_in_s)}")
-    if node.replace_in_s is not None:
-        words.append(f"replaced in {_time(node.replace_in_s)}")
-    if node.damaged:
-        words.append(f"damaged: {ranges(node.damaged)}")
-    return ", ".join(words)
-
-
-def _time(seconds: int) -> str:
-    return f"{seconds} s" if seconds < 120 else f"{round(seconds / 60)} min"
-
-
-EMPTY_DISK = "empty disk"
 NODE_COLUMNS = ("node", "state", "address", "http", "code", "incarnation", "owns", "partitions")
 _CODE = {True: "compiled", False: "python", None: "unknown"}
 

@@ -20,7 +20,6 @@ from allsource.cli.deletion.outside import NamedCopies
 from allsource.cli.deletion.receipt import copy_options, give_receipt
 from allsource.cli.events.find import PREVIEW_STREAMS, erase_by_label, erase_ended_timers
 from allsource.cli.loop import run_loop
-from allsource.cli.numbers import ranges
 from allsource.cli.options import (
     LABEL,
     NOTHING_CHANGED,
@@ -55,7 +54,7 @@ from allsource.storage.model.partition import (
     partition_of_tag,
     tag_of,
 )
-from allsource.storage.model.printable import pluralize, printable
+from allsource.storage.model.printable import pluralize, printable, ranges
 
 _VERSION = click.IntRange(1, NUMBER_MAX)
 _DONE = {"delete": "deleted", "truncate": "deleted", "erase": "erased"}

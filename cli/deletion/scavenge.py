@@ -262,7 +262,7 @@ async def _run(target: Target, *, starts: bool, waits: bool) -> tuple[list[_Node
 
 
 async def _scavenge(target: Target, status: ClusterStatus, *, starts: bool, waits: bool) -> list[_Node]:
-    nodes = [_Node(node.id, node.http_address, advice=lost_lines(status, node)) for node in status.nodes]
+    nodes = [_Node(node.id, node.http_address, advice=lost_lines(node)) for node in status.nodes]
     async with AdminClient(target.web, target.timeout_s, status) as admin:
         # The probe keeps a hung node from delaying the others. Each leader applies the retention policies
         # at the first request, so only the second one covers the truncations of all leaders.

@@ -25,9 +25,9 @@ from allsource.cli.drill.rounds import (
     require_writes,
 )
 from allsource.cli.drill.writers import Writers
-from allsource.cli.numbers import ranges
 from allsource.cluster.membership.changes import founding_map
 from allsource.cluster.membership.cluster_map import MemberState
+from allsource.storage.model.printable import ranges
 
 
 def _start_empty(cluster: ClusterProcess, victims: Sequence[str]) -> None:

@@ -16,7 +16,7 @@ from allsource.cli.control.cluster import ClusterFault, ClusterProcess
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.drill.history import History, longest_outage
 from allsource.cli.drill.writers import Writers
-from allsource.cli.numbers import ranges
+from allsource.storage.model.printable import ranges
 
 ACCEPT_TIMEOUT_S = 30.0
 """The drill fails if a partition with a quorum accepts no writes for this long."""

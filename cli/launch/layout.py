@@ -9,7 +9,7 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from allsource.cli.control.status import ClusterStatus, owner_map, why_it_yields
+from allsource.cli.control.status import ClusterStatus, owner_map
 from allsource.cli.launch.overview import ChildState, NodeSample, Overview, up
 from allsource.cli.numbers import duration, show_rate, size
 from allsource.cluster.membership.liveness import UP
@@ -160,6 +160,9 @@ def _cells(overview: Overview, node: NodeSample) -> dict[str, StyledText]:
     }
 
 
+_SHOWN_CONDITIONS = ("disk_full", "outage", "damaged")
+
+
 def _state(overview: Overview, node: NodeSample) -> StyledText:
     """A node's state in a word or two."""
     if node.status is not None:
@@ -168,11 +171,11 @@ def _state(overview: Overview, node: NodeSample) -> StyledText:
             word += " (by hand)"
         if (verdict := overview.verdict(node.id)) not in ("", UP):
             return StyledText(f"{word}, {verdict} to others", DOUBT)
-        about = [status for status in _node_statuses(overview) if status.id == node.id]
-        if any(report.damaged for report in about):
-            return StyledText(f"{word}, damaged", DOUBT)
-        if reasons := [why_it_yields(report) for report in about if report.yields]:
-            return StyledText(f"{word}, {reasons[0]}", DOUBT)
+        about = [
+            each for view in _node_statuses(overview) if view.id == node.id for each in view.conditions
+        ]
+        if problems := [each.label.partition(":")[0] for each in about if each.kind in _SHOWN_CONDITIONS]:
+            return StyledText(f"{word}, {problems[-1]}", DOUBT)
         if (membership := overview.membership(node.id)) != "member":
             return StyledText(f"{word}, {membership or 'asks to join'}", DOUBT)
         return StyledText(word, GOOD if node.is_ready else DOUBT)

@@ -15,8 +15,8 @@ from enum import Enum
 from functools import cached_property
 
 from allsource.cli.control.status import ClusterStatus, merge_statuses
-from allsource.cli.numbers import describe_partitions
 from allsource.cluster.membership.liveness import UP
+from allsource.storage.model.printable import describe_partitions
 
 
 class ChildState(Enum):

@@ -48,11 +48,6 @@ class ChangeProgress:
         ]
 
     @property
-    def nearly_full(self) -> list[str]:
-        """Running members whose disks are nearly full."""
-        return [node.id for node in self.newest.nodes if node.yields and node.state != DOWN]
-
-    @property
     def without_copy(self) -> list[int]:
         """Partitions that have no leader, and whose replicas all belong to members that are joining."""
         joining = {node.id for node in self.newest.nodes if node.membership == "joining"}

@@ -8,17 +8,17 @@ from typing import Any
 import click
 from msgspec import to_builtins
 
-from allsource.cli.control.status import EMPTY_DISK, ClusterStatus, lost_lines
+from allsource.cli.control.status import ClusterStatus, state_of
 from allsource.cli.members.progress import ChangeProgress, listening, rates
 from allsource.cli.members.space_report import bar
-from allsource.cli.numbers import describe_partitions, duration, size
+from allsource.cli.numbers import duration, size
 from allsource.cli.output import to_type
 from allsource.cluster.membership.addresses import Endpoint
 from allsource.cluster.membership.cluster_map import ClusterMap
 from allsource.cluster.membership.liveness import DOWN
-from allsource.cluster.membership.status import BLOCKED, MoveProgress, MoveView, NodeView, Rebalance
+from allsource.cluster.membership.status import BAD, BLOCKED, MoveProgress, MoveView, NodeView, Rebalance
 from allsource.config.values import written_address
-from allsource.storage.model.printable import pluralize
+from allsource.storage.model.printable import describe_partitions, pluralize
 
 MEMBER_COLUMNS = ("node", "member", "state", "zone", "address", "http", "copies", "leads")
 MOVE_COLUMNS = ("partition", "now", "wanted", "missing entries", "state", "copied")
@@ -54,36 +54,10 @@ def head(now: ChangeProgress) -> str:
 
 def problems(now: ChangeProgress) -> list[str]:
     """The problems that need attention, worst first."""
-    nodes = now.newest.nodes
-    down = [node for node in nodes if node.state == DOWN and not node.disk_hangs]  # that has a warning
-    return [
-        *_outages(now),
-        *(
-            f"{node.id} has an empty disk" if node.empty_disk else f"{node.id} is down"
-            for node in down
-            if node.id not in now.awaited
-        ),
-        *(f"{node.id} is damaged: {describe_partitions(node.damaged)}" for node in nodes if node.damaged),
-        *(
-            f"{node.id} has a database outage"
-            if node.outage
-            else f"{node.id} has a {'full' if node.full else 'nearly full'} disk"
-            for node in nodes
-            if node.id in now.nearly_full
-        ),
-        *(warning.message for warning in now.newest.warnings if warning.fails_check),
-    ]
-
-
-def _outages(now: ChangeProgress) -> list[str]:
-    """The problems that keep partitions from accepting writes."""
-    ownerless, full = now.newest.ownerless(), set(now.nearly_full)
-    rejecting = [part.partition for part in now.newest.partitions if full.issuperset(part.replicas)]
-    lacks = "can store appends" if any(node.outage for node in now.newest.nodes) else "has free space"
-    return [
-        *([f"no owner, so no writes: {describe_partitions(ownerless)}"] if ownerless else []),
-        *([f"no replica {lacks}, so no writes: {describe_partitions(rejecting)}"] if rejecting else []),
-    ]
+    newest = now.newest
+    awaited = [each for node in newest.nodes if node.id in now.awaited for each in node.conditions]
+    reasons = [each.reason for each in newest.conditions() if each.fails_check and each not in awaited]
+    return list(dict.fromkeys([*reasons, *(each.message for each in newest.warnings if each.fails_check)]))
 
 
 class Degraded(click.ClickException):
@@ -96,7 +70,8 @@ def check_health(now: ChangeProgress) -> None:
     """The test of `--check`. Raises `ClickException` if a partition accepts no writes, else `Degraded` if
     there is any other problem. A membership change in progress is not a problem."""
     if descriptions := problems(now):
-        kind = click.ClickException if _outages(now) else Degraded
+        has_outage = any(each.level == BAD for each in now.newest.conditions())
+        kind = click.ClickException if has_outage else Degraded
         raise kind(f"the cluster is not healthy: {'; '.join(descriptions)}")
 
 
@@ -106,7 +81,7 @@ def member_rows(now: ChangeProgress) -> list[list[str]]:
         [
             node.id,
             node.membership,
-            "not there yet" if node.id in now.awaited else EMPTY_DISK if node.empty_disk else node.state,
+            state_of(node),
             node.zone or "-",
             node.address,
             node.http_address,
@@ -190,12 +165,6 @@ def missing_replicas(now: ChangeProgress) -> list[str]:
             since = f"{node.id} has been down for {duration(node.silent_s)}"
             since = f"{node.id} has an empty disk" if node.empty_disk else since
             lines.append(f"{since}: a replica is missing for {describe_partitions(missed)}")
-        lines += lost_lines(now.newest, node)
-        if node.reassign_in_s is not None:
-            verb = "return to" if node.lost and node.state != DOWN else "move away from"
-            lines.append(f"replicas {verb} {node.id} in {duration(node.reassign_in_s)}")
-        if node.replace_in_s is not None:
-            lines.append(f"{node.id} is replaced in {duration(node.replace_in_s)}")
         awaiting = [move.partition for move in now.newest.moves if node.id in move.missing_entries]
         if node.state == DOWN and awaiting and node.id not in now.awaited:
             advice = (
@@ -225,7 +194,7 @@ def progress_line(now: ChangeProgress) -> str:
         return "done: all replicas have caught up and leaders are in place"
     text = [paused_line()] if now.newest.paused else []
     if ownerless := now.newest.ownerless():
-        text.append(f"{pluralize(len(ownerless), 'partition has', 'partitions have')} no owner")
+        text.append(f"{pluralize(len(ownerless), 'partition has', 'partitions have')} no leader")
     if now.awaited:
         text.append(f"waiting for {', '.join(now.awaited)} to be started")
     if now.newest.moves:
@@ -268,6 +237,7 @@ def status_json(now: ChangeProgress) -> dict[str, Any]:
         "cluster": newest.cluster,
         "map_version": newest.map_version,
         "settled": now.is_done and pauses.issuperset(problems(now)),
+        "health": to_builtins(newest.health),
         "paused": newest.paused,
         "without_owner": newest.ownerless(),
         "lost": [node.id for node in newest.nodes if node.lost],
@@ -275,7 +245,8 @@ def status_json(now: ChangeProgress) -> dict[str, Any]:
         "warnings": to_builtins(newest.warnings),
         "stop_waits_for": {node.id: node.stop_waits_for for node in newest.nodes},
         "members": [
-            _member_json(row, node) for row, node in zip(member_rows(now), newest.nodes, strict=True)
+            _member_json(row, node, is_awaited=node.id in now.awaited)
+            for row, node in zip(member_rows(now), newest.nodes, strict=True)
         ],
         "rebalance": to_builtins(newest.rebalance),
         "space": to_builtins(newest.space),
@@ -292,10 +263,12 @@ def status_json(now: ChangeProgress) -> dict[str, Any]:
     }
 
 
-def _member_json(row: Sequence[str], node: NodeView) -> Mapping[str, Any]:
+def _member_json(row: Sequence[str], node: NodeView, *, is_awaited: bool) -> Mapping[str, Any]:
     fields: dict[str, Any] = dict(zip(MEMBER_COLUMNS, row, strict=True))
+    fields["state"] = "not there yet" if is_awaited else node.state  # scripts compare it
+    fields["conditions"] = to_builtins(node.conditions)
     if node.machine:
         fields["machine"] = node.machine
-    if node.empty_disk:  # scripts compare the state
+    if node.empty_disk:
         fields |= {"state": node.state, "empty_disk": True, "replace_in_s": node.replace_in_s}
     return {**fields, "copies": int(fields["copies"]), "leads": int(fields["leads"])}

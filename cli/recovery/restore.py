@@ -17,7 +17,6 @@ from allsource.cli.backup.command import microseconds_of
 from allsource.cli.backup.manifest import BACKUPS, UNFINISHED
 from allsource.cli.backup.stores import S3
 from allsource.cli.config_file import EXISTING_FILE, SEARCH_ORDER, given_or_default
-from allsource.cli.numbers import ranges
 from allsource.cli.options import (
     json_option,
 )
@@ -35,7 +34,7 @@ from allsource.config.values import file_of, is_loopback
 from allsource.node.admission.file import read_users
 from allsource.storage.files.format import Format
 from allsource.storage.model.errors import InvalidRequest
-from allsource.storage.model.printable import pluralize
+from allsource.storage.model.printable import pluralize, ranges
 from allsource.storage.model.recovery.forced import GENERATION_OFFSET
 from allsource.storage.platform import require_rocksdb
 

@@ -6,9 +6,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from allsource.cli.numbers import ranges
 from allsource.cli.output import note, say, to_type
-from allsource.storage.model.printable import pluralize, printable
+from allsource.storage.model.printable import pluralize, printable, ranges
 from allsource.storage.model.recovery.restore_deletions import Missing
 from allsource.storage.model.recovery.restore_point import RestorePoint
 from allsource.storage.model.times import rfc3339

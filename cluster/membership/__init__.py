@@ -28,4 +28,5 @@ registry       `NodeRegistry`: one process's view of the cluster, and the leader
 router         `RequestRouter`: where a request goes
 clocks         the cluster's median wall clock, for event timestamps only
 status         the structs of `GET /v1/cluster`, which the node and the command line share
+health         the state of each node, each partition and the cluster, with its reason and next steps
 """

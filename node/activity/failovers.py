@@ -23,7 +23,9 @@ from allsource.node.activity.report import NodeState
 
 FULL: Final = "full"
 """The state of a node that runs, but is down for consensus because its disk is full."""
-State = NodeState | Literal["full"]
+EMPTY: Final = "empty"
+"""The state of a node that runs, but is down for consensus because its data directory is empty."""
+State = NodeState | Literal["full", "empty"]
 
 STARTUP_TIMEOUTS = 4
 """For this many suspicion timeouts after the start, a missing leader may only be unknown to this node."""
@@ -166,9 +168,10 @@ class FailoverWatch:
             and now - self._looked_at <= self._overdue_us
         )
 
-    def poll(self, now: int, full: Collection[str] = ()) -> list[str]:
+    def poll(self, now: int, full: Collection[str] = (), empty: Collection[str] = ()) -> list[str]:
         """Record what has changed since the last call. `full` are the nodes that cannot write their logs
-        for lack of space. Returns the nodes that are no longer members."""
+        for lack of space, and `empty` those that have lost their data. Returns the nodes that are no longer
+        members."""
         timeline, registry = self.timeline, self._registry
         if (
             now - self._looked_at > self._suspicion_us
@@ -176,7 +179,7 @@ class FailoverWatch:
             self._pause = self._looked_at, now
             timeline.set_state(self._detector.self_id, DOWN, self._looked_at)
         self._looked_at, self._detector_version = now, self._detector.version
-        removed = self._look_at_nodes(now, full)
+        removed = self._look_at_nodes(now, full, empty)
         has_changed, self._version = registry.version != self._version, registry.version
         for partition in range(registry.partition_count) if has_changed else sorted(self._unheard):
             self._look_at_partition(partition, now)
@@ -189,10 +192,12 @@ class FailoverWatch:
             self._is_starting = is_early and None in timeline.leaders
         return removed
 
-    def _look_at_nodes(self, now: int, full: Collection[str]) -> list[str]:
+    def _look_at_nodes(self, now: int, full: Collection[str], empty: Collection[str]) -> list[str]:
         timeline, members = self.timeline, self._registry.all_nodes()
         for node in members:
             state: State = FULL if node.id in full else self._detector.state(node.id)
+            if state == DOWN and node.id in empty:
+                state = EMPTY
             before = timeline.states.get(node.id)
             if state != before:
                 timeline.set_state(

@@ -8,7 +8,7 @@ can be added up, even if the nodes' clocks differ.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import accumulate
 from operator import attrgetter, sub
 
@@ -18,7 +18,7 @@ from allsource.cluster.consensus.messages import Heartbeat
 from allsource.cluster.membership.clocks import ClusterClock
 from allsource.cluster.membership.liveness import DOWN
 from allsource.cluster.shell.replica import Replica
-from allsource.node.activity.failovers import FULL, FailoverWatch, LeaderRecord, Record, State
+from allsource.node.activity.failovers import EMPTY, FULL, FailoverWatch, LeaderRecord, Record, State
 from allsource.node.activity.lag import ReplicaLag
 from allsource.node.activity.report import (
     ClusterActivity,
@@ -60,13 +60,16 @@ class ActivityRecorder:
         steady_us: Callable[[], int],
         wall_us: Callable[[], int],
         log: FilteringBoundLogger,
+        empty_nodes: Callable[[], Collection[str]] = tuple,
     ) -> None:
-        """`properties` returns those of the node's storage."""
+        """`properties` returns those of the node's storage, and `empty_nodes` the members that run on an
+        empty data directory instead of their own."""
         core, now = replica.core, steady_us()
         self._replica = replica
         self._node_id = core.node_id
         self._instruments = instruments
         self._properties = properties
+        self._empty_nodes = empty_nodes
         self._cluster_clock = cluster_clock
         self._steady_us = steady_us
         self._wall_us = wall_us
@@ -124,7 +127,7 @@ class ActivityRecorder:
     def poll(self) -> None:
         """Record the changes of leaders and node states since the last call."""
         try:
-            for node in self._failovers.poll(self._steady_us(), self._full_nodes()):
+            for node in self._failovers.poll(self._steady_us(), self._full_nodes(), self._empty_nodes()):
                 self._traffic.forget(node)
                 self._lag.forget(node)
         except Exception:
@@ -244,6 +247,7 @@ class ActivityRecorder:
         now_ms, since_ms = self._ms(now), self._ms(timeline.since)
         initial_ms = since_ms if seen is None else changes[0].time_ms if changes else now_ms
         full = [node for node, state in states.items() if state == FULL]
+        empty = [node for node, state in states.items() if state == EMPTY]
         rows = [] if redacted else self._traffic.after(rows_seen)
         return ClusterActivity(
             node=self._node_id,
@@ -255,7 +259,7 @@ class ActivityRecorder:
             redacted=redacted,
             samples=[TrafficSample(self._ms(row.at), row.nodes) for row in rows],
             initial=InitialState(
-                initial_ms, leaders, {node: _reported(states[node]) for node in states}, full
+                initial_ms, leaders, {node: _reported(states[node]) for node in states}, full, empty
             ),
             changes=changes,
             lag=[] if redacted else self.lags(timeline.leaders),
@@ -297,11 +301,12 @@ class ActivityRecorder:
         time_ms = self._ms(max(record.at, self._failovers.timeline.since))
         if isinstance(record, LeaderRecord):
             return LeaderChange(time_ms, record.partition, record.leader, record.term)
-        return NodeChange(time_ms, record.node, _reported(record.state), full=record.state == FULL)
+        state = record.state
+        return NodeChange(time_ms, record.node, _reported(state), state == FULL, state == EMPTY)
 
     def _ms(self, at: int) -> int:
         return (at + self._offset_us) // 1000
 
 
 def _reported(state: State) -> NodeState:
-    return DOWN if state == FULL else state
+    return DOWN if state in (FULL, EMPTY) else state

@@ -50,6 +50,7 @@ class NodeChange(Struct, tag="node", tag_field="kind", gc=False):
     node: str
     state: NodeState
     full: Annotated[bool, Meta(description="It is `down` only because its disk is full.")] = False
+    empty_disk: Annotated[bool, Meta(description="It is `down` only because its disk is empty.")] = False
 
 
 class InitialState(Struct):
@@ -60,6 +61,9 @@ class InitialState(Struct):
     nodes: dict[str, NodeState]
     full: Annotated[list[str], Meta(description="Those that are `down` only for a full disk.")] = field(
         default_factory=list
+    )
+    empty_disk: Annotated[list[str], Meta(description="Those that are `down` only for an empty disk.")] = (
+        field(default_factory=list)
     )
 
 

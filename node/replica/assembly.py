@@ -12,6 +12,7 @@ from allsource.cluster.budgets.time_slices import TimeSlices, YieldingTimeSlices
 from allsource.cluster.consensus.multiraft import ConsensusConfig, MultiRaft
 from allsource.cluster.consumer_groups.host import GroupHost
 from allsource.cluster.membership.addresses import Endpoint
+from allsource.cluster.membership.changes import is_awaited
 from allsource.cluster.membership.clocks import ClusterClock
 from allsource.cluster.membership.cluster_map import ClusterMap, Member
 from allsource.cluster.membership.copy_plan import capacity_of
@@ -505,6 +506,11 @@ def _build_timers(base: _Base, suspension: Suspension) -> Timers:
 
 def _build_activity(base: _Base) -> ActivityRecorder:
     context = base.context
+
+    def empty_nodes() -> list[str]:
+        members = map(base.reconciler.map.member, context.empty_disks())
+        return [member.id for member in members if member is not None and not is_awaited(member)]
+
     return ActivityRecorder(
         base.driver.replica,
         context.instruments,
@@ -513,6 +519,7 @@ def _build_activity(base: _Base) -> ActivityRecorder:
         steady_us=context.clocks.steady,
         wall_us=context.clocks.wall,
         log=context.log,
+        empty_nodes=empty_nodes,
     )
 
 

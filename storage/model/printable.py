@@ -9,6 +9,8 @@ keeps its meaning.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 _SHORT = {"\n": "\\n", "\r": "\\r", "\t": "\\t"}
 
 
@@ -27,6 +29,25 @@ def printable_lines(text: str) -> str:
 def pluralize(count: int, singular: str, plural: str = "") -> str:
     """A count with its noun: `1 event`, `1,200 events`. Pass `plural` unless it only adds an `s`."""
     return f"{count:,} {singular if count == 1 else plural or singular + 's'}"
+
+
+def ranges(numbers: Sequence[int]) -> str:
+    """Format numbers as sorted ranges: `0-3, 7, 9-10`; `-` for none."""
+    parts: list[str] = []
+    start = previous = None
+    for number in [*sorted(numbers), None]:
+        if previous is not None and number == previous + 1:
+            previous = number
+            continue
+        if start is not None:
+            parts.append(str(start) if start == previous else f"{start}-{previous}")
+        start = previous = number
+    return ", ".join(parts) or "-"
+
+
+def describe_partitions(numbers: Sequence[int]) -> str:
+    """`3 partitions (0-1, 7)`."""
+    return f"{pluralize(len(numbers), 'partition')} ({ranges(numbers)})"
 
 
 def _escaped(code: int) -> str:

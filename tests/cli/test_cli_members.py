@@ -20,7 +20,7 @@ import pytest
 import structlog
 
 from allsource.cli.app import run
-from allsource.cli.control.status import ClusterStatus
+from allsource.cli.control.status import ClusterStatus, warning_lines
 from allsource.cli.members import command as members_command
 from allsource.cli.members.api import ClusterApi
 from allsource.cli.members.planned import Planned
@@ -664,7 +664,8 @@ def test_status_advises_no_removal_of_a_node_that_a_quorum_may_need(three: Clust
     catching_up = [{"node": "n3", "missing_entries": None}]
     view["moves"] = [{"partition": 1, "voters": ["n1"], "wanted": ["n3"], "catching_up": catching_up}]
     view["partitions"][0]["owner"] = "n1" if has_quorum else None
-    lines = missing_replicas(progress([ClusterStatus.read(completed(view))]))
+    status = ClusterStatus.read(completed(view))
+    lines = [*warning_lines(status), *missing_replicas(progress([status]))]
     assert sum("--dead" in line for line in lines) == (2 if has_quorum else 0)
 
 
@@ -705,10 +706,10 @@ def test_an_outage_is_reported_first(three: ClusterMap) -> None:
     assert found is not None
     said = head(found).partition("; ")[2]
     assert said == (
-        "no owner, so no writes: 32 partitions (0-31); n2 is down; n3 is down;"
-        " n1 is damaged: 1 partition (4)"
+        "no quorum, so no writes: 32 partitions (0-31); n1 is damaged: 1 partition (4);"
+        " n2 is down; n3 is down"
     )
-    assert progress_line(found) == "32 partitions have no owner"
+    assert progress_line(found) == "32 partitions have no leader"
     assert not found.is_done, "who waits for a change waits for owners too"
     assert status_json(found)["settled"] is False
 
@@ -722,7 +723,7 @@ def test_status_names_full_disks_and_the_partitions_that_reject_events(
         node["yields"] = True
     found = progress([ClusterStatus.read(seen)])
     assert found is not None
-    assert "n1 has a nearly full disk" in head(found)
+    assert "n1 has a full disk" in head(found)
     assert ("32 partitions (0-31)" in head(found)) == (full == 3)
     assert status_json(found)["settled"] is False
 
@@ -737,7 +738,7 @@ def test_plain_status_counts_partitions_without_a_leader(
 
     monkeypatch.setattr(ask, "_status", seen)
     assert run(["status", "--config", str(tmp_path / "three.yaml")]) == 0
-    assert "32 of 32 partitions have no owner" in capsys.readouterr().out
+    assert "NO_QUORUM: no quorum, so no writes: 32 partitions" in capsys.readouterr().out
 
 
 @pytest.mark.long

@@ -16,7 +16,7 @@ from rich.console import Console
 from allsource.cli import output
 from allsource.cli.control.status import owner_map
 from allsource.cli.event_text.show import event_json, event_line, partition_line, tag_line
-from allsource.cli.numbers import percentile, ranges, show_ms, show_rate
+from allsource.cli.numbers import percentile, show_ms, show_rate
 from allsource.cli.output import (
     echo_json,
     echo_table,
@@ -28,6 +28,7 @@ from allsource.cli.output import (
     to_type,
 )
 from allsource.storage.model.events import BINARY, JSON, Event
+from allsource.storage.model.printable import ranges
 
 
 @pytest.mark.parametrize(

@@ -22,8 +22,9 @@ from allsource.cli.drill.checks import Fault, judge
 from allsource.cli.drill.history import longest_outage
 from allsource.cli.drill.readback import read_back
 from allsource.cli.drill.writers import Clock, Writers
-from allsource.cli.numbers import percentile, ranges
+from allsource.cli.numbers import percentile
 from allsource.cli.targets import connect
+from allsource.storage.model.printable import ranges
 from tests.network.cluster import LanCluster, write_lan_config
 from tests.network.lan import Lan, own_network
 from tests.network.scenarios import SCENARIOS, Scenario

@@ -389,7 +389,7 @@ async def test_a_node_with_a_full_disk_is_shown_as_full_and_keeps_its_peers_runn
             status = merge_statuses(
                 [ClusterStatus.read(view.describe()) for view in cluster.views.values()]
             )
-            assert [row[1] for row in node_rows(status)] == ["up", "up", "up, disk full"]
+            assert [row[1] for row in node_rows(status)] == ["up", "up", "up, disk full, log stopped"]
             (reason,) = cluster.views["n1"].stop_waits_for()
             assert "n3 can store" in reason
             assert stop_lines(status) == [f"DO NOT STOP {node}: {reason}" for node in ("n1", "n2")]

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from allsource.cli.numbers import percentile, ranges
+from allsource.cli.numbers import percentile
+from allsource.storage.model.printable import ranges
 
 MIB = 1 << 20
 

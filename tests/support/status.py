@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+import msgspec
+
+from allsource.cluster.membership.status import ClusterView
 from allsource.config.version import VERSION
 
 _CLUSTER = {
@@ -64,3 +67,31 @@ def completed(view: Mapping[str, Any]) -> dict[str, Any]:
     """The response of `GET /v1/cluster`, with a neutral value for each field that `view` lacks."""
     items = {name: [rest | item for item in view.get(name, ())] for name, rest in _ITEMS.items()}
     return {**_CLUSTER, **view, **items}
+
+
+def status_of(count: int, changes: Any = (), **fields: Any) -> ClusterView:
+    """What n1 observes of `count` nodes with as many partitions, each led by the first of its three nodes.
+    `changes` has fields by node or by partition."""
+    ids, changes = [f"n{number + 1}" for number in range(count)], dict(changes)
+    node = {
+        "state": "up",
+        "yields": False,
+        "damaged": [],
+        "incarnation": 1,
+        "address": "",
+        "http_address": "",
+    }
+    rows = [(ids + ids)[first : first + min(3, count)] for first in range(count)]
+    part = {"term": 1, "commit_index": 0, "last_position": 0}
+    view = {
+        **dict.fromkeys(("cluster", "storage", "durability", "durability_means"), ""),
+        "node": "n1",
+        "pid": 1,
+        "replication_factor": min(3, count),
+        "nodes": [{"id": one, **node, **changes.get(one, {})} for one in ids],
+        "partitions": [
+            {"partition": p, "owner": row[0], "replicas": row, "wanted": row, **part, **changes.get(p, {})}
+            for p, row in enumerate(rows)
+        ],
+    }
+    return msgspec.convert(completed(view | fields), ClusterView)

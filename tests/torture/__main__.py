@@ -41,9 +41,10 @@ from allsource.cli.drill.checks import Fault, Log, judge
 from allsource.cli.drill.history import ACKNOWLEDGED, Attempt, History
 from allsource.cli.drill.readback import read_back
 from allsource.cli.drill.writers import Clock, Writers
-from allsource.cli.numbers import percentile, ranges
+from allsource.cli.numbers import percentile
 from allsource.cli.targets import connect
 from allsource.storage.model.partition import DELETIONS
+from allsource.storage.model.printable import ranges
 from tests.lifecycle import run as lifecycle
 from tests.network.cluster import LanCluster, write_lan_config
 from tests.network.lan import Lan, own_network

@@ -25,8 +25,8 @@ from allsource.cli.drill.page.charts import (
 from allsource.cli.drill.report import INTERRUPTED, Report, outcome_of, repair_lines
 from allsource.cli.drill.rounds import InjectedFault, Round
 from allsource.cli.drill.timeline import DrillTimeline, Injection, Interval
-from allsource.cli.numbers import percentile, ranges, show_ms
-from allsource.storage.model.printable import pluralize
+from allsource.cli.numbers import percentile, show_ms
+from allsource.storage.model.printable import pluralize, ranges
 
 ROUNDS_MAX = 10
 """How many rounds get charts of their own."""

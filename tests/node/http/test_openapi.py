@@ -62,6 +62,11 @@ def test_the_document_is_valid() -> None:
     validate(described())
 
 
+def test_no_two_types_have_one_name() -> None:
+    """Both would get their module's name as a prefix, which renames a class of every generated client."""
+    assert [name for name in described()["components"]["schemas"] if "__" in name or "." in name] == []
+
+
 def test_the_document_has_the_limits_of_its_node() -> None:
     limits = Limits(append_events_max=7, read_events_max=11, request_timeout_ms=1234)
     found = described(limits, partitions=5)

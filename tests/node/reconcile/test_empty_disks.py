@@ -8,11 +8,11 @@ from dataclasses import replace
 import pytest
 import structlog
 
-from allsource.cli.control.status import ClusterStatus, node_rows
+from allsource.cli.control.status import ClusterStatus, node_rows, warning_lines
 from allsource.cli.members.api import ClusterApi
 from allsource.cli.members.command import _commit_unplanned, _cordon
 from allsource.cli.members.progress import progress
-from allsource.cli.members.report import missing_replicas, problems, status_json
+from allsource.cli.members.report import problems, status_json
 from allsource.cluster.membership.changes import apply, members_of
 from allsource.cluster.membership.decisions import Action, Decision
 from allsource.cluster.protocol.frames import ProtocolError
@@ -88,7 +88,7 @@ async def test_1_and_3_the_status_tells_an_empty_disk_and_the_old_directory_retu
         assert node_rows(status)[2][1] == "empty disk, replaced in 30 min"
         now = progress([status, await status_of(nodes, "n3")])
         assert ("n3 has an empty disk" in problems(now), now.late) == (True, ())
-        assert any("n3 is replaced in" in line for line in missing_replicas(now))
+        assert any("is replaced in 30 min" in line for line in warning_lines(now.newest))
         assert {"state": "down", "empty_disk": True}.items() <= status_json(now)["members"][2].items()
         member = member_name("n1", "0" * 12, "")
         code, error = await nodes.http("n3", f"/v1/groups/g/members/{member}/ack", {"batch": 1})

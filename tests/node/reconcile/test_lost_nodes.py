@@ -7,11 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from allsource.cli.control.status import ClusterStatus, node_rows
+from allsource.cli.control.status import ClusterStatus, node_rows, warning_lines
 from allsource.cli.deletion.scavenge import _scavenge
 from allsource.cli.members.command import _cordon
-from allsource.cli.members.progress import progress
-from allsource.cli.members.report import missing_replicas
 from allsource.cli.web import web_of
 from allsource.cluster.consensus.messages import Heartbeat
 from allsource.cluster.membership import changes
@@ -38,10 +36,8 @@ async def test_the_status_says_when_replicas_will_move():
         await until(lambda: view.describe()["nodes"][3]["reassign_in_s"])
         states = [row[1] for row in node_rows(ClusterStatus.read(view.describe()))]
         assert states[3] == "down, replicas move in 30 min"
-        assert any(
-            "from n4 in" in line
-            for line in missing_replicas(progress([ClusterStatus.read(view.describe())]))
-        )
+        (line,) = warning_lines(ClusterStatus.read(view.describe()))
+        assert "move to other nodes in 30 min" in line
 
 
 async def test_the_replicas_of_a_node_that_hears_nobody_count_as_missing():
