@@ -22,6 +22,7 @@ from allsource.cli.web import trust_of
 from allsource.client import Client
 from allsource.cluster.protocol.user_proof import SECRET_BYTES, AccessToken
 from integration.harness import CLIENT_SECRET, PARTITIONS, PATIENCE_S, SECRET, Answer, enable_tls, wait_for
+from tests.support.cluster_files import found_with
 
 T = TypeVar("T")
 USERS_FILE = "users.yaml"
@@ -87,9 +88,9 @@ class Nodes:
         """Resume or start the nodes that are not running, and wait until the cluster has settled."""
         while self._paused:
             self.process.nodes[self._paused.pop()].resume()
-        for node in self.process.nodes.values():
-            if not node.running:
-                node.start()
+        for node in self.process.present:
+            if not self.process.nodes[node].running:
+                self.process.start(node)
         self.run(self.process.settled(PATIENCE_S))
 
     def delete_groups(self) -> None:
@@ -141,8 +142,11 @@ def write_users(directory: Path, users: list[dict[str, Any]]) -> None:
 
 
 @contextmanager
-def running(directory: Path, count: int, *, uses_tls: bool = False, **settings: Any) -> Iterator[Nodes]:
-    """A settled cluster. With `auth={"users_file": USERS_FILE}` it has a users file, at first empty."""
+def running(
+    directory: Path, count: int, *, founders: int = 0, uses_tls: bool = False, **settings: Any
+) -> Iterator[Nodes]:
+    """A settled cluster, of all nodes or of the first `founders`. With `auth={"users_file": USERS_FILE}` it
+    has a users file, at first empty."""
     if "auth" in settings:
         write_users(directory, [])
     ids = [f"n{number}" for number in range(1, count + 1)]
@@ -155,6 +159,8 @@ def running(directory: Path, count: int, *, uses_tls: bool = False, **settings: 
             pool.submit(asyncio.run, enable_tls(config)).result()
     loop, stack = asyncio.new_event_loop(), AsyncExitStack()
     nodes = Nodes(ClusterProcess(config, poll_s=0.1), loop)
+    if founders:
+        found_with(nodes.process, ids[:founders])
     thread = threading.Thread(target=loop.run_forever, daemon=True)
     thread.start()
     try:

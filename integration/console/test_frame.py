@@ -149,11 +149,11 @@ def test_a_subscription_continues_through_another_member(
     append_and_receive()
 
     getattr(cluster, fault)("n1")
-    expect(notice).to_contain_text(re.compile("n1 is not responding.* through n[23]"))
-    expect(page.get_by_role("banner")).to_contain_text("1 node down")
+    expect(notice).to_contain_text(re.compile("n1 is .* through n[23]"))
+    expect(page.get_by_role("banner")).to_contain_text("n1: down")
     append_and_receive()
     page.get_by_role("link", name="Membership").click()
-    expect(page.get_by_role("row").filter(has_text="Down")).to_contain_text("n1")
+    expect(page.get_by_role("row").filter(has_text="down")).to_contain_text("n1")
 
     cluster.restore()
     expect(notice).to_be_empty()

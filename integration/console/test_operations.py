@@ -54,7 +54,7 @@ def test_membership_and_the_overview_show_the_moves(page: Page, cluster: Nodes) 
 
     page.goto(cluster.url("/operations"))
     rows = page.get_by_role("region", name="Members").get_by_role("row")
-    expect(rows).to_contain_text([re.compile(rf"{node}UpMember.*8$") for node in ("n1", "n2", "n3")])
+    expect(rows).to_contain_text([re.compile(rf"{node}up.*8$") for node in ("n1", "n2", "n3")])
     expect(page.get_by_text("No replica is moving")).to_be_visible()
 
     page.route("**/v1/cluster", with_move)
@@ -83,7 +83,7 @@ def test_the_nodes_of_one_machine_are_shown_with_it(page: Page, cluster: Nodes) 
     page.route("**/v1/cluster", with_machine)
     page.goto(cluster.url("/operations"))
     rows = page.get_by_role("region", name="Members").get_by_role("row")
-    expect(rows).to_contain_text(["n1UpMembern1", "n2UpMembern1", "n3UpMembern3"])
+    expect(rows).to_contain_text(["n1upn1", "n2upn1", "n3upn3"])
     page.goto(cluster.url("/"))
     expect(
         page.get_by_role("region", name="Nodes").get_by_role("columnheader", name="Machine")

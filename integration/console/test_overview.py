@@ -5,11 +5,14 @@ import shlex
 import time
 
 from click.testing import CliRunner
+from msgspec import to_builtins
 from playwright.sync_api import expect
 
 from allsource.cli.app import cli
+from allsource.cluster.membership.health import assessed
 from integration.console.events import copied
 from integration.harness import PATIENCE_S
+from tests.support.status import status_of
 
 MARKUP = "<img src=x onerror=alert(1)>'\u202e"
 
@@ -61,7 +64,7 @@ def test_shows_health_traffic_and_partitions_that_lead_to_their_events(page, clu
         expect(partitions(page, f"Led by {node}")).to_have_count(owners.count(node))
         expect(
             page.get_by_role("region", name="Nodes").get_by_role("row").filter(has_text=node)
-        ).to_contain_text(re.compile(r"up.*iB"))
+        ).to_contain_text(re.compile(r"up\d"))
 
     chart = page.get_by_role("slider", name="Appends")
     written = cluster.append("overview-traffic", {"type": "Counted", "data": {}})
@@ -95,7 +98,7 @@ def test_follows_the_loss_of_its_own_node_and_then_of_the_quorum(page, cluster, 
     expect(page.get_by_role("status", name="Connection")).to_contain_text("n1")
     expect(partitions(page, "Led by n1")).to_have_count(0)
     expect(partitions(page, re.compile("Led by n[23]")).filter(has_text="2 of 3")).to_have_count(total)
-    expect(page.get_by_role("link", name="n1 was lost")).to_be_visible()
+    expect(page.get_by_role("link", name="n1 went down")).to_be_visible()
     warning = page.get_by_role("region", name="Warnings").locator(".notice", has_text="n1 is down")
     assert copied(page, warning.get_by_role("button", name="Copy").first) == "allsource node --id n1"
 
@@ -119,7 +122,7 @@ def test_a_user_with_narrow_grants_sees_one_nodes_health_without_its_traffic(pag
     )
     expect(page.get_by_text("need the role ops")).to_be_visible()
     expect(page.get_by_role("slider")).to_have_count(0)
-    expect(page.get_by_role("columnheader", name="Stored")).to_have_count(0)
+    expect(page.get_by_role("columnheader", name="Lag")).to_have_count(0)
     expect(page.get_by_role("img", name="Partition 0,")).to_be_visible()
     expect(partitions(page, "Led by n1")).to_have_count(0)
 
@@ -161,33 +164,7 @@ def test_the_warnings_about_retention_say_what_to_run(page, cluster):
 
 
 def made_up(count, changes=(), **fields):
-    """The status of `count` nodes with as many partitions. `changes` has fields by node or partition."""
-    ids, changes = [f"n{number + 1}" for number in range(count)], dict(changes)
-    node = {"state": "up", "membership": "member", "yields": False, "damaged": [], "incarnation": 1}
-    rows = [(ids + ids)[first : first + min(3, count)] for first in range(count)]
-    return {
-        "node": "n1",
-        "replication_factor": min(3, count),
-        "nodes": [{"id": one, **node, **changes.get(one, {})} for one in ids],
-        "partitions": [
-            {
-                "partition": number,
-                "owner": row[0],
-                "term": 1,
-                "replicas": row,
-                "wanted": row,
-                "damaged": None,
-            }
-            | changes.get(number, {})
-            for number, row in enumerate(rows)
-        ],
-        "warnings": [],
-        "clock_warnings": [],
-        "retention_holds": [],
-        "transition": "",
-        "open_to_others": "",
-        **fields,
-    }
+    return to_builtins(assessed(status_of(count, changes, **fields)))
 
 
 DOWN, FULL = {"state": "down"}, {"yields": True}
@@ -197,31 +174,36 @@ STATES = [
     (made_up(1), [], "ok", []),
     (made_up(9), [{"n2": 1000}], "ok", []),
     (made_up(9, {"n9": DOWN, 8: {"owner": "n1"}}), [{"n9": 5000}], "warn", [("warn", "n9 is down")]),
-    (made_up(3, {"n3": DOWN}), [], "bad", [("bad", "No leader for partition 2"), ("warn", "n3")]),
+    (made_up(3, {"n3": DOWN}), [], "bad", [("bad", "No leader"), ("warn", "n3")]),
     (
         made_up(9, {"n5": DOWN, "n6": DOWN, 3: {"owner": None}, 5: {"owner": "n7"}}),
         [],
         "bad",
         [
-            ("bad", "No quorum for 2 partitions (3\u20134)"),
+            ("bad", "No quorum"),
             ("warn", "n5"),
             ("warn", "n6"),
-            ("info", "Last resort"),
+            ("info", "lost for good"),
         ],
     ),
     (
         made_up(3, {"n2": {"damaged": [0]}}),
         [],
         "warn",
-        [("warn", "n2 has a damaged replica of partition 0")],
+        [("warn", "n2 is damaged")],
     ),
     (
         made_up(3, {1: {"damaged": "checksum"}}),
         [],
         "warn",
-        [("warn", "n1 has a damaged replica of partition 1")],
+        [("warn", "n1 is damaged")],
     ),
-    (made_up(9, {"n9": DOWN | {"lost": True}, 8: {"owner": "n1"}}), [], "warn", [("warn", "n9 is down")]),
+    (
+        made_up(9, {"n9": DOWN | {"lost": True}, 8: {"owner": "n1"}}),
+        [],
+        "warn",
+        [("warn", "n9 is down"), ("info", "n9 is lost")],
+    ),
     (made_up(4, {"n4": {"lost": True, "reassign_in_s": 9}}), [], "ok", [("info", "n4 has returned")]),
     (
         made_up(3, {"n3": DOWN | {"empty_disk": True, "replace_in_s": 9}, 2: {"owner": "n1"}}),
@@ -229,12 +211,12 @@ STATES = [
         "warn",
         [("warn", "n3 has an empty disk")],
     ),
-    (made_up(3, {"n2": FULL}), [], "warn", [("warn", "full on n2")]),
-    (made_up(1, {"n1": FULL}), [], "bad", [("bad", "full on n1")]),
+    (made_up(3, {"n2": FULL}), [], "warn", [("warn", "n2 has a full disk")]),
+    (made_up(1, {"n1": FULL}), [], "bad", [("bad", "No free space"), ("warn", "n1 has a full disk")]),
     (made_up(3), [{"n2": 600}, {"n2": 0}, {"n2": 600}], "warn", [("warn", "n2 lags by 1,200")]),
     (made_up(3, clock_warnings=["the clock of n2 is ahead"]), [], "warn", [("warn", "clock")]),
     (
-        made_up(3, warnings=[{"message": "n2 cannot catch up", "advice": "Look."}]),
+        made_up(3, warnings=[{"kind": "replication", "message": "n2 cannot catch up", "advice": "Look."}]),
         [],
         "warn",
         [("warn", "n2 cannot")],
@@ -280,14 +262,8 @@ JUDGE = """async ([status, lag, found]) => {
   const [pending, unchecked] = [new Set(found.pending), new Set(found.unchecked)];
   const checks = { groups: [], ...found, pending, unchecked };
   const warnings = warningsOf(status, partitions, checks);
-  return [healthOf(status, partitions, warnings, checks).level, warnings];
+  return [healthOf(status, warnings, checks).level, warnings];
 }"""
-
-
-def test_a_node_that_is_down_has_the_time_until_its_replicas_move(modules):
-    status = made_up(9, {"n9": DOWN | {"reassign_in_s": 1210}, 8: {"owner": "n1"}})
-    _, [warning] = modules.evaluate(JUDGE, [status, [], {}])
-    assert "in 20 min" in warning["steps"][0]["text"]
 
 
 def test_each_problem_has_its_warning_and_commands_that_exist(modules):
@@ -300,7 +276,7 @@ def test_each_problem_has_its_warning_and_commands_that_exist(modules):
         )
         for warning, (_, title) in zip(warnings, expected, strict=True):
             assert title in warning["title"]
-            for command in filter(None, (step.get("command") for step in warning["steps"])):
+            for command in re.findall(r"[`'](allsource [^`']+)", str(warning["steps"])):
                 result = CliRunner().invoke(cli, [*shlex.split(command)[1:], "--help"])
                 assert result.exit_code == 0, result.output
 
@@ -334,21 +310,10 @@ def test_the_overview_repeats_which_nodes_must_not_be_stopped(modules):
       const checks = { groups: [], pending: new Set(), unchecked: new Set(), memberStops };
       const partitions = partitionsOf(status);
       const warnings = warningsOf(status, partitions, checks);
-      return [healthOf(status, partitions, warnings, checks).margin, warnings.map((one) => one.title)];
+      return [healthOf(status, warnings, checks).margin, warnings.map((one) => one.title)];
     }"""
     status = made_up(3)
     assert modules.evaluate(judge, status) == ["A quorum depends on n2 for now.", []]
-    status["nodes"][2] |= {"yields": True, "full": True}
-    assert modules.evaluate(judge, status) == [
-        "One more failure can stop writes.",
-        ["The disk is full on n3"],
-    ]
-    status["nodes"][2] |= {"full": False, "outage": True}
-    assert modules.evaluate(judge, status)[1] == ["Database outage on n3"]
-    status["nodes"][2] |= {"yields": False, "outage": False, "disk_hangs": True}
-    status["warnings"] = [{"message": "n3 has a hung disk", "advice": "Check it."}]
-    for state in ("down", "up"):  # as its peers see it, and as it sees itself
-        status["nodes"][2]["state"] = state
-        margin, titles = modules.evaluate(judge, status)
-        assert margin != "A quorum depends on n2 for now."
-        assert [title for title in titles if "n3" in title] == ["n3 has a hung disk"]
+    warning = {"kind": "disk", "message": "n3 has a hung disk", "advice": "Check it.", "fails_check": True}
+    status = made_up(3, {"n3": DOWN | {"disk_hangs": True}, 2: {"owner": "n1"}}, warnings=[warning])
+    assert modules.evaluate(judge, status)[1] == ["n3 has a hung disk"], "a warning is shown once"

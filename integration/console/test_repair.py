@@ -16,7 +16,7 @@ def test_the_decisions_about_a_lost_node_appear_also_on_that_node(page, tmp_path
         expect(incidents).to_contain_text("reassigned 3 replicas to n1, n2 and n3")
         page.goto(cluster.url("/operations"))
         members = page.get_by_role("region", name="Members").get_by_role("row")
-        expect(members.last).to_have_text(re.compile(r"n4DownLost.*\d00$"))
+        expect(members.last).to_have_text(re.compile(r"n4downlost.*\d00$"))
 
         cluster.restore()
         page.goto(cluster.url("/timeline", "n4"))

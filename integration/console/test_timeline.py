@@ -32,7 +32,7 @@ def kill_and_see(page, cluster, node):
     expect(state).to_have_class(re.compile(r"\bup\b"))
     cluster.kill(node)
     expect(state).to_have_class(re.compile(r"\bdown\b"))
-    lost = incidents(page, f"{node} was lost").first
+    lost = incidents(page, f"{node} went down").first
     expect(lost).to_have_text(re.compile(rf"{len(led)} partitions had new leaders after [\d.]+ m?s\."))
     return lost, led
 
@@ -97,7 +97,7 @@ def test_the_loss_of_the_pages_own_node_is_shown_and_outlives_its_restart(page, 
     expect(incidents(page, "n1 was back").first).to_be_visible()
 
     page.reload()  # n1 itself knows nothing of its loss
-    expect(incidents(page, f"n1 was lost. {len(led)} partitions").first).to_be_visible()
+    expect(incidents(page, f"n1 went down. {len(led)} partitions").first).to_be_visible()
 
 
 def test_a_user_with_narrow_grants_sees_how_to_try_a_failover(page, secured, sign_in):
@@ -221,7 +221,7 @@ def test_a_full_node_is_called_lost_only_when_it_has_stopped(modules):
       return incidentsOf(merged(null, response)).reverse().map((one) => one.cause);
     }"""
     full, lost = modules.evaluate(causes, report((1000, "n1", "full"), (9000, "n1", "down")))
-    assert ("full" in full, "lost" in full, "lost" in lost) == (True, False, True)
+    assert ("full" in full, "down" in full, "down" in lost) == (True, False, True)
     earlier = report((9000, "n1", "up"))
     earlier["initial"] |= {"nodes": {"n1": "down"}, "full": ["n1"]}
     assert ["space" in cause for cause in modules.evaluate(causes, earlier)] == [True]

@@ -22,16 +22,20 @@ def file_of(cluster: ClusterProcess, *node_ids: str) -> Path:
     return path
 
 
-async def founded(clusters: Clusters, nodes: int, founders: int, **settings: Any) -> ClusterProcess:
-    """A cluster of the first nodes in a config file. The remaining nodes have never started."""
-    cluster = await clusters.adopt(clusters.config(nodes, **settings))
-    first, later = cluster.ids[:founders], cluster.ids[founders:]
-    config = file_of(cluster, *first)
-    for node_id in first:
+def found_with(cluster: ClusterProcess, founders: list[str]) -> None:
+    """Give these nodes a config file without the others, and let nothing wait for the others."""
+    config = file_of(cluster, *founders)
+    for node_id in founders:
         command = node_command(config, node_id)
         log = cluster.config.parent / f"{node_id}.log"
         cluster.nodes[node_id] = NodeProcess(node_id, command, output=log)
-    cluster.lose(*later)
-    cluster.start(*first)
+    cluster.lose(*{*cluster.ids} - {*founders})
+
+
+async def founded(clusters: Clusters, nodes: int, founders: int, **settings: Any) -> ClusterProcess:
+    """A cluster of the first nodes in a config file. The remaining nodes have never started."""
+    cluster = await clusters.adopt(clusters.config(nodes, **settings))
+    found_with(cluster, cluster.ids[:founders])
+    cluster.start(*cluster.present)
     await cluster.settled()
     return cluster

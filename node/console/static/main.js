@@ -1,5 +1,6 @@
 /** Starts the console and renders the view of each route. All views load now: the node may be gone later. */
 
+import { learnPolicy } from "./lib/connection.js";
 import { h } from "./lib/dom.js";
 import { renderMasthead, startMasthead } from "./lib/masthead.js";
 import { sleep } from "./lib/poll.js";
@@ -77,6 +78,7 @@ addEventListener("unhandledrejection", (event) => {
 
 startMasthead(() => renderSignIn(nextView().root, { cancel: navigate }));
 nextView().root.append(loading());
+await learnPolicy();
 for (;;) {
   try {
     await start(render, renderAfterDialogs);

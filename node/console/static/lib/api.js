@@ -80,6 +80,9 @@ export async function request(method, path, options = {}) {
 async function requestMember(method, path, options) {
   const base = baseOf(options.node);
   if (!base) throw unreachable("GET", `Node ${options.node}`);
+  if (connection().unnamed.includes(options.node)) {
+    throw new ApiError(0, { error: "needs_reload", definite: true, message: `Reload the page, so that it can reach ${options.node}.` });
+  }
   const timeoutMs = options.timeoutMs ?? (method === "GET" ? MEMBER_TIMEOUT_MS : TIMEOUT_MS);
   try {
     return await complete(await open(base, method, path, options, [AbortSignal.timeout(timeoutMs)]));

@@ -10,7 +10,7 @@
  * @property {number} since
  * @property {number} now
  * @property {Track[]} leaders By partition.
- * @property {Map<string, Track>} nodes The states of the nodes. One that is down only for its full disk is "full".
+ * @property {Map<string, Track>} nodes The states of the nodes. One that is down only for its disk is "log stopped" or "empty disk".
  * @property {{time_ms: number, nodes: object}[]} samples
  * @property {number} interval The time between two samples.
  * @property {object[]} lag
@@ -62,20 +62,25 @@ export function merged(history, response) {
 }
 
 function initialTracks({ initial, since_ms: time }) {
+  const valueOf = (id, state) => stateOf({ state, full: initial.full.includes(id), empty_disk: initial.empty_disk?.includes(id) });
   return {
     leaders: initial.leaders.map((value) => [{ time, value }]),
-    nodes: new Map(Object.entries(initial.nodes).map(([id, value]) => [id, [{ time, value: initial.full.includes(id) ? "full" : value }]])),
+    nodes: new Map(Object.entries(initial.nodes).map(([id, state]) => [id, [{ time, value: valueOf(id, state) }]])),
   };
+}
+
+function stateOf({ state, full, empty_disk: isEmpty }) {
+  return full ? "log stopped" : isEmpty ? "empty disk" : state;
 }
 
 function withChanges(tracks, changes) {
   const leaders = tracks.leaders.map((track) => [...track]);
   const nodes = new Map([...tracks.nodes].map(([id, track]) => [id, [...track]]));
-  for (const { kind, time_ms: time, partition, leader, term, node, state, full } of changes) {
+  for (const { kind, time_ms: time, partition, leader, term, node, ...flags } of changes) {
     if (kind === "leader") add(leaders[partition], { time, value: leader, term });
     if (kind !== "node") continue;
     if (!nodes.has(node)) nodes.set(node, []);
-    add(nodes.get(node), { time, value: full ? "full" : state });
+    add(nodes.get(node), { time, value: stateOf(flags) });
   }
   return { leaders, nodes };
 }

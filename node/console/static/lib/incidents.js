@@ -12,7 +12,7 @@
  *
  * @typedef {object} Incident
  * @property {number} time
- * @property {"loss"|"stop"|"return"|"removal"|"election"|"reassignment"|"readmission"} kind
+ * @property {"loss"|"stop"|"return"|"removal"|"empty"|"election"|"reassignment"|"readmission"} kind
  * @property {string|null} node
  * @property {Outage[]} outages
  * @property {Outage[]} related The planned transfers of leadership just before and after a loss.
@@ -74,7 +74,7 @@ export function incidentsOf(history) {
   return [
     ...noticed.map(lossIncident),
     ...returns.map(returnIncident),
-    ...[...history.nodes].flatMap(([node, track]) => removalIncidents(node, track)),
+    ...[...history.nodes].flatMap(([node, track]) => [...removalIncidents(node, track), ...emptyDiskIncidents(node, track)]),
     ...bursts(rest).map(electionIncident),
   ].sort((a, b) => b.time - a.time);
 }
@@ -92,14 +92,14 @@ function absencesOf(node, track) {
   const found = [];
   let open = null;
   track.forEach(({ time, value }, index) => {
-    const [isSilent, isFull] = [value === "suspect" || value === "down", value === "full"];
+    const [isSilent, isFull] = [["suspect", "down", "empty disk"].includes(value), value === "log stopped"];
     if (open && !(open.isFull ? isFull : isSilent)) {
       Object.assign(open, { end: time, next: value });
       open = null;
     }
     if (!isSilent && !isFull) return;
-    if (!open) found.push((open = { node, start: time, end: Infinity, isFull, wasUp: ["up", "full"].includes(track[index - 1]?.value) }));
-    open.isDown ||= value === "down";
+    if (!open) found.push((open = { node, start: time, end: Infinity, isFull, wasUp: ["up", "log stopped"].includes(track[index - 1]?.value) }));
+    open.isDown ||= value === "down" || value === "empty disk";
   });
   return found;
 }
@@ -147,7 +147,7 @@ function lossIncident({ node, start, isDown, isFull, outages, handedOver: given,
     moved.length && `Rebalancing then moved ${transferred(moved)}.`,
   ].filter(Boolean).join(" ");
   if (given.length && !outages.length && !isFull) return incident("stop", start, node, given, `${node} stopped.`, effect);
-  const cause = isFull ? `The disk of ${node} became full.` : `${node} ${given.length ? "stopped" : isDown ? "was lost" : "did not respond for a moment"}.`;
+  const cause = isFull ? `The disk of ${node} became so full that its log stopped.` : `${node} ${given.length ? "stopped" : isDown ? "went down" : "did not respond for a moment"}.`;
   const found = incident("loss", start, node, outages, cause, effect || "No partition changed its leader.");
   return { ...found, related: [...given, ...moved] };
 }
@@ -162,6 +162,12 @@ function removalIncidents(node, track) {
   return track
     .filter((step) => step.value === "removed")
     .map((step) => incident("removal", step.time, node, [], `${node} left the cluster.`, ""));
+}
+
+function emptyDiskIncidents(node, track) {
+  return track
+    .filter((step) => step.value === "empty disk")
+    .map((step) => incident("empty", step.time, node, [], `${node} ran with an empty disk.`, ""));
 }
 
 function electionIncident(outages) {

@@ -1,11 +1,12 @@
 /** The header of every page: navigation, the cluster's health, the connection, the user and the theme. */
 
-import { connection, onConnection } from "./connection.js";
+import { baseOf, connection, onConnection } from "./connection.js";
 import { h, name } from "./dom.js";
-import { plural, time } from "./format.js";
+import { time } from "./format.js";
 import { current, href } from "./router.js";
 import { can, cluster, hasToken, isDatabase, isReadOnly, me, onCluster, outage, signOut } from "./session.js";
 import { badge, button, icon, nodeLabel, notice, sentence, toast, update } from "./ui.js";
+import { listed } from "./words.js";
 
 const THEME_KEY = "allsource.theme";
 const prefersDark = matchMedia("(prefers-color-scheme: dark)");
@@ -42,6 +43,7 @@ export function renderMasthead() {
   const link = connection();
   const isActive = me() && cluster();
   const part = (id, ...children) => update(document.getElementById(id), children);
+  document.body.classList.toggle("left", link.hasLeft);
   document.body.classList.toggle("stale", link.state === "lost" || (Boolean(outage()) && current().path !== "/"));
   part("navigation", isActive && SECTIONS.filter(isOffered).map(sectionLink));
   part("status", isActive && (isDatabase() ? databaseStatus(link) : clusterStatus(link)));
@@ -54,10 +56,12 @@ function isOffered({ needsNodes, roles, databaseRoles = roles }) {
   return (isDatabase() ? databaseRoles : roles)?.some((role) => can(role)) ?? true;
 }
 
+/** The state of the nodes only. The overview's verdict also covers consumer groups and backups. */
 function clusterStatus({ state, node }) {
+  const { level, label, summary } = cluster().health;
   return [
     h("span", { class: "cluster-name", title: "Cluster" }, cluster().cluster),
-    state === "lost" ? badge("muted", "Unknown") : health(cluster()),
+    state === "lost" ? badge("muted", "Unknown") : h("span", { title: summary }, badge(level, label)),
     state !== "lost" && h("span", { class: "muted", title: "The node in use" }, "via ", nodeLabel(node)),
   ];
 }
@@ -76,28 +80,29 @@ function sectionLink({ label, paths }) {
   return h("a", { href: href(paths[0]), "aria-current": paths.includes(current().path) ? "page" : null }, label);
 }
 
-/** The state of the nodes only. The overview's verdict also covers consumer groups and backups. */
-function health({ nodes, partitions, founding_id: foundingId }) {
-  const inState = (state) => nodes.filter((node) => node.state === state).map((node) => node.id);
-  const [down, suspect] = [inState("down"), inState("suspect")];
-  const leaderless = partitions.filter(({ owner }) => owner === null || down.includes(owner)).length;
-  if (leaderless) return badge("bad", `${plural(leaderless, "partition")} unavailable`);
-  if (down.length) return badge("warn", `${plural(down.length, "node")} down`);
-  if (suspect.length) return badge("warn", `${plural(suspect.length, "node")} suspect`);
-  if (nodes.some((node) => node.yields || node.disk_hangs || node.damaged.length)) return badge("warn", "Degraded");
-  return partitions.length || foundingId ? badge("ok", `${plural(nodes.length, "node")} up`) : badge("muted", "Starting");
-}
-
-function connectionNotice({ state, node, home, lostSince }) {
-  if (state === "moved") {
-    return notice("warn", h("strong", null, `Node ${home} is not responding.`), ` The console continues through ${node}.`);
+function connectionNotice({ state, node, home, lostSince, hasLeft, unnamed }) {
+  if (hasLeft) return notice("info", h("strong", null, `Node ${home} has left the cluster.`), memberLinks(home));
+  if (state === "lost") {
+    return notice("bad", h("strong", null, isDatabase() ? "The server is not reachable." : "No node is reachable."),
+      ` The data on this page is stale since ${time(lostSince)}. The console keeps trying.`, memberLinks(home));
   }
   if (state === "home" && outage()) {
     return notice("bad", h("strong", null, "The database is unavailable."), ` ${sentence(outage().message)} The console keeps trying.`);
   }
-  return state === "lost" && notice("bad",
-    h("strong", null, isDatabase() ? "The server is not reachable." : "No node is reachable."),
-    ` The data on this page is stale since ${time(lostSince)}. The console keeps trying.`);
+  const conditions = cluster().nodes.find(({ id }) => id === home)?.conditions;
+  const cause = conditions?.[0].level === "warn" ? conditions[0].reason : `${home} is not ready`;
+  return [
+    state === "moved" && notice("warn", h("strong", null, `${cause}.`), ` The console continues through ${node}.`),
+    unnamed.length > 0 && notice("info", h("strong", null, `This page cannot reach ${listed(unnamed)} until you reload it.`),
+      " It knows only the members of the time when it was loaded. ", button("Reload", () => location.reload())),
+  ];
+}
+
+/** Links to the current view in the consoles of the other members. */
+function memberLinks(home) {
+  const others = cluster().nodes.filter(({ id }) => id !== home);
+  const url = ({ id, http_address: address }) => `${baseOf(id) ?? `${location.protocol}//${address}/`}ui/${location.hash}`;
+  return others.length > 0 && [" Open the console of ", others.map((node, index) => [index > 0 && ", ", h("a", { href: url(node) }, node.id)]), "."];
 }
 
 function account() {

@@ -2,7 +2,7 @@
 
 import { ApiError, authenticate, get } from "./api.js";
 import { assignColors, ownColor } from "./colors.js";
-import { connection, currentBase, learnMembers, tryHome } from "./connection.js";
+import { connection, currentBase, failOver, learnMembers, tryHome } from "./connection.js";
 import { poll, sleep } from "./poll.js";
 
 const TOKEN_KEY = "allsource.token";
@@ -171,7 +171,15 @@ async function fetchStatus(signal) {
   // The server must give up on a hanging database before the browser gives up on the server.
   const headers = mayBeDatabase ? { "x-request-timeout": STATUS_TIMEOUT_MS - 500 } : {};
   try {
-    status = await get("/v1/cluster", null, { headers, signal, timeoutMs: STATUS_TIMEOUT_MS });
+    const ask = async () => {
+      const found = await get("/v1/cluster", null, { headers, signal, timeoutMs: STATUS_TIMEOUT_MS });
+      await learnMembers(found, currentBase());
+      return found;
+    };
+    const [found, base] = [await ask(), currentBase()];
+    const newest = isOutside(found) && (await failOver(base)) && currentBase() !== base ? await ask() : found;
+    signal?.throwIfAborted();
+    status = withHealth(newest);
     statusError = null;
   } catch (error) {
     hasPollFailed = true;
@@ -181,12 +189,28 @@ async function fetchStatus(signal) {
     }
     throw error;
   }
-  learnMembers(status, currentBase());
   assignColors(colors, status.nodes.map((node) => node.id));
   updates.dispatchEvent(new Event("status"));
   if (hasPollFailed) updates.dispatchEvent(new Event("available"));
   hasPollFailed = false;
   if (identity && wasReadOnly !== isReadOnly()) onRights(); // the server has restarted with other options
+}
+
+/** Whether the responding node has not joined, or may already have been removed. */
+function isOutside({ joined, node, nodes }) {
+  return joined === false || nodes.find(({ id }) => id === node)?.conditions?.some(({ kind }) => kind === "drained");
+}
+
+/** During a rolling upgrade, the page may continue through a node of the previous release, which reports no states. */
+function withHealth(found) {
+  if (found.health || found.database !== undefined) return found;
+  const summary = `${found.node} runs version ${found.version}, so this page cannot tell the cluster's health. Open the console of ${found.node}.`;
+  return {
+    ...found,
+    health: { level: "info", label: "Unknown", summary, margin: "", conditions: [] },
+    nodes: found.nodes.map((node) => ({ ...node, conditions: [{ level: "muted", label: "unknown", reason: summary, steps: [] }] })),
+    partitions: found.partitions.map((one) => ({ ...one, availability: "unknown" })),
+  };
 }
 
 let isChecking = false;

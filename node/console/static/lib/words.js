@@ -17,3 +17,8 @@ export function ranges(numbers) {
   const texts = runs.slice(0, RANGES_MAX).map(([first, last]) => (first === last ? first : `${first}–${last}`));
   return [...texts, ...(runs.length > RANGES_MAX ? ["…"] : [])].join(", ");
 }
+
+/** The text as the start of a sentence. */
+export function capitalized(text) {
+  return text.charAt(0).toUpperCase() + text.slice(1);
+}

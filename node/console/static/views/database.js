@@ -1,5 +1,6 @@
 /** The overview of one database: health, warnings, consumer groups and retention. `overview-health.js` decides what it says. */
 
+import { warningBox } from "../lib/conditions.js";
 import { connection, onConnection } from "../lib/connection.js";
 import { h } from "../lib/dom.js";
 import { bytes, count, duration, time } from "../lib/format.js";
@@ -12,7 +13,7 @@ import { failed } from "./groups/parts.js";
 import { loadPolicyTable } from "./operations/retention.js";
 import { followChecks } from "./overview-checks.js";
 import { databaseHealthOf, databaseWarningsOf, groupWarnings, TIMER_LATE_MS_MAX } from "./overview-health.js";
-import { healthSummary, warningBox } from "./overview.js";
+import { healthSummary } from "./overview.js";
 
 export const routes = { "/": render };
 

@@ -1,5 +1,5 @@
 /**
- * Decides what the overview says about a cluster or a database: its health, and the warnings with what to do. Pure.
+ * Adds what the console checks itself, such as consumer groups and backups, to the health that the server reports. Pure.
  *
  * The commands name no config file, and so use $ALLSOURCE_CONFIG or ./allsource.yaml.
  * `cluster` is the response of GET /v1/cluster, and `lag` is that field of GET /v1/cluster/activity.
@@ -7,8 +7,8 @@
  * @typedef {object} Warning
  * @property {"bad"|"warn"|"info"} level "bad" means that some appends fail now.
  * @property {string} title What is wrong, without a full stop.
- * @property {{text: string, command?: string}[]} steps What it means, and what to do.
- * @property {boolean} [isLastResort] Whether the steps can lose data, and so stay hidden until the user asks.
+ * @property {(string|{text: string, command?: string})[]} steps What it means, and what to do. A string is the server's.
+ * @property {string} [kind] That of the server's condition.
  *
  * @typedef {object} Checks
  * @property {object[]} groups The consumer groups, as GET /v1/groups lists them.
@@ -20,8 +20,9 @@
  * @property {Set<string>} unchecked The parts that the user may not see in full, or that did not load.
  */
 
+import { conditionWarnings, worstFirst } from "../lib/conditions.js";
 import { count, duration, plural } from "../lib/format.js";
-import { listed, ranges } from "../lib/words.js";
+import { capitalized, listed, ranges } from "../lib/words.js";
 
 /** The lag, over all partitions, above which a node reports that it is still catching up. */
 export const LAG_MAX = 1000;
@@ -35,34 +36,20 @@ export const TIMER_LATE_MS_MAX = 60_000;
 const GROUP_WARNINGS_MAX = 5;
 
 const STATUS = "allsource cluster status";
-const LEVELS = ["bad", "warn", "info"];
 
 /**
- * Each partition with its leader (null if it has none that is alive) and the state of its replicas.
- * @returns {{partition: number, leader: string|null, term: number, hasQuorum: boolean, spare: number,
- *   isMoving: boolean, size: number|null, replicas: {node: string, state: "up"|"down"|"full"|"damaged", lag: number|null}[]}[]}
- *   `spare` is the number of replicas that the partition can still lose. `size` is in bytes.
+ * The status's partitions, with their sizes in bytes and the lag of their replicas.
+ * @returns {{partition: number, owner: ?string, term: number, availability: string, isMoving: boolean,
+ *   size: ?number, replicas: {node: string, fault: ?string, lag: ?number}[]}[]}
  */
 export function partitionsOf(cluster, lag = []) {
-  const nodes = new Map(cluster.nodes.map((node) => [node.id, node]));
-  const isDown = (id) => (nodes.get(id)?.state ?? "down") === "down" || nodes.get(id).disk_hangs;
   const sizes = cluster.space?.partitions.map((one) => one.bytes) ?? [];
   const hasSizes = sizes.some(Boolean);
   return withHolders(cluster).map((one) => {
-    const isDamaged = (id) => nodes.get(id).damaged.includes(one.partition) || (id === cluster.node && one.damaged);
-    const replicas = one.replicas.map((id) => ({
-      node: id,
-      state: isDown(id) ? "down" : nodes.get(id).full ? "full" : isDamaged(id) ? "damaged" : "up",
-      lag: new Map(Object.entries(lag[one.partition] ?? {})).get(id) ?? null,
-    }));
-    const spare = replicas.filter(({ state }) => state === "up").length - Math.floor(replicas.length / 2) - 1;
+    const [faults, lags] = [one.faults, lag[one.partition]].map((byNode) => new Map(Object.entries(byNode ?? {})));
     return {
-      partition: one.partition,
-      leader: one.owner === null || isDown(one.owner) ? null : one.owner,
-      term: one.term,
-      replicas,
-      hasQuorum: spare >= 0,
-      spare,
+      ...one,
+      replicas: one.replicas.map((node) => ({ node, fault: faults.get(node) ?? null, lag: lags.get(node) ?? null })),
       size: hasSizes ? sizes[one.partition] : null,
       isMoving: [...one.replicas].sort().join() !== [...one.wanted].sort().join(),
     };
@@ -77,50 +64,30 @@ export function withHolders({ partitions, rebalance }) {
 
 /** The entries that a node's working replicas lack, over all partitions; null if that is unknown. */
 export function lagOf(node, partitions) {
-  const replicas = partitions.flatMap((one) => one.replicas).filter((one) => one.node === node && one.state === "up");
+  const replicas = partitions.flatMap((one) => one.replicas).filter((one) => one.node === node && !one.fault);
   const known = replicas.filter((one) => one.lag !== null);
   return known.length ? known.reduce((sum, one) => sum + one.lag, 0) : null;
 }
 
 /** @returns {Warning[]} Worst first. */
 export function warningsOf(cluster, partitions, checks) {
-  const rules = [
-    leaderless, databaseOutages, fullDisks, absentNodes, returnedNodes, damagedReplicas, reported, laggingNodes, clocks, security,
-    suspension, holds, overdueTimers, consumerGroups, backups, moves, lastResort,
-  ];
-  return rules
-    .flatMap((rule) => rule(cluster, partitions, checks))
-    .sort((a, b) => LEVELS.indexOf(a.level) - LEVELS.indexOf(b.level));
+  const rules = [conditionWarnings, reported, laggingNodes, clocks, security, suspension, holds, overdueTimers, consumerGroups, backups, moves];
+  return worstFirst(rules.flatMap((rule) => rule(cluster, partitions, checks)));
 }
 
 /**
- * The cluster's health: one sentence, and a second about the failures that it can still survive. It says
+ * The server's sentence on the cluster's health, and a second about the failures that it can still survive. It says
  * "Healthy" only if every check has run and none has a warning.
  * @returns {{level: "ok"|"info"|"warn"|"bad", sentence: string, margin: string}}
  */
-export function healthOf(cluster, partitions, warnings, checks) {
-  const { pending, unchecked } = checks;
-  const all = partitions.length === 1 ? "the partition accepts" : `all ${count(partitions.length)} partitions accept`;
-  const stopped = partitions.filter((one) => one.leader === null || isFull(one, cluster)).length;
-  if (stopped > 0) {
-    const which =
-      stopped === partitions.length
-        ? "No partition accepts writes"
-        : `${count(stopped)} of ${count(partitions.length)} partitions ${stopped === 1 ? "accepts" : "accept"} no writes`;
-    const down = cluster.nodes.filter((node) => node.state === "down").map((node) => node.id);
-    return { level: "bad", sentence: `${which}${down.length ? `: ${are(down)} down` : ""}.`, margin: "" };
-  }
-  const margin = marginOf(cluster, partitions, checks) + (unchecked.size ? ` Not checked: ${listed([...unchecked].sort())}.` : "");
-  const down = cluster.nodes.filter(hasFailed).map((node) => node.id);
-  if (down.length) return { level: "warn", sentence: `${are(down)} down, but ${all} writes.`, margin };
+export function healthOf(cluster, warnings, checks) {
+  const [{ level, summary }, { pending, unchecked }] = [cluster.health, checks];
+  if (level === "bad") return { level, sentence: summary, margin: "" };
+  const margin = marginOf(cluster, checks) + (unchecked.size ? ` Not checked: ${listed([...unchecked].sort())}.` : "");
+  if (level !== "ok") return { level, sentence: summary, margin };
   const problems = warnings.filter((one) => one.level !== "info").length;
-  if (problems) {
-    const sentence = `${capitalized(all)} writes, but ${plural(problems, "warning")} ${problems === 1 ? "needs" : "need"} attention.`;
-    return { level: "warn", sentence, margin };
-  }
-  const up = cluster.nodes.filter((node) => node.state === "up").length;
-  const sentence = `${plural(up, "node")} ${up === 1 ? "is" : "are"} up, and ${all} writes.`;
-  return pending.size || unchecked.size ? { level: "info", sentence, margin } : { level: "ok", sentence: `Healthy: ${sentence}`, margin };
+  if (problems) return { level: "warn", sentence: `${summary} ${plural(problems, "warning needs", "warnings need")} attention.`, margin };
+  return pending.size || unchecked.size ? { level: "info", sentence: summary, margin } : { level, sentence: `Healthy: ${summary}`, margin };
 }
 
 /** `warningsOf` for the status of one database. */
@@ -161,143 +128,16 @@ export function stopReasonsOf(node, { memberStops }) {
   return (node.state !== "down" && (node.stop_waits_for ?? memberStops?.get(node.id))) || [];
 }
 
-function marginOf(cluster, partitions, checks) {
-  const spare = Math.min(...partitions.map((one) => one.spare));
+function marginOf(cluster, checks) {
   const needed = cluster.nodes.filter((node) => stopReasonsOf(node, checks).length).map((node) => node.id);
-  if (spare > 0 && needed.length) return `A quorum depends on ${listed(needed)} for now.`;
-  if (spare > 0) return `The cluster can lose any ${spare === 1 ? "one node" : `${spare} nodes`} and keep accepting writes.`;
-  if (cluster.nodes.length === 1) return "A single node has no failover.";
-  if (cluster.replication_factor < 3) return "A failover needs three replicas of each partition.";
-  return "One more failure can stop writes.";
+  return needed.length ? `A quorum depends on ${listed(needed)} for now.` : cluster.health.margin;
 }
 
-function leaderless(cluster, partitions) {
-  const without = partitions.filter((one) => one.leader === null);
-  const [electing, stuck] = [without.filter((one) => one.hasQuorum), without.filter((one) => !one.hasQuorum)];
-  const needed = new Set(stuck.flatMap((one) => one.replicas).filter(({ state }) => state === "down").map(({ node }) => node));
-  for (const node of cluster.nodes) if (node.disk_hangs) needed.delete(node.id); // it runs, and has its own warning
-  return [
-    stuck.length && {
-      level: "bad",
-      title: `No quorum for ${numbered(stuck)}`,
-      steps: [
-        { text: "Appends and linearizable reads fail until a majority of the replicas is back." },
-        ...[...needed].sort().map((id) => ({ text: `Start ${id} again, or repair the network to it:`, command: startOf(id) })),
-        { text: "To follow their return:", command: `${STATUS} --watch` },
-      ],
-    },
-    electing.length && {
-      level: "bad",
-      title: `No leader for ${numbered(electing)}`,
-      steps: [
-        {
-          text: "Appends wait for an election. If this lasts, check the network between the nodes, and their logs.",
-          command: STATUS,
-        },
-      ],
-    },
-  ].filter(Boolean);
-}
-
-function lastResort(cluster, partitions) {
-  if (partitions.every((one) => one.hasQuorum || one.leader !== null || one.replicas.every(({ state }) => state === "up" || state === "full"))) return [];
-  return {
-    level: "info",
-    title: "Last resort, if the nodes and their disks are lost for good",
-    isLastResort: true,
-    steps: [
-      { text: "A node that still has its disk loses nothing when it starts again. Try that first." },
-      { text: "Otherwise restore a backup, which loses the events after it." },
-      {
-        text: "Or continue from one stopped node, which can lose acknowledged events. To preview that:",
-        command: `allsource unsafe-recover --id ${quoted(cluster.node)} --dry-run`,
-      },
-    ],
-  };
-}
-
-function databaseOutages(cluster, partitions) {
-  const ids = cluster.nodes.filter((node) => node.outage && node.state !== "down").map((node) => node.id);
-  if (!ids.length) return [];
-  return {
-    level: partitions.some((one) => isFull(one, cluster)) ? "bad" : "warn",
-    title: `Database outage on ${listed(ids)}`,
-    steps: [{ text: "Check the PostgreSQL server and the network to it. A node reconnects by itself." }],
-  };
-}
-
-function fullDisks(cluster, partitions) {
-  const full = cluster.nodes.filter((node) => node.yields && !node.outage && node.state !== "down");
-  if (!full.length) return [];
-  const rejecting = partitions.filter((one) => isFull(one, cluster));
-  const effect = rejecting.length
-    ? `No replica has free space for ${numbered(rejecting)}, so appends there fail.`
-    : "Nodes with free space take over as leaders.";
-  return {
-    level: rejecting.length ? "bad" : "warn",
-    title: `The disk is ${full.every((node) => node.full) ? "full" : "nearly full"} on ${listed(full.map((node) => node.id))}`,
-    steps: [
-      { text: `${effect} Enlarge the disk, add a node, or list the checkpoints and remove old ones:`, command: "allsource checkpoint" },
-      { text: "To free the space of deleted events now:", command: "allsource scavenge" },
-    ],
-  };
-}
-
-function absentNodes(cluster, partitions) {
-  const canReplace = partitions.every((one) => one.hasQuorum && one.leader !== null);
-  return cluster.nodes
-    .filter((node) => node.state === "down" && !node.disk_hangs)
-    .map((node) => {
-      const id = quoted(node.id);
-      const start = startOf(node.id);
-      if (!hasFailed(node)) {
-        return { level: "info", title: `${node.id} has not joined yet`, steps: [{ text: "Start it:", command: start }] };
-      }
-      if (node.empty_disk) {
-        // The nodes' warning says what to do, and what prevents a replacement.
-        const text = node.replace_in_s == null ? "It serves nothing." : `It is replaced ${when(node.replace_in_s)}.`;
-        return { level: "warn", title: `${node.id} has an empty disk`, steps: [{ text }] };
-      }
-      const steps = [
-        node.reassign_in_s != null && { text: `Unless it returns, its replicas move to other nodes ${when(node.reassign_in_s)}.` },
-        node.lost && { text: "The cluster has reassigned its replicas, as far as other nodes can take them." },
-        { text: "Start it again, and it catches up by itself:", command: start },
-        canReplace && { text: "If its disk is lost, let an empty one take its place:", command: `allsource cluster replace ${id}` },
-        canReplace && node.lost && { text: "If it will not return, remove it:", command: `allsource cluster remove ${id} --dead` },
-      ].filter(Boolean);
-      return { level: "warn", title: `${node.id} is down`, steps };
-    });
-}
-
-function returnedNodes({ nodes }) {
-  return nodes
-    .filter((node) => node.lost && node.state !== "down" && node.reassign_in_s != null)
-    .map((node) => ({ level: "info", title: `${node.id} has returned`, steps: [{ text: `If it stays up, it gets its share again ${when(node.reassign_in_s)}.` }] }));
-}
-
-function when(seconds) {
-  return seconds ? `in ${duration(seconds < 60 ? 1000 * seconds : 60_000 * Math.round(seconds / 60))}` : "now";
-}
-
-function damagedReplicas(cluster, partitions) {
-  return cluster.nodes.flatMap(({ id }) => {
-    const damaged = partitions.filter((one) => one.replicas.some(({ node, state }) => node === id && state === "damaged"));
-    if (!damaged.length) return [];
-    const text =
-      `Keep ${id} running: it fetches new replicas once the others are all up. Then look for a faulty disk ` +
-      "or faulty memory. To follow the repair:";
-    return {
-      level: "warn",
-      title: `${id} has a damaged replica of ${numbered(damaged)}`,
-      steps: [{ text, command: `${STATUS} --watch` }],
-    };
-  });
-}
-
-/** The warnings that the nodes have decided on, each once. */
-function reported({ warnings }, partitions, { memberWarnings = [] }) {
-  const byMessage = new Map([...warnings, ...memberWarnings].map(({ message, advice }) => [message, advice]));
-  return [...byMessage].map(([title, text]) => ({ level: "warn", title, steps: [{ text }] }));
+/** The warnings that the nodes have decided on, each once, without those that a condition repeats. */
+function reported(status, partitions, { memberWarnings = [] }) {
+  const shown = new Set((status.health ? conditionWarnings(status) : []).flatMap(({ kind, title }) => [kind, title]));
+  const warnings = [...status.warnings, ...memberWarnings].filter(({ kind, message }) => !shown.has(kind) && !shown.has(message));
+  return [...new Map(warnings.map(({ message, advice }) => [message, advice]))].map(([title, advice]) => ({ level: "warn", title, steps: [advice] }));
 }
 
 function laggingNodes(cluster, partitions) {
@@ -401,28 +241,9 @@ function moves(cluster, partitions) {
   };
 }
 
-/** Whether a node is down, as opposed to being expected for the first time. */
-function hasFailed(node) {
-  return node.state === "down" && !(node.membership === "joining" && node.incarnation === 0);
-}
-
-/** Whether every working replica of a partition is on a full disk. */
-function isFull(partition, cluster) {
-  const working = partition.replicas.filter((one) => one.state === "up");
-  return working.length > 0 && working.every((one) => cluster.nodes.find((node) => node.id === one.node).yields);
-}
-
 function numbered(partitions) {
   const numbers = partitions.map((one) => one.partition);
   return numbers.length === 1 ? `partition ${numbers[0]}` : `${count(numbers.length)} partitions (${ranges(numbers)})`;
-}
-
-function are(nodes) {
-  return `${listed(nodes)} ${nodes.length === 1 ? "is" : "are"}`;
-}
-
-function startOf(node) {
-  return `allsource node --id ${quoted(node)}`;
 }
 
 function about(verb, group) {
@@ -432,8 +253,4 @@ function about(verb, group) {
 /** One word of a POSIX shell. */
 function quoted(word) {
   return /^[\w.:@/-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`;
-}
-
-function capitalized(text) {
-  return text.charAt(0).toUpperCase() + text.slice(1);
 }

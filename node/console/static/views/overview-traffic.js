@@ -10,6 +10,11 @@ export function highest(history, field) {
   return points(history, (nodes) => combined(nodes, field, Math.max));
 }
 
+/** The least value of any node. */
+export function lowest(history, field) {
+  return points(history, (nodes) => combined(nodes, field, Math.min));
+}
+
 /** One node's values. */
 export function ofNode(history, id, field) {
   return points(history, (nodes) => figuresOf(nodes, id)?.[field] ?? null);

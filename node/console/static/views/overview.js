@@ -1,20 +1,21 @@
-/** The overview: health, warnings, charts, nodes, disks and partitions. `overview-health.js` decides what it says. */
+/** The overview: health, warnings, charts, nodes, disks and partitions. `overview-health.js` adds to the server's verdict. */
 
 import { followHistory, rangeOf, rangePicker } from "../lib/activity.js";
 import { lineChart } from "../lib/chart.js";
+import { stateBadges, warningBoxes, warningsRegion } from "../lib/conditions.js";
 import { connection, onConnection } from "../lib/connection.js";
-import { h, visible } from "../lib/dom.js";
+import { h } from "../lib/dom.js";
 import { bytes, count, duration, plural, time } from "../lib/format.js";
 import { lastSeconds } from "../lib/history.js";
 import { closeUp, incidentsOf } from "../lib/incidents.js";
 import { href } from "../lib/router.js";
 import { can, cluster, nodeColor, onCluster } from "../lib/session.js";
-import { badge, card, copyButton, errorBox, icon, loading, nodeLabel, notice, page, table, update } from "../lib/ui.js";
+import { badge, card, errorBox, icon, loading, nodeLabel, notice, page, table, update } from "../lib/ui.js";
 import { movesSummary } from "./operations/moves.js";
 import { followChecks } from "./overview-checks.js";
 import { disksCard } from "./overview-disks.js";
 import { healthOf, LAG_MAX, lagOf, partitionsOf, stopReasonsOf, warningsOf } from "./overview-health.js";
-import { highest, latest, ofNode, total } from "./overview-traffic.js";
+import { highest, latest, lowest, ofNode, total } from "./overview-traffic.js";
 
 export const routes = { "/": render };
 
@@ -23,7 +24,7 @@ const RANGE_S = 300;
 const NODE_LINES_MAX = 4;
 /** Under load, a replica that keeps up still lacks a few entries. */
 const IN_SYNC_LAG = 20;
-const STATE_KINDS = { up: "ok", suspect: "warn", down: "bad" };
+const AVAILABILITY = { no_quorum: ["no quorum", "bad"], no_leader: ["no leader", "bad"], no_storage: ["no writes", "bad"], unknown: ["unknown"] };
 const UNKNOWN_HEALTH = { level: "muted", sentence: "The cluster's health is unknown.", margin: "No node responds." };
 
 const line = (name, color, points) => ({ name, color: `var(--${color})`, points });
@@ -55,19 +56,19 @@ const CHARTS = [
     ],
   },
   {
-    title: "Disk",
-    hint: "Stored by the nodes that report",
+    title: "Disk free",
+    hint: "Of the nodes that report",
     format: bytes,
     base: 1024,
     minStep: 1,
     series: (history) => {
       const { nodes } = cluster();
       if (nodes.length <= NODE_LINES_MAX) {
-        return nodes.map(({ id }) => ({ name: id, color: nodeColor(id), points: ofNode(history, id, "stored_bytes") }));
+        return nodes.map(({ id }) => ({ name: id, color: nodeColor(id), points: ofNode(history, id, "disk_free_bytes") }));
       }
       return [
-        line("total", "accent", total(history, "stored_bytes")),
-        line("largest node", "muted", highest(history, "stored_bytes")),
+        line("least", "accent", lowest(history, "disk_free_bytes")),
+        line("most", "muted", highest(history, "disk_free_bytes")),
       ];
     },
   },
@@ -77,7 +78,7 @@ function render(root, params, signal) {
   const seconds = rangeOf(params, RANGE_S);
   const health = h("div", { role: "status", "aria-label": "Health" });
   const lastIncident = h("div", { class: "health-incident" });
-  const warnings = h("section", { class: "warnings", "aria-label": "Warnings" });
+  const warnings = warningsRegion();
   const [nodes, owners] = [h("div"), h("div", { class: "owners" })];
   const [moves, disks] = [h("div", { class: "moves" }), h("div", { class: "disks" })];
   const detail = h("p", { class: "hint partition-detail", "aria-hidden": true });
@@ -99,9 +100,8 @@ function render(root, params, signal) {
     const status = cluster();
     const partitions = partitionsOf(status, history?.lag);
     const found = warningsOf(status, partitions, checks);
-    update(health, healthSummary(connection().state === "lost" ? UNKNOWN_HEALTH : healthOf(status, partitions, found, checks)));
-    const isOpen = Boolean(warnings.querySelector("details[open]"));
-    update(warnings, found.map((warning) => warningBox(warning, isOpen)));
+    update(health, healthSummary(connection().state === "lost" ? UNKNOWN_HEALTH : healthOf(status, found, checks)));
+    update(warnings, warningBoxes(warnings, found));
     update(moves, movesSummary(status));
     update(nodes, nodeTable(status, partitions, history, checks));
     update(disks, disksCard(status));
@@ -141,19 +141,6 @@ function incidentLink(incident) {
   ];
 }
 
-/** A `Warning` with its steps. */
-export function warningBox({ level, title, steps, isLastResort }, isOpen) {
-  const step = ({ text, command }) =>
-    h("li", null, h("span", null, visible(text)), command && commandLine(command));
-  const list = h("ul", null, steps.map(step));
-  if (isLastResort) return notice("muted", h("details", { open: isOpen }, h("summary", null, title), list));
-  return notice(level, h("h2", null, visible(title)), list);
-}
-
-function commandLine(command) {
-  return h("span", { class: "command" }, h("code", null, visible(command)), copyButton("Copy", () => command));
-}
-
 /** The charts keep their elements, because a user may be reading one with the pointer or the keyboard. */
 function trafficCharts(seconds) {
   const charts = CHARTS.map((spec) => ({ ...spec, chart: lineChart({ ...spec, label: spec.title }) }));
@@ -184,7 +171,7 @@ function nodeTable(status, partitions, history, checks) {
   const hasFigures = history && !history.redacted;
   const columns = [
     "Node", "State", numeric("Leads"), numeric("Replicas"),
-    ...(hasFigures ? ["Appends/s", "Reads/s", "Append p99", "Lag", "Stored", "Disk free"].map(numeric) : []),
+    ...(hasFigures ? ["Appends/s", "Reads/s", "Append p99", "Lag"].map(numeric) : []),
     ...(hasMachines ? ["Machine"] : []),
     ...(hasZones ? ["Zone"] : []),
     "Address",
@@ -193,8 +180,8 @@ function nodeTable(status, partitions, history, checks) {
     const figures = (node.state !== "down" && latest(history, node.id)) || {};
     return [
       nodeLabel(node.id),
-      h("span", { class: "node-states" }, nodeBadges(node, stopReasonsOf(node, checks))),
-      count(partitions.filter((one) => one.leader === node.id).length),
+      stateBadges(node, stopBadge(stopReasonsOf(node, checks))),
+      count(partitions.filter((one) => one.owner === node.id).length),
       count(partitions.filter((one) => one.replicas.some((replica) => replica.node === node.id)).length),
       ...(hasFigures
         ? [
@@ -202,8 +189,6 @@ function nodeTable(status, partitions, history, checks) {
             count(figures.reads_per_s),
             duration(figures.append_p99_ms),
             count(lagOf(node.id, partitions)),
-            bytes(figures.stored_bytes),
-            bytes(figures.disk_free_bytes),
           ]
         : []),
       ...(hasMachines ? [node.machine || node.id] : []),
@@ -214,57 +199,46 @@ function nodeTable(status, partitions, history, checks) {
   return table(columns, status.nodes.map(row));
 }
 
-function nodeBadges({ state, membership, yields, full, outage, disk_hangs: hangs, pausing, cordoned, lost, damaged }, stopReasons) {
-  return [
-    badge(STATE_KINDS[state] ?? "muted", state),
-    membership !== "member" && badge("info", membership),
-    yields && state !== "down" && badge("warn", outage ? "database outage" : full ? "disk full" : "disk nearly full"),
-    hangs && badge("warn", "disk hangs"),
-    pausing && badge("warn", "pauses repeatedly"),
-    lost && (state === "down" ? badge("warn", "lost") : badge("info", "returned")),
-    cordoned && badge("info", "cordoned"),
-    damaged.length > 0 && badge("warn", "damaged"),
-    stopReasons.length > 0 && h("span", { title: stopReasons.join("; ") }, badge("info", "do not stop")),
-  ];
+function stopBadge(reasons) {
+  return reasons.length > 0 && h("span", { title: reasons.join("; ") }, badge("info", "do not stop"));
 }
 
 /** One group of partitions for each leader. A change replaces only the partitions that it affects. */
 function drawOwners(element, status, partitions) {
-  const leaders = [...(partitions.some((one) => one.leader === null) ? [null] : []), ...status.nodes.map((node) => node.id)];
+  const leaders = [...(partitions.some((one) => one.owner === null) ? [null] : []), ...status.nodes.map((node) => node.id)];
   const groups = leaders.map((leader) => {
     const label = leader === null ? "No leader" : `Led by ${leader}`;
     const color = leader === null ? "var(--bad)" : nodeColor(leader);
     const group = [...element.children].find((one) => one.ariaLabel === label) ??
       h("div", { role: "group", "aria-label": label, class: leader === null && "leaderless", style: { "--color": color } },
         h("h3"), h("div", { class: "partitions" }));
-    const led = partitions.filter((one) => one.leader === leader);
-    const isDown = status.nodes.some((node) => node.id === leader && node.state === "down");
+    const led = partitions.filter((one) => one.owner === leader);
     update(group.firstChild,
       leader === null ? badge("bad", label) : nodeLabel(leader), h("span", { class: "hint" }, plural(led.length, "partition")));
-    update(group.lastChild, led.length ? led.map(partitionTile) : h("p", { class: "hint" }, isDown ? "Down" : "Leads nothing"));
+    update(group.lastChild, led.length ? led.map(partitionTile) : h("p", { class: "hint" }, "Leads nothing"));
     return group;
   });
   update(element, groups);
 }
 
 function partitionTile(one) {
-  const working = one.replicas.filter((replica) => replica.state === "up");
+  const working = one.replicas.filter((replica) => !replica.fault);
   const lag = Math.max(0, ...working.map((replica) => replica.lag ?? 0));
   const isKnown = working.every((replica) => replica.lag !== null);
   const [note, kind] =
-    !one.hasQuorum ? ["no quorum", "bad"]
+    one.availability in AVAILABILITY ? AVAILABILITY[one.availability]
     : working.length < one.replicas.length ? [`${working.length} of ${one.replicas.length}`, "warn"]
     : one.isMoving ? ["moving"]
     : lag > IN_SYNC_LAG ? [`lag ${count(lag)}`, lag > LAG_MAX && "warn"]
     : [isKnown ? "in sync" : `${working.length} of ${working.length}`];
-  const replicas = one.replicas.map(({ node, state, lag: behind }) =>
-    `${node} ${node === one.leader ? "leads" : state !== "up" ? `is ${state}` : behind ? `lags by ${count(behind)}` : "follows"}`);
+  const replicas = one.replicas.map(({ node, fault, lag: behind }) =>
+    fault ? `${node}: ${fault}` : `${node} ${node === one.owner ? "leads" : behind ? `lags by ${count(behind)}` : "follows"}`);
   const title = `Partition ${one.partition}, term ${one.term}: ${replicas.join(", ")}.${one.size === null ? "" : ` It holds ${bytes(one.size)}.`}`;
   const link = can("read") ? { href: href("/partition", { id: one.partition }) } : { role: "img", tabindex: 0 };
   return h("a", { ...link, class: "partition", title, "aria-label": title },
     h("b", null, one.partition),
     h("span", { class: "replicas" },
-      one.replicas.map(({ node, state }) => h("i", { class: state, style: { "--color": nodeColor(node) } }))),
+      one.replicas.map(({ node, fault }) => h("i", { class: !fault && "up", style: { "--color": nodeColor(node) } }))),
     h("small", { class: kind }, note),
     one.size !== null && h("small", { class: "size" }, bytes(one.size)));
 }

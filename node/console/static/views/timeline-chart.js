@@ -136,7 +136,7 @@ function nodeRows(layout) {
       rowLabel(layout, row, row.id, "strong"),
       row.spans.map((span) => {
         const label = span.value === "up" ? "up" : `${span.value} for ${duration(span.end - span.start)}`;
-        return bar(layout, row, span, { inset: 3, kind: span.value, color: nodeColor(row.id), labels: [label, span.value] });
+        return bar(layout, row, span, { inset: 3, kind: span.value.replace(" ", "-"), color: nodeColor(row.id), labels: [label, span.value] });
       }))));
 }
 

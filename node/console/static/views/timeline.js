@@ -2,6 +2,7 @@
 
 import { followHistory, rangeOf, rangePicker } from "../lib/activity.js";
 import { get } from "../lib/api.js";
+import { conditionWarnings, warningBoxes, warningsRegion } from "../lib/conditions.js";
 import { decisionsOf } from "../lib/decisions.js";
 import { h } from "../lib/dom.js";
 import { count, duration, time } from "../lib/format.js";
@@ -9,7 +10,7 @@ import { KEPT_MS, lastSeconds } from "../lib/history.js";
 import { closeUp, incidentsOf, pauseText } from "../lib/incidents.js";
 import { poll } from "../lib/poll.js";
 import { go, href } from "../lib/router.js";
-import { can, cluster } from "../lib/session.js";
+import { can, cluster, onCluster } from "../lib/session.js";
 import { card, copyButton, empty, errorBox, icon, loading, nodeLabel, notice, page, table, update } from "../lib/ui.js";
 import { timelineChart } from "./timeline-chart.js";
 
@@ -21,7 +22,7 @@ const RANGE_S = 900;
 const ZOOM_MIN_MS = 10;
 const ROWS_MAX = 200;
 const MAP_VERSIONS_MAX = 100;
-const ICONS = { loss: "bad", stop: "warn", return: "ok", removal: "info", election: "info", reassignment: "warn", readmission: "ok" };
+const ICONS = { loss: "bad", stop: "warn", return: "ok", removal: "info", empty: "warn", election: "info", reassignment: "warn", readmission: "ok" };
 
 function render(root, params, signal) {
   const [zoom, seconds] = [zoomOf(params), rangeOf(params, RANGE_S)];
@@ -34,8 +35,10 @@ function render(root, params, signal) {
     card({ title: "Leaders", hint, actions: zoom ? zoomLinks(zoom) : legend() }, chart.element),
     card({ title: "Incidents", hint: observer }, incidentList),
     changes);
+  const warnings = warningsRegion();
   const subtitle = "Which node led each partition, and how long writes had to wait.";
-  root.append(page("Failover timeline", { subtitle, actions: rangePicker(PATH, zoom ? null : seconds) }, problem, panels));
+  root.append(page("Failover timeline", { subtitle, actions: rangePicker(PATH, zoom ? null : seconds) }, problem, panels, warnings));
+  onCluster((status) => update(warnings, warningBoxes(warnings, conditionWarnings(status))), signal);
 
   let decisions = [];
   if (can("read", "$cluster")) followDecisions((found) => (decisions = found), signal);
@@ -83,7 +86,7 @@ function zoomLinks({ from, to }) {
 }
 
 function legend() {
-  const keys = { loss: "Node lost or full", decision: "Replicas reassigned", election: "Election", outage: "No writes" };
+  const keys = { loss: "Node down or full", decision: "Replicas reassigned", election: "Election", outage: "No writes" };
   return h("div", { class: "timeline-legend" },
     Object.entries(keys).map(([kind, label]) => h("span", null, h("i", { class: kind }), label)));
 }
@@ -125,7 +128,7 @@ function incidentItem(incident, zoom) {
 }
 
 function noFailover() {
-  const title = "No node was lost in this time";
+  const title = "No node went down in this time";
   const { nodes, replication_factor: factor } = cluster();
   const [advice, command] = nodes.length < 3 || factor < 3
     ? ["A failover needs three nodes, and three replicas of each partition. To try one, run this in an empty directory:", "allsource launch --demo"]

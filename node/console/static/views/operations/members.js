@@ -1,7 +1,10 @@
 /** Requests that concern only the node that receives them, and so go to every member. */
 
+import { stateBadges } from "../../lib/conditions.js";
 import { cluster } from "../../lib/session.js";
 import { badge } from "../../lib/ui.js";
+
+const FAILURES = { unreachable: "Not reachable", needs_reload: "Reload the page" };
 
 /** Call `ask(id)` for each member that is not down. Returns `{node, value, error}` for every member. */
 export function askMembers(ask) {
@@ -17,7 +20,7 @@ export function askMembers(ask) {
 }
 
 /** Why a result of `askMembers` has no value. */
-export function failureBadge({ error }) {
-  if (!error) return badge("bad", "Down");
-  return badge("warn", error.code === "unreachable" ? "Not reachable" : error.code);
+export function failureBadge({ node, error }) {
+  if (!error) return stateBadges(node);
+  return badge("warn", FAILURES[error.code] ?? error.code);
 }

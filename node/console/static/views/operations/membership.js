@@ -1,17 +1,19 @@
 /** The members, and the replicas that are moving. */
 
+import { conditionWarnings, stateBadges, warningBoxes, warningsRegion } from "../../lib/conditions.js";
 import { h } from "../../lib/dom.js";
 import { count } from "../../lib/format.js";
 import { onCluster } from "../../lib/session.js";
-import { badge, card, facts, nodeLabel, table, update } from "../../lib/ui.js";
+import { card, facts, nodeLabel, table, update } from "../../lib/ui.js";
 import { withHolders } from "../overview-health.js";
 import { movesInDetail } from "./moves.js";
 
-const STATES = { up: ["ok", "Up"], suspect: ["warn", "Suspect"], down: ["bad", "Down"] };
-const MEMBERSHIPS = { joining: ["info", "Joining"], leaving: ["warn", "Leaving"] };
-
 export function renderMembership(root, params, signal) {
-  onCluster((status) => update(root, summary(status), members(status, withHolders(status)), movesInDetail(status)), signal);
+  const warnings = warningsRegion();
+  onCluster((status) => {
+    update(warnings, warningBoxes(warnings, conditionWarnings(status)));
+    update(root, warnings, summary(status), members(status, withHolders(status)), movesInDetail(status));
+  }, signal);
 }
 
 /** Only a machine's second and later nodes name it. Its first node has the machine's id. */
@@ -35,8 +37,7 @@ function members(status, partitions) {
     const [held, wanted] = ["replicas", "wanted"].map((key) => partitions.filter((one) => one[key].includes(node.id)).length);
     return [
       nodeLabel(node.id),
-      badge(...STATES[node.state]),
-      node.membership in MEMBERSHIPS ? badge(...MEMBERSHIPS[node.membership]) : node.lost ? badge(...(node.state === "down" ? ["warn", "Lost"] : ["info", "Returned"])) : "Member",
+      stateBadges(node),
       ...(hasMachines(status) ? [machineOf(node)] : []),
       node.zone || h("span", { class: "muted" }, "–"),
       h("span", { class: "mono nowrap" }, node.address),
@@ -48,5 +49,5 @@ function members(status, partitions) {
   const numbers = ["Leads", "Replicas"].map((label) => ({ label, numeric: true }));
   const machine = hasMachines(status) ? ["Machine"] : [];
   return card({ title: "Members", hint },
-    table(["Node", "State", "Membership", ...machine, "Zone", "Address", ...numbers], status.nodes.map(row)));
+    table(["Node", "State", ...machine, "Zone", "Address", ...numbers], status.nodes.map(row)));
 }

@@ -1,10 +1,12 @@
 /** The state of scavenging on each node, and the button that starts it on all. */
 
 import { get, send } from "../../lib/api.js";
+import { connection } from "../../lib/connection.js";
 import { h } from "../../lib/dom.js";
 import { ago, bytes, count, plural } from "../../lib/format.js";
 import { poll } from "../../lib/poll.js";
 import { badge, button, card, confirmTyped, loading, nodeLabel, notice, table, toast, update } from "../../lib/ui.js";
+import { listed } from "../../lib/words.js";
 import { backupTimeOf } from "./backups.js";
 import { askMembers, failureBadge } from "./members.js";
 
@@ -22,13 +24,15 @@ export function renderScavenging(root, params, signal) {
   }
 
   async function start() {
+    const { unnamed } = connection();
+    if (unnamed.length) return update(skipped, notice("warn", `Nothing was started. Reload the page first, so that it can reach ${listed(unnamed)}.`));
     const final = await waitingDeletions(signal);
     const body = `Scavenging makes ${final} final, which no backup has yet. `
       + "A restore cannot bring back their events since the last backup.";
     if (final && !(await confirmTyped({ title: "Scavenge before the next backup?", body, name: "scavenge", action: "Scavenge" }))) return;
     const answers = await askMembers((node) => send("POST", "/v1/scavenge", { node }));
     const failed = answers.filter(({ value }) => !value);
-    const reason = ({ node, error }) => h("p", null, `${node.id}: ${error?.message ?? "the node is down"}`);
+    const reason = ({ node, error }) => h("p", null, error ? `${node.id}: ${error.message}` : `${node.conditions[0].reason}.`);
     update(skipped, failed.length > 0 && notice("bad",
       h("strong", null, "Scavenging did not start on every node, so deleted data may remain."), failed.map(reason)));
     if (!failed.length) toast("Scavenging started on every node");
