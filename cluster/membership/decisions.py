@@ -43,7 +43,7 @@ class Obstacle(StrEnum):
     NO_RECEIVER = "no available member can take them and keep their spread over machines and zones"
     NO_LEADER = "their partitions have no reachable leader to copy from"
     INCOMPLETE = "another replica of each of its partitions is unavailable or moving"
-    CHECKPOINTED = "checkpoints keep its files, so a move would free nothing"
+    CHECKPOINTED = "checkpoints or snapshots keep its files, so a move would free nothing"
     NO_SPACE = "no member that could take them has enough disk space"
     OWN_SPACE = "its disk has too little free space"
     UNREACHABLE = "most members cannot reach it"

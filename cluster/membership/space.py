@@ -33,7 +33,7 @@ class DiskReport(NamedTuple):
     """What the store is about to free, such as the files of dropped replicas."""
     growth_bytes_per_s: Natural = 0
     is_checkpointed: bool = False
-    """An operator's checkpoints keep a drop from freeing most of its space."""
+    """Checkpoints, or snapshots of the file system, keep a drop from freeing most of its space."""
 
 
 class SpaceReport(NamedTuple):

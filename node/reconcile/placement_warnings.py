@@ -33,7 +33,8 @@ _TIGHT_ADVICE = {
     Obstacle.PAUSED: _ADVICE[Obstacle.PAUSED],
     Obstacle.UNREPORTED: _ADVICE[Obstacle.UNREPORTED],
     Obstacle.CORDONED: "Free space, enlarge its disk, or run `allsource cluster uncordon`.",
-    Obstacle.CHECKPOINTED: "List them with `allsource checkpoint`, and remove all of them.",
+    Obstacle.CHECKPOINTED: "Remove all checkpoints, which `allsource checkpoint` lists, and any"
+    " snapshots of its file system.",
     Obstacle.INCOMPLETE: "Free space, or start the nodes that are down.",
 }
 _ROOM_ADVICE = "Free space, enlarge its disk, or add a machine."

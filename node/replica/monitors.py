@@ -125,9 +125,17 @@ class DiskWatch:
         return 0 if self._disk is None else ceil(self._disk.missing_bytes() / (1 << 20))
 
     def warnings(self) -> Iterator[ClusterWarning]:
-        """A warning while this node waits for free space."""
+        """A warning while this node waits for free space, and one while deleting files frees none."""
+        node = self._core.node_id
+        if self._disk is not None and self._disk.keeps_deleted_files():
+            yield ClusterWarning(
+                kind="disk_space",
+                message=f"{node} has stopped reclaiming disk space, because deleting files freed none. A"
+                " snapshot of its file system probably keeps them",
+                advice="Remove the snapshots (ZFS, btrfs), or end the program that holds the files open."
+                " The node then continues by itself.",
+            )
         if missing_mib := self.missing_mib:
-            node = self._core.node_id
             yield ClusterWarning(
                 kind="disk_space",
                 message=f"{node} lacks disk space to write its log, or to remove replicas that have moved",

@@ -53,7 +53,7 @@ class SpaceMeter:
             self._reserve,
             storage.reclaimable_bytes(),
             self._growth.bytes_per_s,
-            storage.is_checkpointed(),
+            storage.is_checkpointed() or storage.keeps_deleted_files(),
         )
         return SpaceReport(replica_bytes, disk)
 

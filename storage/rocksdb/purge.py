@@ -14,6 +14,9 @@ recycled. So a purge:
 
 A *complete* purge does all of it. Otherwise a step runs only if it frees a quarter of what it may rewrite,
 which keeps its cost proportional to what was removed.
+
+A compaction frees none of its input while a checkpoint or a snapshot of the file system keeps that. So on a
+disk with little space, it runs in slices, and the purge fails before it would leave less than the floor.
 """
 
 from __future__ import annotations
@@ -22,9 +25,10 @@ import os
 import re
 import time
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Sequence
+from contextlib import nullcontext, suppress
 from itertools import accumulate
+from pathlib import Path
 
 from rocksdict import BottommostLevelCompaction, CompactOptions, Rdict
 
@@ -32,11 +36,11 @@ from allsource.storage.model.errors import DiskFull, Overloaded, StorageFault
 from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.blobs import in_groups, live_blobs
 from allsource.storage.rocksdb.database import BlobFile, Database
-from allsource.storage.rocksdb.pressure import free_bytes
-from allsource.storage.rocksdb.reclaim import collecting, files_to_collect, unshared
+from allsource.storage.rocksdb.pressure import LAST_BYTES, free_bytes
+from allsource.storage.rocksdb.reclaim import Reclaimer, collecting, files_to_collect, is_linked, unshared
 from allsource.storage.rocksdb.superseded import EVERYTHING, Extent, Superseded
-from allsource.storage.rocksdb.tables import Table, table_names, tables_of
-from allsource.storage.rocksdb.working_space import property_of
+from allsource.storage.rocksdb.tables import Table, table_names, tables_by_name, tables_of
+from allsource.storage.rocksdb.working_space import compaction_bytes, property_of
 
 WORTHWHILE = 1 / 4
 """The share of garbage at which a background purge rewrites files."""
@@ -56,9 +60,6 @@ without a compaction, at which counting the tables is enough."""
 _POLL_S = 0.02
 _POLL_S_MAX = 0.5
 """The pause grows to this, because each poll may run a compaction."""
-_BASE_LEVEL_BYTES = 256 << 20
-"""What a compaction of level 0 rewrites besides level 0, whatever the limit on its size."""
-_LEVEL0_MIB = re.compile(r"^ +0 +\d+ +(\d+)", re.MULTILINE)
 _LEVEL_FILES = re.compile(r"^ +\d+ +(\d+)", re.MULTILINE)
 
 
@@ -92,25 +93,39 @@ def ranges_to_compact(prefixes: Iterable[bytes], tables: Sequence[Table]) -> lis
     return ranges
 
 
-def is_cheaper_to_move(files: Sequence[BlobFile], table_bytes: int, free: int) -> bool:
+def slices_of(tables: Iterable[Table], bytes_max: int) -> list[list[Table]]:
+    """The tables by their first keys, in groups of at most `bytes_max`, or of one table."""
+    slices: list[list[Table]] = []
+    size = 0
+    for table in sorted(tables):
+        if not slices or size + table.size > bytes_max:
+            slices.append([])
+            size = 0
+        slices[-1].append(table)
+        size += table.size
+    return slices
+
+
+def is_cheaper_to_move(files: Sequence[BlobFile], table_bytes: int, spare: int) -> bool:
     """Whether to move the live entries of the files with garbage, instead of letting RocksDB collect them.
     A move writes an entry twice, and frees nothing until all are moved."""
     needed = max((count for count, file in enumerate(files, 1) if file.garbage), default=0)
     collected = table_bytes + sum(file.size - file.garbage for file in files[:needed])
     moved = 2 * sum(file.size - file.garbage for file in files if file.garbage)
-    return 0 < moved < min(collected, free - _BASE_LEVEL_BYTES)
+    return 0 < moved < min(collected, spare)
 
 
 class Purge:
     """One purge. It must run in the `Reclaimer`'s thread, so that no other manual compaction runs."""
 
     def __init__(
-        self, database: Database, superseded: Superseded, check: Callable[[], None], *, complete: bool
+        self, database: Database, superseded: Superseded, reclaimer: Reclaimer, *, complete: bool
     ) -> None:
-        """`check` raises if the purge must end: the storage is closing, or has a corrupt file."""
         self._database = database
         self._superseded = superseded
-        self._check = check
+        self._reclaimer = reclaimer
+        self._returned = reclaimer.returned
+        self._check = reclaimer.check
         self._complete = complete
 
     def run(self, removed_bytes: int) -> bool:
@@ -125,7 +140,7 @@ class Purge:
             for role in keys.BY_PARTITION
             if (role == keys.EVENTS and frees_space) or self._has_tombstones(role)
         ]
-        if not due:
+        if not due or not (self._complete or self._returned.allows(0)):
             return False
         logs = self._not_empty(self._names(".log"))
         self._merge(due)
@@ -164,9 +179,6 @@ class Purge:
 
     def _merge_levels(self, role: str, extent: Extent) -> None:
         family = self._database.families[role]
-        level0 = _LEVEL0_MIB.search(family.property_value("rocksdb.levelstats") or "")
-        largest_job = (int(level0[1]) << 20 if level0 else 0) + _BASE_LEVEL_BYTES
-        self._need(min(_table_bytes(family), largest_job))
         # A table that overlaps no other is only moved, with its tombstones, unless that is forced.
         if EVERYTHING in extent.prefixes:  # in `tags`, a tombstone's key can hold the digest of a label
             self._compact(family, forced=role == keys.TAGS or self._are_many(role, extent.tombstones))
@@ -180,9 +192,7 @@ class Purge:
         if not self._complete:
             files = files[: worthwhile_files(files[: unshared(files)], _table_bytes(database.events))]
         wanted = {file.path for file in files if file.garbage}  # later garbage must not prolong the purge
-        if self._complete and is_cheaper_to_move(
-            files, _table_bytes(database.events), free_bytes(database.path)
-        ):
+        if self._complete and is_cheaper_to_move(files, _table_bytes(database.events), self._spare_bytes()):
             self._empty([file for file in files if file.garbage])
         oldest = None
         while True:
@@ -190,27 +200,77 @@ class Purge:
             needed = max((count for count, file in enumerate(files, 1) if file.path in wanted), default=0)
             if not needed:
                 return
-            count = files_to_collect(files[:needed], free_bytes(database.path))
-            if not count:
-                raise self._disk_full(files[0].size - files[0].garbage)
+            count = files_to_collect(files[:needed], self._reclaimer.round_bytes(self._spare_bytes())) or 1
             if files[0].path == oldest:
                 raise Overloaded(f"a compaction did not collect {oldest.name}; the purge will be repeated")
             oldest = files[0].path
             with collecting(database, count, len(files)):
-                self._compact(database.events, forced=True)
+                self._compact(database.events, forced=True, blobs=files[:count])
 
     def _empty(self, files: Sequence[BlobFile]) -> None:
         for file in files:
             for group in in_groups(live_blobs(self._database, file, self._check)):
                 self._check()
-                self._need(_BASE_LEVEL_BYTES // 2)
+                self._need(compaction_bytes(self._database, self._database.events))
                 self._superseded.write_again([blob.key for blob in group])
                 if property_of(self._database.events, "num-immutable-mem-table") > 1:
                     self._flush()  # appends are refused if the flushes fall behind
         self._merge([keys.EVENTS])
 
+    def _spare_bytes(self) -> int:
+        """What may be written without rejecting a kind of write that is accepted now."""
+        return self._reclaimer.pressure.spare_bytes(self._returned.usable_bytes())
+
     def _compact(
-        self, family: Rdict, begin: bytes | None = None, end: bytes | None = None, *, forced: bool
+        self,
+        family: Rdict,
+        begin: bytes | None = None,
+        end: bytes | None = None,
+        *,
+        forced: bool,
+        blobs: Sequence[BlobFile] = (),
+    ) -> None:
+        """Compact a range, which collects these blob files."""
+        copied = sum(file.size - file.garbage for file in blobs)
+        if self._returned.is_ample():
+            self._compact_range(family, begin, end, forced=forced)
+            return
+        path, job = self._database.path, compaction_bytes(self._database, family)
+        names = {
+            table: name
+            for name, table in tables_by_name(family).items()
+            if table.last >= (begin or b"") and (end is None or table.first <= end)
+        }
+        slices = slices_of(names, max(job, self._reclaimer.round_bytes(self._spare_bytes()) // 2)) or [[]]
+        bounds = [begin, *(max(tables[0].first, begin or b"") for tables in slices[1:]), end]
+        # A measurement reads the size of every file, which an erasure of a few events is not worth.
+        is_measured = len(slices) > 1 or bool(blobs) or not self._complete
+        for at, tables in enumerate(slices):
+            kept = [(path / names[table], table.size) for table in tables]
+            kept += [(file.path, file.size - file.garbage) for file in blobs]
+            self._check_kept(kept)
+            claim = self._reclaimer.pressure.claiming(job + copied, self._need(job + copied))
+            with claim, self._returned.measuring() if is_measured else nullcontext():
+                self._compact_range(family, bounds[at], bounds[at + 1], forced=forced)
+
+    def _check_kept(self, files: Sequence[tuple[Path, int]]) -> None:
+        """Raise `DiskFull` if the copies of these files, of these sizes, would stay beside them in space
+        that the store needs. A background purge ends at once under a snapshot."""
+        returned = self._returned
+        may_continue = returned.allows(sum(size for _, size in files)) or self._complete
+        kept = sum(size for path, size in files if returned.is_withheld or is_linked(path))
+        if not may_continue or (
+            kept and returned.usable_bytes() - kept < self._reclaimer.pressure.floor_bytes
+        ):
+            keeper = "a snapshot of the file system" if returned.is_withheld else "a checkpoint"
+            raise DiskFull(
+                f"a purge would fill the disk of {self._database.path}, because {keeper} seems to keep the"
+                " files that it replaces; remove that, or free some space",
+                path=str(self._database.path),
+            )
+
+    def _compact_range(
+        self, family: Rdict, begin: bytes | None, end: bytes | None, *, forced: bool
     ) -> None:
         """rocksdict discards the result of a compaction, so a failure shows only in a counter."""
         self._check()
@@ -277,17 +337,14 @@ class Purge:
     def _need(self, size: int) -> int:
         """Return the free space, or raise `DiskFull` if writing `size` bytes might use it up."""
         free = free_bytes(self._database.path)
-        if size > 0.9 * free:
-            raise self._disk_full(size)
+        if size + LAST_BYTES > free:
+            path = self._database.path
+            raise DiskFull(
+                f"a purge must write up to {size >> 20} MiB before it frees any space, but the disk of"
+                f" {path} has {free >> 20} MiB free; free some space",
+                path=str(path),
+            )
         return free
-
-    def _disk_full(self, size: int) -> DiskFull:
-        path = self._database.path
-        return DiskFull(
-            f"a purge must write up to {size >> 20} MiB before it frees any space, but the disk of {path}"
-            f" has {free_bytes(path) >> 20} MiB free; free some space",
-            path=str(path),
-        )
 
 
 def _table_bytes(family: Rdict) -> int:

@@ -11,7 +11,8 @@ partitions are often moved because a disk is full. So the space is reclaimed at 
 
 RocksDB fails if the disk fills up. So each flush and compaction waits until the most that it may write is
 free, and claims that space from `pressure`. A compaction frees no file that a checkpoint links to, so it
-then waits unless the reserve stays free beside all its output.
+then waits unless the reserve stays free beside all its output. The work also waits after a round that has
+freed nothing (`returned_space`).
 
 Tombstones and the garbage counts are stored in the database, so the work resumes after a restart.
 """
@@ -34,8 +35,9 @@ from allsource.storage.rocksdb.database import BlobFile, Database
 from allsource.storage.rocksdb.options import BLOB_FILE_BYTES
 from allsource.storage.rocksdb.pressure import LAST_BYTES, Pressure, free_bytes
 from allsource.storage.rocksdb.repair import Damage
+from allsource.storage.rocksdb.returned_space import ReturnedSpace
 from allsource.storage.rocksdb.tables import tables_by_name
-from allsource.storage.rocksdb.working_space import compaction_bytes, property_of
+from allsource.storage.rocksdb.working_space import compaction_bytes, property_of, table_and_blob_bytes
 
 RETRY_S = 10.0
 """The longest pause while the work waits for free space, or for a checkpoint to be removed."""
@@ -130,7 +132,8 @@ class Reclaimer:
         """Whether the work waits until a checkpoint is removed."""
         self._database = database
         self._damage = damage
-        self._pressure = pressure
+        self.pressure = pressure
+        self.returned = ReturnedSpace(database, pressure)
         self._unflushed: list[str] = []
         """The families that were not flushed since the last drop."""
         self._uncompacted: dict[str, set[int]] = {family: set() for family in keys.BY_PARTITION}
@@ -151,7 +154,7 @@ class Reclaimer:
     def run(self, task: Callable[[], None]) -> None:
         """Run `task` in the thread, after the waiting work, and wait for it. It must call `check` often."""
         try:
-            self._last = future = self._thread.submit(task)
+            self._last = future = self._thread.submit(self._run, task)
         except RuntimeError:
             raise StorageFault("this storage was closed") from None
         try:
@@ -160,6 +163,14 @@ class Reclaimer:
             raise StorageFault("this storage was closed") from None
         finally:
             del future  # its exception refers to this frame
+
+    def _run(self, task: Callable[[], None]) -> None:
+        self.returned.is_proven = False
+        try:
+            task()
+        finally:
+            if self.returned.is_withheld:
+                self._retry_later()
 
     @property
     def has_work(self) -> bool:
@@ -186,15 +197,19 @@ class Reclaimer:
 
     def _reclaim(self, partitions: Sequence[int]) -> None:
         if partitions:
+            self.returned.is_proven = False
             self._unflushed, self._retry_s = list(keys.COLUMN_FAMILIES), _FIRST_RETRY_S
             for left in self._uncompacted.values():
                 left.update(partitions)
         awaited, awaits_checkpoint = 0, False
-        with suppress(Exception), self._pressure.reclaiming():  # the next write reports what matters
+        with suppress(Exception), self.pressure.reclaiming():  # the next write reports what matters
             try:
                 self._compact_dropped()
                 self._flush()
                 self._collect_blobs()
+                self.returned.look_again(is_idle=True)
+                if self.returned.is_withheld:  # keep looking, so that the relief can resume
+                    raise _Waits
             except _Waits as waits:
                 self._retry_later()
                 awaited = waits.needed and int(_MARGIN * max(waits.needed, self._largest_step()))
@@ -208,7 +223,7 @@ class Reclaimer:
             for partition in sorted(self._uncompacted[name]):
                 size = self._compaction_bytes(name)
                 self._check_links(name, size, rewritten_max=_LEVELS * size)
-                with self._claiming(size):
+                with self._round(size):
                     self._compact(name, *map(keys.partition_prefix, (partition, partition + 1)))
                 self._uncompacted[name].remove(partition)
 
@@ -223,11 +238,12 @@ class Reclaimer:
         database, oldest = self._database, None
         while not self._is_closing and (files := self._worth_collecting(stored := database.blob_files())):
             tables = self._compaction_bytes(keys.EVENTS)
-            spare = self._pressure.spare_bytes(free_bytes(database.path)) - tables
+            spare = self.pressure.spare_bytes(free_bytes(database.path)) - tables
             if spare < _live(files[:1]) and sum(file.garbage for file in files) < tables:
                 return  # too little to use the reserve for; the next drop considers it again
             # A part is given as a share of all files, and so grows with the new ones. That leaves garbage
             # in further files, for another round. So all files are collected if that costs little more.
+            spare = self.round_bytes(spare)
             if _live(stored) <= min(spare // 2, 2 * _live(files)):
                 files, count = stored, unshared(stored)
             else:
@@ -238,7 +254,7 @@ class Reclaimer:
                 raise _Waits
             self._check_links(keys.EVENTS, tables + _live(files[:count]))
             oldest = files[0].path
-            with self._claiming(tables + _live(files[:count])), collecting(database, count, len(stored)):
+            with self._round(tables + _live(files[:count])), collecting(database, count, len(stored)):
                 self._compact(keys.EVENTS, None, None)
 
     def _check_links(self, name: str, size: int, rewritten_max: float = inf) -> None:
@@ -246,11 +262,9 @@ class Reclaimer:
         An old checkpoint may link to so little that this does not matter."""
         database = self._database
         kept = min(linked_bytes(database, database.families[name]), rewritten_max)
-        if kept and free_bytes(database.path) - size - kept < self._pressure.disk_free_bytes_min:
-            families = [database.families[role] for role in keys.BY_PARTITION]
-            stored = sum(property_of(family, "live-sst-files-size") for family in families)
-            stored += _live(database.blob_files())
-            if sum(linked_bytes(database, family) for family in families) > _GARBAGE_MIN * stored:
+        if kept and free_bytes(database.path) - size - kept < self.pressure.disk_free_bytes_min:
+            linked = sum(linked_bytes(database, database.families[role]) for role in keys.BY_PARTITION)
+            if linked > _GARBAGE_MIN * table_and_blob_bytes(database):
                 raise _WaitsForCheckpoint
 
     def _worth_collecting(self, files: Sequence[BlobFile]) -> Sequence[BlobFile]:
@@ -264,12 +278,24 @@ class Reclaimer:
         blobs = max((file.size - file.garbage for file in self._database.blob_files()), default=0)
         return max(map(self._compaction_bytes, keys.BY_PARTITION)) + blobs + LAST_BYTES
 
+    def round_bytes(self, spare: int) -> int:
+        """How much of the spare space a round may plan with. It stays small until one has freed space."""
+        is_safe = self.returned.is_proven or self.returned.is_ample()
+        return spare if is_safe else min(spare, 2 * self._database.write_buffer_bytes)
+
+    @contextmanager
+    def _round(self, size: int) -> Iterator[None]:
+        if not self.returned.allows(size):
+            raise _Waits
+        with self._claiming(size), self.returned.measuring():
+            yield
+
     def _claiming(self, size: int) -> AbstractContextManager[None]:
         needed, free = size + LAST_BYTES, free_bytes(self._database.path)
         if needed > free:
             raise _Waits(needed)
         self.awaited_bytes, self.awaits_checkpoint = 0, False
-        return self._pressure.claiming(needed, free)
+        return self.pressure.claiming(needed, free)
 
     def _compact(self, family: str, begin: bytes | None, end: bytes | None) -> None:
         # A compaction must not read a corrupt block. `repair` copies only what was not dropped.

@@ -387,7 +387,7 @@ class RocksStorage(RocksReader):
 
         def task() -> None:
             removed = self._removed_bytes
-            purge = Purge(self._database, self._superseded, reclaimer.check, complete=complete)
+            purge = Purge(self._database, self._superseded, reclaimer, complete=complete)
             if purge.run(removed - self._purged_bytes):
                 self._purged_bytes = removed
 
@@ -598,7 +598,8 @@ class RocksStorage(RocksReader):
 
     def reclaimable_bytes(self) -> int:
         """See `OnLocalDisk`."""
-        if self._reclaimer is None or not self._reclaimer.has_work or self._awaits_checkpoint():
+        work = self._reclaimer
+        if work is None or not work.has_work or self._awaits_checkpoint() or self.keeps_deleted_files():
             return 0
         return self._sizes.unowned(self._held())
 
@@ -610,6 +611,10 @@ class RocksStorage(RocksReader):
     def is_checkpointed(self) -> bool:
         """See `OnLocalDisk`."""
         return self._awaits_checkpoint() or self._sizes.is_checkpointed
+
+    def keeps_deleted_files(self) -> bool:
+        """See `OnLocalDisk`."""
+        return self._reclaimer is not None and self._reclaimer.returned.is_withheld
 
     def _held(self) -> list[int]:
         """The partitions with data. An empty log has had its tail since the start, or since its drop."""

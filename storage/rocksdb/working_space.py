@@ -43,6 +43,12 @@ def _largest_job(database: Database, family: Rdict) -> int:
     return max(first_job, (TABLES_PER_JOB + 1) * table)
 
 
+def table_and_blob_bytes(database: Database) -> int:
+    """The size of the partitions' live files."""
+    tables = sum(property_of(database.families[role], "live-sst-files-size") for role in keys.BY_PARTITION)
+    return tables + property_of(database.events, "live-blob-file-size")
+
+
 def working_bytes(database: Database) -> int:
     """The working space: a compaction in each family at once, and the copy of one blob file."""
     blobs, files = (property_of(database.events, n) for n in ("live-blob-file-size", "num-blob-files"))
@@ -54,6 +60,11 @@ def working_bytes(database: Database) -> int:
             usual = _BUFFERS_PER_FAMILY * buffer_bytes(database.write_buffer_bytes, role)
             total += min(tables, max(usual, _largest_job(database, family)))
     return total
+
+
+def _has_held_tables(family: Rdict) -> bool:
+    """Whether a reader keeps tables that a compaction has replaced."""
+    return property_of(family, "total-sst-files-size") > property_of(family, "live-sst-files-size")
 
 
 class _Reading(NamedTuple):
@@ -74,16 +85,14 @@ class UsableSpace:
         """The usable space, which may be negative. `free` was measured just now, and `claimed` is the most
         that a running step of `reclaim` or of a purge may write."""
         database, last = self._database, self._last
-        families = [database.families[role] for role in keys.BY_PARTITION]
-        tables = sum(property_of(family, "live-sst-files-size") for family in families)
-        live = tables + property_of(database.events, "live-blob-file-size")
+        live = table_and_blob_bytes(database)
         is_borrowing = (
             claimed > 0
             or any(property_of(database.db, name) for name in _SIGNS_OF_BORROWING)
-            or sum(property_of(family, "total-sst-files-size") for family in families) > tables  # a reader
+            or any(_has_held_tables(database.families[role]) for role in keys.BY_PARTITION)
         )
         working, borrowed = working_bytes(database), 0
         if is_borrowing or last.is_borrowing:  # a job may have ended since `free` was measured
-            borrowed = max(0, min(last.capacity - free - live, max(working, claimed)))
+            borrowed = max(0, min(last.capacity - free - live, working + claimed))
         self._last = _Reading(free + live + borrowed, is_borrowing)
         return free + borrowed - working

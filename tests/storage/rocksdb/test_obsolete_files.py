@@ -50,7 +50,7 @@ def test_a_complete_purge_deletes_them(storage, monkeypatch):
 async def test_a_background_purge_deletes_them(storage, monkeypatch):
     database = storage._database
     monkeypatch.setattr(purge.Purge, "_flush", lambda _: compact_during_reads(database))
-    assert purge.Purge(database, storage._superseded, lambda: None, complete=False).run(
+    assert purge.Purge(database, storage._superseded, storage._reclaimer, complete=False).run(
         purge.REMOVED_BYTES_MIN
     )
     await until(lambda: not obsolete_tables(database))
