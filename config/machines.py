@@ -150,6 +150,7 @@ def share_of(settings: Settings, processes: int) -> Settings:
             block_cache_bytes=share(storage.block_cache_bytes, MIB),
             background_jobs=share(storage.background_jobs, 1),
             scrub_bytes_per_s=share(storage.scrub_bytes_per_s, 1),
+            processes=processes,
         ),
         limits=replace(
             limits, held_bytes_max=share(limits.held_bytes_max, max(32 * MIB, 2 * limits.frame_bytes_max))

@@ -31,6 +31,7 @@ class StorageOptions:
     write_buffer_bytes: int
     block_cache_bytes: int
     background_jobs: int
+    stores_on_disk: int
     dsn: str = field(repr=False)
 
 
@@ -46,13 +47,14 @@ def open_storage(
     write_buffer_bytes: int = 0,
     block_cache_bytes: int = 0,
     background_jobs: int = 0,
+    stores_on_disk: int = 1,
     dsn: str = "",
 ) -> Storage:
     """Open the storage of a node. Raises `StorageFault` or a subclass.
 
     With `durability="fsync"`, a write is durable after `sync`. With "os", it reaches the operating system
     before `write` returns, so it survives a process crash but not a power loss. `dsn` applies to
-    PostgreSQL; the buffer and cache sizes and `background_jobs` apply to RocksDB.
+    PostgreSQL; the buffer and cache sizes, `background_jobs` and `stores_on_disk` apply to RocksDB.
     """
     opener = BACKENDS.get(backend)
     if opener is None:
@@ -71,6 +73,7 @@ def open_storage(
             write_buffer_bytes=write_buffer_bytes,
             block_cache_bytes=block_cache_bytes,
             background_jobs=background_jobs,
+            stores_on_disk=stores_on_disk,
             dsn=dsn,
         )
     )
@@ -119,6 +122,7 @@ def _open_rocksdb(wanted: StorageOptions) -> Storage:
             write_buffer_bytes=wanted.write_buffer_bytes or default.write_buffer_bytes,
             block_cache_bytes=wanted.block_cache_bytes or default.block_cache_bytes,
             background_jobs=wanted.background_jobs or default.background_jobs,
+            stores_on_disk=wanted.stores_on_disk,
         ),
     )
 

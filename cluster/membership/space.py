@@ -26,7 +26,7 @@ class DiskReport(NamedTuple):
     """A node's disk, in its heartbeats."""
 
     free_bytes: Natural
-    """Less what the store has yet to write from its write buffers."""
+    """Less the working space for compactions, and what the store has yet to write from its buffers."""
     total_bytes: Natural
     reserve_bytes: Natural
     reclaimable_bytes: Natural = 0

@@ -117,6 +117,7 @@ class Database:
         self.path = path
         self.pause_gate = PauseGate()
         self.write_buffer_bytes = options.write_buffer_bytes
+        self.stores_on_disk = options.stores_on_disk
         self._links = _link_files(path, cuts or {}) if read_only else None
         access = AccessType.read_only(False) if read_only else AccessType.read_write()
         self._options, self._cache = options, Cache(options.block_cache_bytes)

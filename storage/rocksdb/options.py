@@ -63,6 +63,8 @@ class RocksOptions:
     """Shared by all column families; holds indexes and filters of the files too."""
     background_jobs: int = field(default_factory=_background_jobs)
     """Threads that flush and compact."""
+    stores_on_disk: int = 1
+    """How many stores like this one share the disk. Each keeps the working space of all."""
     compacts: bool = True
     """False after a corrupt block was found, because a compaction must not read it."""
     checks_tables: bool = True

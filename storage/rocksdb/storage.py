@@ -146,7 +146,8 @@ class RocksStorage(RocksReader):
     def _fit_to_disk(self, options: RocksOptions, disk_free_bytes_min: int) -> RocksOptions:
         size = self.disk_bytes()
         self.reserve_bytes = reserve_on(size, disk_free_bytes_min)
-        return replace(options, write_buffer_bytes=write_buffer_on(size, options.write_buffer_bytes))
+        buffer = write_buffer_on(size // options.stores_on_disk, options.write_buffer_bytes)
+        return replace(options, write_buffer_bytes=buffer)
 
     @named_faults
     def _open_or_repair(self, options: RocksOptions, *, read_only: bool) -> None:

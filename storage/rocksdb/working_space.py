@@ -50,7 +50,7 @@ def table_and_blob_bytes(database: Database) -> int:
 
 
 def working_bytes(database: Database) -> int:
-    """The working space: a compaction in each family at once, and the copy of one blob file."""
+    """The working space: a compaction in each family of each store, and the copy of one blob file."""
     blobs, files = (property_of(database.events, n) for n in ("live-blob-file-size", "num-blob-files"))
     total = min(blobs, max(database.write_buffer_bytes, blobs // max(1, files)))
     for role in keys.BY_PARTITION:
@@ -59,11 +59,13 @@ def working_bytes(database: Database) -> int:
             # The usual peak keeps the sum steady. The next job exceeds it only if compactions lag.
             usual = _BUFFERS_PER_FAMILY * buffer_bytes(database.write_buffer_bytes, role)
             total += min(tables, max(usual, _largest_job(database, family)))
-    return total
+    return total * database.stores_on_disk
 
 
 def _has_held_tables(family: Rdict) -> bool:
     """Whether a reader keeps tables that a compaction has replaced."""
+    if property_of(family, "num-live-versions") == 1:  # the total costs a set of all tables
+        return False
     return property_of(family, "total-sst-files-size") > property_of(family, "live-sst-files-size")
 
 

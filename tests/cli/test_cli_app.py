@@ -20,6 +20,7 @@ from allsource.cli.events.basic import events_of_lines
 from allsource.cli.targets import DEFAULT_CONFIG, find_target
 from allsource.config.load import load_settings
 from allsource.storage.model.errors import InvalidRequest, NoMajority
+from tests.support.small_disks import SmallDisks
 
 CONFIG = Path(__file__).parents[2] / DEFAULT_CONFIG
 
@@ -181,6 +182,21 @@ def test_config_check_rejects_an_invalid_dsn(tmp_path: Path, capsys: pytest.Capt
         told = capsys.readouterr().err
         assert says in told
         assert "hunter2" not in told
+
+
+@pytest.mark.parametrize(("free_mib", "warns"), [(1000, True), (2048, False)])
+def test_config_check_warns_of_a_store_that_lacks_its_working_space(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, free_mib, warns
+) -> None:
+    file, data = tmp_path / "c.yaml", tmp_path / "data"
+    node = f"{{id: n1, host: 127.0.0.1, port: 1, http_port: 2, data_dir: {data}}}"
+    file.write_text(f"cluster_name: x\nsecret: long-enough\nnodes: [{node}]\n")
+    (data / "db").mkdir(parents=True)
+    with (data / "db" / "000001.sst").open("wb") as table:
+        table.truncate(20 << 30)  # sparse
+    SmallDisks(monkeypatch).leave(data, free_mib << 20)
+    assert app.run(["config", "check", str(file)]) == 0
+    assert ("n1 needs up to 1792 MiB" in capsys.readouterr().err) == warns
 
 
 def test_config_check_warns_of_valid_but_unusual_settings(

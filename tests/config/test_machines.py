@@ -136,6 +136,7 @@ def test_auto_stays_within_the_memory(load: Load, monkeypatch, mebibytes: int, c
 def test_processes_share_memory_and_threads(load: Load) -> None:
     whole = load("storage: {block_cache_bytes: 1GiB, background_jobs: 8}\n")
     assert share_of(whole, 1) == whole
+    assert share_of(whole, 4).storage.processes == 4
     quarter, least = share_of(whole, 4), share_of(whole, 64)
     assert (quarter.storage.block_cache_bytes, quarter.storage.write_buffer_bytes) == (256 * MIB, 16 * MIB)
     assert (quarter.storage.background_jobs, quarter.limits.held_bytes_max) == (2, 64 * MIB)

@@ -103,6 +103,16 @@ async def test_a_node_without_any_space_says_how_much_to_free_and_then_continues
         assert list(nodes.member("n3").monitors.disk.warnings()) == []
 
 
+async def test_12_a_node_whose_deletions_free_nothing_says_why_and_is_not_relieved(tmp_path, monkeypatch):
+    async with Full(tmp_path, monkeypatch) as nodes:
+        monkeypatch.setattr(nodes.storage("n3"), "keeps_deleted_files", lambda: True)
+        await nodes.shows("n3", lambda view: "snapshot of its file system" in str(view["warnings"]))
+        await nodes.shows(
+            "n1",
+            lambda view: [m["machine"] for m in view["space"]["machines"] if m["checkpointed"]] == ["n3"],
+        )
+
+
 async def test_a_stuck_node_discards_a_copy_that_was_cancelled(tmp_path, monkeypatch):
     pages = Pages(monkeypatch)
     async with Full(tmp_path, monkeypatch) as nodes:

@@ -264,6 +264,8 @@ def test_the_output_of_a_running_step_does_not_lower_the_space_that_a_drop_leads
         filled(storage, LARGE_EVENT)
         while sum(storage.replica_bytes().values()) < 0.8 * used(tmp_path):  # until the files are measured
             sleep(0.01)
+        wait_until_idle(storage)
+        storage.disk_space()  # otherwise a flush could seem to have borrowed what the disk loses now
         disks.leave(tmp_path, 64 * MIB)
         expected = storage.disk_space()[0] + 2 * storage.replica_bytes()[0]
         has_begun, may_end = Event(), Event()
