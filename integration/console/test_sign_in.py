@@ -142,7 +142,7 @@ def test_a_session_over_tls_continues_through_another_member(
         nodes.kill("n1")
         nodes.append("encrypted", {"type": "Noted", "data": {}}, node="n2")
         expect_numbers(page, [3, 2, 1])
-        expect(page.get_by_role("status", name="Connection")).to_contain_text("n1 is not responding")
+        expect(page.get_by_role("status", name="Connection")).to_contain_text("continues through")
 
         page.get_by_role("link", name="Browse").click()
         expect(page.get_by_role("region", name="Events", exact=True)).to_be_visible()

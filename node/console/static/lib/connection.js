@@ -115,9 +115,10 @@ async function findNode() {
 /** Resolves if the node runs, but does not accept this page's origin. A node accepts those of all members. */
 async function refusal(url) {
   const ask = (mode) => fetch(`${url}health/live`, { mode, signal: AbortSignal.timeout(PROBE_MS), cache: "no-store" });
-  const failure = await ask("no-cors").then(() => ask("cors").catch((error) => error));
-  if (!(failure instanceof TypeError)) throw new Error("the node has not refused");
-  return ask("no-cors"); // it has not stopped meanwhile
+  const fails = () => ask("cors").then(() => false, (error) => error instanceof TypeError);
+  // A refusal looks like a stopped node, except that a request without CORS succeeds. The node may also have just started.
+  if ((await fails()) && (await ask("no-cors")) && (await fails())) return url;
+  throw new Error("the node has not refused");
 }
 
 /** Return to the node that served the page, if it is ready. */
