@@ -56,9 +56,11 @@ def table_shares(path: Path, partitions: range) -> dict[int, int]:
             raise ValueError(f"unknown table format {version}, with the magic number {magic:#x}")
         names = block(size - _FOOTER.size - _TRAILER_BYTES - length, length)
         top = block(*_two_varints(names, names.index(_INDEX) + len(_INDEX))[:2])
+        if not (last := block(*_seek(top, keys.LAST))):  # the table only deletes ranges
+            return {}
         prefixes = [b"", *map(keys.partition_prefix, partitions[1:])]
         bounds = [_seek(block(*_seek(top, prefix)), prefix)[0] for prefix in prefixes]
-        end = sum(_seek(block(*_seek(top, keys.LAST)), keys.LAST))
+        end = sum(_seek(last, keys.LAST))
     bounds.append(end)
     if bounds[0] != 0 or bounds != sorted(bounds) or end > size:
         raise ValueError("unknown layout of the index")

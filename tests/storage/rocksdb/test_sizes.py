@@ -21,6 +21,7 @@ from allsource.storage.model.log import PartitionWrite
 from allsource.storage.rocksdb import reclaim, sizes
 from allsource.storage.rocksdb.copying.sending import Source
 from allsource.storage.rocksdb.file_shares import blob_shares, table_shares
+from allsource.storage.rocksdb.keys import partition_prefix
 from allsource.storage.rocksdb.options import RocksOptions
 from allsource.storage.rocksdb.storage import RocksStorage
 from allsource.storage.rocksdb.tables import tables_by_name
@@ -327,6 +328,16 @@ def test_a_replica_that_arrives_as_tables_is_measured(tmp_path, logs, truth) -> 
                 flush(target)
                 grown[partition] = used(target.path) - before
         shows(target, truth | grown)
+
+
+def test_a_table_that_only_deletes_ranges_belongs_to_no_partition(tmp_path) -> None:
+    """The drop of several replicas on an idle node flushes such a table."""
+    with closing(opened(tmp_path)) as storage:
+        events = storage.database.events
+        events.delete_range(partition_prefix(HUGE), partition_prefix(TEXT))
+        events.flush()
+        (name,) = tables_by_name(events)
+        assert table_shares(storage.database.path / name, range(TEXT + 1)) == {}
 
 
 @pytest.mark.parametrize("commit", RELEASES)
