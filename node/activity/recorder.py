@@ -309,4 +309,8 @@ class ActivityRecorder:
 
 
 def _reported(state: State) -> NodeState:
-    return DOWN if state in (FULL, EMPTY) else state
+    match state:
+        case "full" | "empty":
+            return DOWN
+        case _:
+            return state
