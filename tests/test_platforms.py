@@ -18,7 +18,7 @@ from allsource.testing.node import MemoryNode
 pytestmark = pytest.mark.process
 
 PROJECT = tomllib.loads((Path(__file__).parent.parent / "pyproject.toml").read_text())["project"]
-NATIVE = {"rocksdict", "uvloop", "zlib-ng", "cryptography"}
+NATIVE = {"rocksdict", "lz4", "uvloop", "zlib-ng", "cryptography"}
 
 
 def installed(requirements, python, system, machine, implementation="CPython"):
@@ -40,7 +40,7 @@ def installed(requirements, python, system, machine, implementation="CPython"):
         ("3.11 linux x86_64", NATIVE),
         ("3.14 linux aarch64", NATIVE),
         ("3.13 darwin arm64", NATIVE),
-        ("3.13 darwin x86_64", {"rocksdict", "uvloop", "zlib-ng"}),
+        ("3.13 darwin x86_64", {"rocksdict", "lz4", "uvloop", "zlib-ng"}),
         ("3.15 linux x86_64", {"uvloop", "zlib-ng", "cryptography"}),
         ("3.15 darwin arm64", {"uvloop", "zlib-ng", "cryptography"}),
         ("3.16 linux x86_64", {"cryptography"}),
@@ -58,17 +58,17 @@ def test_native_packages_are_required_only_where_they_have_wheels(platform, expe
     assert installed(PROJECT["dependencies"], *platform.split()) & NATIVE == expected
 
 
-def test_the_extra_forces_the_same_rocksdict_on_any_platform():
+def test_the_extra_forces_the_same_packages_on_any_platform():
     extras = PROJECT["optional-dependencies"]
-    (forced,) = map(Requirement, extras["rocksdb"])
-    (default,) = (one for one in map(Requirement, PROJECT["dependencies"]) if one.name == "rocksdict")
-    assert (forced.name, forced.specifier, forced.marker) == ("rocksdict", default.specifier, None)
+    forced = {one.name: (one.specifier, one.marker) for one in map(Requirement, extras["rocksdb"])}
+    defaults = {one.name: (one.specifier, None) for one in map(Requirement, PROJECT["dependencies"])}
+    assert forced == {name: defaults[name] for name in ("lz4", "rocksdict")}
     assert "rocksdb" not in Requirement(extras["all"][0]).extras
 
 
 NO_WHEELS = """
 import sys
-sys.modules.update(dict.fromkeys(["rocksdict", "uvloop", "zlib_ng", "cryptography"]))
+sys.modules.update(dict.fromkeys(["rocksdict", "lz4", "uvloop", "zlib_ng", "cryptography"]))
 """
 NO_POSIX = f"""{NO_WHEELS}
 import asyncio, os, signal, socket, time

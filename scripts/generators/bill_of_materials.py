@@ -44,7 +44,11 @@ _BY_CLASSIFIER = {
 }
 """For packages that declare no SPDX expression. Other classifiers do not identify a single licence."""
 _BY_PACKAGE = dict.fromkeys(
-    ("cronsim", "itsdangerous", "jinja2", "nodeenv", "pg8000", "pytest-django", "sqlparse"), "BSD-3-Clause"
+    (
+        *("cronsim", "itsdangerous", "jinja2", "lz4", "nodeenv"),
+        *("pg8000", "pytest-django", "sqlparse", "webencodings"),
+    ),
+    "BSD-3-Clause",
 )
 """For packages whose metadata is ambiguous, the licence that their licence file contains."""
 

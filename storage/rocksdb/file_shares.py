@@ -17,6 +17,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
+import lz4.block
+
 from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.database import BlobFile, Database
 
@@ -97,24 +99,8 @@ def _two_varints(data: bytes, at: int) -> tuple[int, int, int]:
 
 def _decompressed(data: bytes) -> bytes:
     """Decode an LZ4 block that follows its size."""
-    (size, at), out = _varint(data, 0), bytearray()
-
-    def extended(length: int) -> int:
-        nonlocal at
-        has_more = length == 0x0F
-        while has_more:
-            length, has_more, at = length + data[at], data[at] == 0xFF, at + 1
-        return length
-
-    while True:
-        token, at = data[at], at + 1
-        literals = extended(token >> 4)
-        out += data[at : at + literals]
-        if len(out) >= size:
-            return bytes(out)
-        distance, at = data[at + literals] | data[at + literals + 1] << 8, at + literals + 2
-        length = extended(token & 0x0F) + 4
-        out += (out[-distance:][:length] * (length // distance + 1))[:length]
+    size, at = _varint(data, 0)
+    return bytes(lz4.block.decompress(data[at:], uncompressed_size=size))
 
 
 class _Record(NamedTuple):
