@@ -19,7 +19,7 @@ Requests::
     operations           declares a route on its handler
     guards               Host and Origin checks, CORS, request signatures, the founding id
     proxies              the client's host, scheme and path prefix, as a trusted proxy reports them
-    negotiation          `Accept` and `Accept-Encoding`
+    negotiation          `Accept`
     callers              authentication, and audit records of administrative requests
     idempotency, identity, receipts, repeats    make a second copy of a request harmless
     preconditions        `ETag`, `If-Match` and `If-None-Match`
