@@ -16,7 +16,6 @@ import click
 
 from allsource.cli.database_rules import NODE_VARIABLE
 from allsource.config.load import ConfigFault, load_settings
-from allsource.config.pipes import kept
 from allsource.config.server import lists_nodes
 from allsource.config.values import written_address
 
@@ -109,9 +108,7 @@ def given_or_default(context: click.Context, parameter: click.Parameter, given: 
 
 class _OptionalFile(click.Path):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        if value == _OMITTED:
-            return None
-        return Path(value) if kept(Path(value)) is not None else super().convert(value, param, ctx)
+        return None if value == _OMITTED else super().convert(value, param, ctx)
 
 
 def _remember_option(context: click.Context, parameter: click.Parameter, given: Path | None) -> None:

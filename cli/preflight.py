@@ -19,10 +19,9 @@ from typing import NamedTuple
 import click
 
 from allsource.config.backends import BACKENDS, Traits
-from allsource.config.pipes import is_pipe
+from allsource.config.load import is_pipe
 from allsource.config.schema import NodeSettings, Settings
-from allsource.config.text_file import read_bounded
-from allsource.config.values import MIB, file_of
+from allsource.config.values import file_of
 from allsource.node.bootstrap.store_record import StoreRecord
 from allsource.storage.files.directory import RESTORING
 from allsource.storage.files.format import FORMAT, read_format
@@ -30,9 +29,6 @@ from allsource.storage.model.errors import StorageFault
 from allsource.storage.platform import require_posix, require_rocksdb
 from allsource.storage.postgres.failures import driver
 from allsource.storage.postgres.target import node_target
-
-_PIPE_BYTES_MAX = 64 * MIB
-"""More than any of the files may have. The nodes apply the limit of each."""
 
 
 def require_platform(traits: Traits) -> None:
@@ -66,16 +62,14 @@ def schema_fault(settings: Settings) -> str | None:
     return None
 
 
-def read_pipes(settings: Settings, nodes: Sequence[NodeSettings]) -> None:
-    """Read the certificates and users that come from pipes, for the child nodes (`config.pipes`)."""
-    tls = settings.tls
-    names = filter(None, (tls.cert, tls.key, tls.peer_ca, tls.ca, settings.auth.users_file))
-    for path in dict.fromkeys(file_of(name, node.id) for name in names for node in nodes):
-        try:
-            if is_pipe(path):
-                read_bounded(path, _PIPE_BYTES_MAX)
-        except OSError as error:
-            raise click.UsageError(f"{path} cannot be read: {error.strerror or error}") from None
+def reject_pipes(settings: Settings, file: Path, nodes: Sequence[NodeSettings]) -> None:
+    """Raise `UsageError` if the nodes that this process starts could not read one of their files."""
+    users = [file_of(settings.auth.users_file, node.id) for node in nodes if settings.auth.users_file]
+    if path := next(filter(is_pipe, (file, *settings.secret_files, *users)), None):
+        raise click.UsageError(
+            f"{path} is a pipe, and each node reads it again when it starts. Use a regular file, with"
+            " {env: NAME} for the values that must stay out of it"
+        )
 
 
 # -- misplaced data

@@ -8,7 +8,7 @@
 * `listening`: where a node listens, what that exposes, and which node belongs to a machine.
 * `machines`: the nodes of an entry with `processes`, and their shares of the machine.
 * `rules`: constraints between settings.
-* `text_file`: reads a small text file in any common encoding, up to a size limit.
+* `text_file`: reads a small text file in UTF-8 or UTF-16, up to a size limit.
 * `placeholders`: recognizes an unexpanded `${NAME}`.
 * `document`: a YAML parser that keeps line numbers. `yaml_loader`: its handling of tabs.
 * `fields`: the schema as a list, and the effective settings as YAML.

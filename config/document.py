@@ -8,13 +8,15 @@ a node may be named `no`. Anchors and merge keys (`<<`) work.
 from __future__ import annotations
 
 import re
+import unicodedata
 from dataclasses import dataclass, field
+from itertools import filterfalse, islice
 from pathlib import Path
 from typing import NamedTuple
 
 import yaml
 
-from allsource.config.text_file import BYTES_MAX, NotText, lookalike_in, read_text_file
+from allsource.config.text_file import BYTES_MAX, NotText, read_text_file
 from allsource.config.yaml_loader import ConfigLoader, Loader
 
 _TAGS = "tag:yaml.org,2002:"
@@ -27,7 +29,7 @@ _MERGED_MAX = 100_000
 """Keys that merge keys may copy in one file."""
 _SHOWN_MAX = 200
 """Characters of a value in an error message."""
-_COMMENT = re.compile(r"(?:^|[ \t])#.*")
+_COMMENT = re.compile(r"(?:^|[ \t])#.*", re.MULTILINE)
 
 FAULTS_MAX = 100
 """A reader may stop looking for errors when it has found this many."""
@@ -158,12 +160,15 @@ def read_item(text: str, faults: list[Fault], name: str = "", loader: type[Loade
     return None
 
 
-def lookalikes(text: str) -> list[Fault]:
-    """The first lines with a character that only looks like ASCII. Add them to the errors of a file: such
-    a character is invisible in an editor, and YAML often fails at another line."""
-    lines = enumerate(text.split("\n"), 1)
-    suspects = [(number, what) for number, line in lines if (what := lookalike_in(_COMMENT.sub("", line)))]
-    return [Fault(number, "", f"has {what}") for number, what in suspects[:10]]
+def invisible_characters(text: str) -> list[Fault]:
+    """The first lines with a character that an editor does not show, such as a no-break space. Add them to
+    the errors of a file, because YAML often fails at another line."""
+    lines = enumerate(_COMMENT.sub("", text).replace("\t", " ").split("\n"), 1)
+    found = ((at, next(filterfalse(str.isprintable, line))) for at, line in lines if not line.isprintable())
+    return [
+        Fault(at, "", f"has the invisible character U+{ord(one):04X} {unicodedata.name(one, '')}".strip())
+        for at, one in islice(found, 10)
+    ]
 
 
 def expanded_size(item: Item, known: dict[int, int] | None = None) -> int:
@@ -189,9 +194,7 @@ def _syntax_fault(error: Exception) -> Fault:
         parts = [part for part in (error.context, error.problem) if part]
         problem = _NAMED.sub(r"\1 (quote a value that begins with *, & or !)", ", ".join(parts))
         return Fault(mark.line + 1 if mark else 0, "", f"not valid YAML: {problem}")
-    if isinstance(error, yaml.reader.ReaderError):
-        return Fault(0, "", f"not valid YAML: the character #x{error.character:04x} is not allowed")
-    return Fault(0, "", f"not valid YAML: {error}")
+    return Fault(0, "", f"not valid YAML: {str(error).splitlines()[0]}")
 
 
 class _Conversion:

@@ -14,7 +14,7 @@ from allsource.config.document import (
     ConfigFault,
     Fault,
     Keys,
-    lookalikes,
+    invisible_characters,
     read_document,
     read_mapping,
     read_text,
@@ -96,7 +96,7 @@ def load_server_settings(path: Path | None, env: Mapping[str, str] = os.environ)
     top = None if text is None else read_mapping(text, reader.faults)
     settings = None if top is None else reader.server_settings(top)
     if settings is None or reader.faults:
-        raise ConfigFault(path or Path("the environment"), reader.faults + lookalikes(text or ""))
+        raise ConfigFault(path or Path("the environment"), reader.faults + invisible_characters(text or ""))
     return settings
 
 

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import re
 from math import inf
 
 import yaml
 
+_BLANKS = re.compile(r"[ \t]+([#\n\0]?)")
+
 
 class Loader(yaml.SafeLoader):
-    """Accepts a tab wherever YAML does: anywhere between tokens, except as the indentation of a block."""
+    """Accepts a tab between tokens, except as the indentation of a block."""
 
     tokens_max = inf
     """Reading stops after this many tokens. PyYAML needs several seconds for a megabyte of them."""
@@ -16,20 +19,12 @@ class Loader(yaml.SafeLoader):
     def scan_to_next_token(self) -> None:
         """Skip white space and comments."""
         if self.tokens_taken > self.tokens_max:
-            problem = "the file has far more values than a configuration can have"
-            raise yaml.MarkedYAMLError(problem=problem, problem_mark=self.get_mark())
+            raise yaml.MarkedYAMLError(None, None, "the file has far too many values", self.get_mark())
         super().scan_to_next_token()
-        while self.buffer[self.pointer] == "\t":
-            start = end = self.pointer
-            while self.buffer[end] in " \t":
-                end += 1
-            while start and self.buffer[start - 1] == " ":
-                start -= 1
-            begins_line = not start or self.buffer[start - 1] == "\n"
-            if begins_line and not self.flow_level and self.buffer[end] not in "#\n\0":
-                problem = "the line is indented with a tab; indent with spaces"
-                raise yaml.MarkedYAMLError(problem=problem, problem_mark=self.get_mark())
-            self.forward(end - self.pointer)
+        while self.peek() == "\t" and (blanks := _BLANKS.match(self.buffer, self.pointer)):
+            if self.allow_simple_key and not self.flow_level and not blanks[1]:
+                raise yaml.MarkedYAMLError(None, None, "found a tab; indent with spaces", self.get_mark())
+            self.forward(blanks.start(1) - self.pointer)
             super().scan_to_next_token()
 
 

@@ -186,27 +186,6 @@ async def test_a_machine_reports_its_start_although_a_node_is_faulty(clusters, p
             manager.recv(64)
 
 
-async def test_nodes_start_and_restart_with_files_from_pipes(clusters: Clusters) -> None:
-    config = await enable_tls(clusters.config(1, processes=2, partitions=2))
-    document = yaml.safe_load(config.read_text())
-    (config.parent / "secret").write_text(document["secret"])
-    authority = load_settings(config).tls.peer_ca
-    document |= {"secret": {"file": "fifo"}, "tls": document["tls"] | {"peer_ca": "/dev/stdin"}}
-    (config.parent / "piped.yaml").write_text(yaml.safe_dump(document))
-    os.mkfifo(config.parent / "fifo")
-    script = """cd "$0"; timeout 60 cp secret fifo & exec "${@:2:$#-4}" <(cat piped.yaml) --id n1 < "$1" """
-    async with supervised(config, "bash", "-c", script, str(config.parent), authority) as (
-        cluster,
-        machines,
-    ):
-        await cluster.settled()
-        await fill(cluster)
-        os.kill((await status_of(cluster, "n1-2")).pid, signal.SIGKILL)
-        await until(lambda: len(machines["n1"].children()) == 3, PATIENCE_S, "a restart")
-        await cluster.settled()
-        await assert_filled(config)
-
-
 async def test_processes_rise_and_fall_under_writers(clusters: Clusters) -> None:
     """In between, a killed supervisor takes its nodes with it, and the other machines continue."""
     config = clusters.config(3, processes=2, partitions=4, suspicion_timeout=CROWDED_SUSPICION)

@@ -24,7 +24,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 from allsource.config.connection_string import is_connection_string, unwrapped
 from allsource.config.placeholders import exists_literally, variable_in
 from allsource.config.schema import Limits
-from allsource.config.text_file import padding_of
+from allsource.config.text_file import trimmed
 from allsource.storage.copies import continue_predecessor, ids_marker
 from allsource.storage.embedded.log_repository import LogRepository
 from allsource.storage.embedded.scavenging import DEDUPLICATION_WINDOW_S
@@ -198,7 +198,7 @@ def _rocksdb(address: str) -> EventStreamRepository:
             " write #, ? and % as %23, %3F and %25"
         )
     path = unquote(parts.path)
-    is_mistyped = ("$" in parts.path and variable_in(path)) or padding_of(parts.path)
+    is_mistyped = ("$" in parts.path and variable_in(path)) or trimmed(parts.path) != parts.path
     if is_mistyped and not exists_literally(path, [Path()]):
         raise InvalidRequest(
             f"the path {path!r} has an unexpanded variable, or white space at its end; correct it, or keep"

@@ -263,7 +263,7 @@ def _text_of(file: BinaryIO) -> str:
             f"{file.name} is too large to be what `allsource bench --json` prints", param_hint="--against"
         )
     try:
-        return decoded(content, Path(file.name))
+        return decoded(content)
     except NotText:
         return ""
 

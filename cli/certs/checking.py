@@ -19,7 +19,6 @@ from allsource.cli.certs.issue import date_problem, name_problems
 from allsource.cli.certs.places import Side, TlsPaths
 from allsource.cli.output import display_path, to_type
 from allsource.cluster.protocol.certificate_names import CertificateSubject
-from allsource.cluster.sockets.tls import for_openssl
 from allsource.cluster.transport.certificates import greet
 from allsource.config.file_permissions import is_open_to_others
 from allsource.config.schema import NodeSettings
@@ -188,7 +187,6 @@ def _context(protocol: int, peer: Peer) -> ssl.SSLContext:
     context.verify_mode = ssl.CERT_REQUIRED
     # Accept an intermediate CA as a trust anchor, as the nodes and Python 3.13 do.
     context.verify_flags |= ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
-    with for_openssl(peer.cert) as cert, for_openssl(peer.key) as key, for_openssl(peer.trusted) as trusted:
-        context.load_cert_chain(cert, key)
-        context.load_verify_locations(trusted)
+    context.load_cert_chain(peer.cert, peer.key)
+    context.load_verify_locations(peer.trusted)
     return context

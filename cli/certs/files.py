@@ -19,8 +19,7 @@ from cryptography.hazmat.primitives.serialization import (
 from allsource.cli.atomic_file import NewFile, put
 from allsource.cli.certs.issue import Authority
 from allsource.cli.output import display_path
-from allsource.cluster.sockets.tls import read_pem
-from allsource.config.text_file import NotText
+from allsource.cluster.sockets.tls import NotPem, read_pem
 from allsource.storage.files.durable import DIRECTORY_MODE, FILE_MODE
 
 PUBLIC_MODE = 0o644
@@ -41,7 +40,7 @@ def read_certificates(path: Path) -> list[x509.Certificate]:
         certificates = x509.load_pem_x509_certificates(read_pem(path))
         for certificate in certificates:
             _ = certificate.extensions  # parsed lazily; detect a malformed one now
-    except NotText as error:
+    except NotPem as error:
         raise BadFile(path, f"contains no readable PEM certificate: it {error.strerror}") from error
     except ValueError as error:
         raise BadFile(path, "contains no readable PEM certificate") from error
@@ -52,7 +51,7 @@ def read_key(path: Path) -> PrivateKeyTypes:
     """The private key in a file. Raises `OSError`, `BadFile`."""
     try:
         return load_pem_private_key(read_pem(path), password=None)
-    except NotText as error:
+    except NotPem as error:
         raise BadFile(path, f"contains no readable PEM private key: it {error.strerror}") from error
     except TypeError as error:
         raise BadFile(path, "is encrypted, and a node cannot prompt for the password") from error

@@ -19,7 +19,6 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import IO, Protocol
 
-from allsource.config.pipes import HANDOVER_VARIABLE, handover
 from allsource.node.service_manager import NOTIFY_VARIABLE
 
 PARENT_VARIABLE = "ALLSOURCE_PARENT_PID"
@@ -102,15 +101,14 @@ class NodeProcess:
 
     def _spawn(self, environment: dict[str, str], output: int | IO[bytes]) -> subprocess.Popen[bytes]:
         # A separate process group: Ctrl-C reaches only the parent, which then stops the nodes gracefully.
-        with handover() as pipes:
-            return subprocess.Popen(
-                self._command,
-                stdin=pipes or subprocess.DEVNULL,
-                stdout=output,
-                stderr=subprocess.STDOUT,
-                env=environment | ({HANDOVER_VARIABLE: "1"} if pipes else {}),
-                process_group=0,
-            )
+        return subprocess.Popen(
+            self._command,
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=subprocess.STDOUT,
+            env=environment,
+            process_group=0,
+        )
 
     @property
     def running(self) -> bool:

@@ -13,6 +13,7 @@ from typing import TypeAlias
 from uuid import UUID
 
 from allsource.cli.event_text.records import Record
+from allsource.config.text_file import NotText, decoded
 from allsource.node.http import rawjson
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import BINARY, JSON, Event, NewEvent, check_event_type
@@ -28,12 +29,21 @@ EVENT_KEYS = ("type", "data", "metadata", "id", "encoding", "metadata_encoding")
 _NULL = b"null"
 
 
+def in_utf8(text: bytes, what: str) -> bytes:
+    """A file's text in UTF-8, without a byte order mark. Raises `InvalidRequest`, which calls it `what`."""
+    try:
+        return decoded(text).encode()
+    except NotText as error:
+        raise InvalidRequest(f"{what} {error.strerror}") from None
+
+
 def value_of(text: bytes, what: str) -> bytes:
     """The bytes to store for a text that is one JSON value. Errors call the text `what`."""
+    text = in_utf8(text, what)
     try:
         return rawjson.value_in(text)
     except InvalidRequest as error:
-        _point_at_syntax_error(rawjson.in_utf8(text), what, 1)
+        _point_at_syntax_error(text, what, 1)
         raise InvalidRequest(f"{what}: {error.message}") from None
 
 

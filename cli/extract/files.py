@@ -23,6 +23,7 @@ from typing import BinaryIO, Literal
 import msgspec
 
 from allsource.cli.atomic_file import NewFile, put
+from allsource.cli.event_text.event_fields import in_utf8
 from allsource.cli.event_text.records import Place, Record
 from allsource.cli.transfer.export_format.lines import (
     Header,
@@ -222,14 +223,15 @@ def read_originals(directory: Path, extraction: Extraction) -> list[Original]:
 def read_timers(directory: Path) -> list[tuple[PendingTimer, Record]]:
     """The timers with their lines, which an editor may have saved. Raises `InvalidRequest`, also for
     indented JSON, in which the events' data has changed."""
-    lines, timers = rawjson.in_utf8((directory / TIMERS).read_bytes()).split(b"\n"), []
+    path = directory / TIMERS
+    lines, timers = in_utf8(path.read_bytes(), str(path)).split(b"\n"), []
     for number, line in enumerate(map(bytes.strip, lines), 1):
         if line:
             record = Record(line, Place(number))
             try:
                 timers.append((timer_in(record), record))
             except InvalidRequest as error:
-                raise InvalidRequest(f"{directory / TIMERS}, {record.place}: {error.message}") from None
+                raise InvalidRequest(f"{path}, {record.place}: {error.message}") from None
     return timers
 
 

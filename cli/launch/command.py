@@ -23,7 +23,12 @@ from allsource.cli.options import (
     json_option,
 )
 from allsource.cli.output import note, to_type
-from allsource.cli.preflight import read_pipes, reject_misplaced_data, reject_missing_store, require_driver
+from allsource.cli.preflight import (
+    reject_misplaced_data,
+    reject_missing_store,
+    reject_pipes,
+    require_driver,
+)
 from allsource.cli.targets import connect
 from allsource.cli.web import web_of
 from allsource.config.durability import guarantee_of
@@ -36,7 +41,6 @@ from allsource.config.listening import (
 )
 from allsource.config.load import load_settings
 from allsource.config.machines import nodes_to_run, with_nodes
-from allsource.config.pipes import keeping_pipes
 from allsource.config.schema import Settings
 from allsource.config.values import written_address
 from allsource.node.bootstrap.store_record import StoreRecord
@@ -64,7 +68,6 @@ def launch(file: Path | None, restart: bool, as_json: bool, demo: bool = False) 
     does. Later commands in this directory use that cluster, and the next launch finds its events.
     """
     file = file or found_or_created_config()
-    click.get_current_context().with_resource(keeping_pipes())
     listed = load_settings(file)
     settings = with_nodes(
         listed, [node for entry in listed.machines for node in nodes_to_run(listed, entry.id)]
@@ -75,7 +78,7 @@ def launch(file: Path | None, restart: bool, as_json: bool, demo: bool = False) 
         )
     _require_one_machine(settings, file)
     require_driver(settings)
-    read_pipes(settings, settings.nodes)
+    reject_pipes(settings, file, settings.nodes)
     reject_misplaced_data(settings, file, [node.id for node in settings.nodes])
     reject_missing_store(StoreRecord.of(settings, file, runs_all=True), settings.nodes)
     for sentence in exposures(file):

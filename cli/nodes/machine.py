@@ -21,7 +21,7 @@ from allsource.cli.control.adopted import listener
 from allsource.cli.control.processes import NodeProcess, node_command
 from allsource.cli.launch.supervisor import Child, Supervisor
 from allsource.cli.output import note
-from allsource.cli.preflight import read_pipes
+from allsource.cli.preflight import reject_pipes
 from allsource.config.listening import http_listen_address, listen_address
 from allsource.config.schema import NodeSettings, Settings
 from allsource.node.replica.exit import EXIT_LEFT, EXIT_STORAGE, EXIT_SYNC_FAILED
@@ -42,7 +42,7 @@ def supervise(
 ) -> int:
     """Run the nodes until a signal arrives or none is left, and return the exit status. Each node's command
     gets `options`. `warnings` are logged first."""
-    read_pipes(settings, nodes)
+    reject_pipes(settings, file, nodes)
     with node_log(settings.log, nodes[0].id) as log:
         log = log.bind(process="supervisor")
         for sentence in warnings:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import socket
-from contextlib import ExitStack
 from itertools import chain
 from pathlib import Path
 
@@ -21,7 +20,6 @@ from allsource.config.file_permissions import exposures
 from allsource.config.listening import nodes_named
 from allsource.config.load import load_settings
 from allsource.config.machines import nodes_to_run, process_count, share_of, stored_nodes, with_nodes
-from allsource.config.pipes import keeping_pipes
 from allsource.config.schema import NodeSettings, Settings
 from allsource.config.values import AUTO, written_address
 from allsource.node.bootstrap.store_record import StoreRecord
@@ -78,8 +76,6 @@ def node(
     If the entry has several `processes`, the command runs all its nodes and restarts those that exit.
     """
     is_child = die_with_parent()
-    pipes = click.get_current_context().with_resource(ExitStack())
-    pipes.enter_context(keeping_pipes())
     settings = load_settings(file)
     require_platform(settings.storage.traits)
     me = _node_named(settings, file, _id_of_this_machine(settings, file) if node_id is None else node_id)
@@ -99,7 +95,6 @@ def node(
         return supervise(
             settings, file, neighbours, options, [*exposed, *_beyond_limits(settings, me, neighbours)]
         )
-    pipes.close()  # a node without a supervisor can reload a named pipe
     warnings = [*settings.warnings, *exposed, *(() if me.machine else _unlisted_stores(settings, me))]
     if me not in settings.nodes:  # the founders do not know it, so it can only join
         first = settings.node(me.machine)

@@ -1,21 +1,12 @@
-"""TLS files and contexts: reads PEM however an editor saved it, trusts CAs, and explains failed handshakes.
-
-OpenSSL reads only ASCII, has no size limit, and reports `PEM lib` without the file or the cause. Python's
-`ssl` loads a key only from a path, so a file that needs conversion is handed over as a copy in memory.
-"""
+"""TLS files and contexts: checks PEM files, trusts CAs, and explains failed handshakes."""
 
 from __future__ import annotations
 
-import os
 import re
 import ssl
-import tempfile
-from collections.abc import Iterator
-from contextlib import contextmanager
+import stat
+from errno import EINVAL
 from pathlib import Path
-
-from allsource.config.pipes import kept
-from allsource.config.text_file import NotText, decoded, lookalike_in, read_bounded, trimmed
 
 _ADVICE = {
     "WRONG_VERSION_NUMBER": "the other side does not speak TLS",
@@ -31,8 +22,15 @@ _ADVICE = {
 
 _BYTES_MAX = 8 << 20
 """A bundle of all public CAs has about 250 KB."""
-_DER = re.compile(rb"\x30[\x81-\x83]|\x30.\x02\x01", re.DOTALL)
-_BEGIN = re.compile(rb"^-----BEGIN [^\n]+-----$", re.MULTILINE)
+_BEGIN = re.compile(rb"^(?:\xef\xbb\xbf)?-----BEGIN [^-\n]+-----\s*?$", re.MULTILINE)
+_NOT_PEM = (
+    "is not PEM, which has each block between a -----BEGIN line and an -----END line; save it as UTF-8"
+    " without indentation, or convert DER and PKCS #12 with openssl"
+)
+
+
+class NotPem(OSError):
+    """A file that OpenSSL would not read completely. `strerror` gives the cause."""
 
 
 def why_no_tls(error: OSError) -> str:
@@ -48,49 +46,24 @@ def why_no_tls(error: OSError) -> str:
 def trusting(authorities: Path) -> ssl.SSLContext:
     """A client context that trusts the CAs in this PEM file and verifies the host name. Raises
     `OSError`."""
-    with for_openssl(authorities) as path:
-        return ssl.create_default_context(cafile=str(path))
+    return ssl.create_default_context(cafile=checked_pem(authorities))
+
+
+def checked_pem(path: Path) -> Path:
+    """The path, for a caller that reads it once. Raises like `read_pem`, but leaves a pipe unread."""
+    if not path.is_fifo():
+        read_pem(path)
+    return path
 
 
 def read_pem(path: Path) -> bytes:
-    """The file as plain PEM. Raises `OSError`; its subclass `NotText` names what the file holds instead."""
-    return _plain(read_bounded(path, _BYTES_MAX), path)
-
-
-@contextmanager
-def for_openssl(path: Path) -> Iterator[Path]:
-    """A path from which OpenSSL can read the file any number of times. Raises like `read_pem`."""
-    content = read_bounded(path, _BYTES_MAX)
-    plain = _plain(content, path)
-    if plain == content and path.is_file() and kept(path) is None:
-        yield path
-    elif hasattr(os, "memfd_create"):
-        with open(os.memfd_create("pem"), "wb", buffering=0) as memory:
-            memory.write(plain)
-            yield Path(f"/proc/self/fd/{memory.fileno()}")
-    else:
-        with tempfile.NamedTemporaryFile(buffering=0) as file:  # only this user can read it
-            file.write(plain)
-            yield Path(file.name)
-
-
-def _plain(content: bytes, path: Path) -> bytes:
-    try:
-        text = decoded(content, path)
-    except NotText:
-        text = content.decode("latin-1")  # text between the blocks may be in any encoding
-    text = text.replace("\xa0", " ").replace("----------BEGIN", "-----\n-----BEGIN")  # joined by `cat`
-    plain = "\n".join(map(trimmed, text.split("\n"))).encode()
-    if _BEGIN.search(plain) and b"\n-----END " in plain:
-        return plain
-    if _DER.match(content):
-        cause = "is binary (DER or PKCS #12), not PEM; convert it with openssl"
-    elif _BEGIN.search(plain):
-        cause = "is cut off: it has no -----END line"
-    elif b"-----BEGIN " in plain:
-        cause = "is not PEM: -----BEGIN needs a line of its own; restore the line breaks"
-    elif lookalike := lookalike_in(text):
-        cause = f"is not PEM: it has {lookalike}"
-    else:
-        cause = "is not PEM: it has no -----BEGIN line" if plain.strip() else "is empty"
-    raise NotText(path, cause)
+    """The file's content. Raises `OSError`, or `NotPem` where OpenSSL would skip a block in silence, or
+    fail without naming the file."""
+    status = path.stat()
+    if not stat.S_ISREG(status.st_mode) or status.st_size > _BYTES_MAX:
+        raise NotPem(EINVAL, f"is not a regular file of at most {_BYTES_MAX} bytes", str(path))
+    content = path.read_bytes()
+    blocks = 0 if b"\0" in content else len(_BEGIN.findall(content))
+    if not 0 < blocks == content.count(b"-----BEGIN ") == content.count(b"\n-----END "):
+        raise NotPem(EINVAL, _NOT_PEM, str(path))
+    return content

@@ -18,14 +18,13 @@ import os
 import ssl
 import time
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from allsource.cluster.protocol.certificate_expiry import Expiry, expiries_of
 from allsource.cluster.protocol.certificate_names import CertificateSubject, ProvenIdentities, shown_in
-from allsource.cluster.sockets.tls import for_openssl, trusting, why_no_tls
-from allsource.config.text_file import NotText
+from allsource.cluster.sockets.tls import NotPem, read_pem, trusting, why_no_tls
 from allsource.storage.model.errors import AllsourceError
 
 _MORE = "; run `allsource certs check FILE` for details"
@@ -73,19 +72,16 @@ class Contexts(NamedTuple):
 def read_contexts(files: CertificateFiles, advice: str = _MORE) -> Contexts:
     """Read the files. Raises `BadCertificates`, whose message ends with the `advice`."""
     try:
-        with ExitStack() as stack:
-            plain = {path: stack.enter_context(for_openssl(path)) for path in dict.fromkeys(files) if path}
-            ca = plain[files.ca] if files.ca else None
-            files = CertificateFiles(plain[files.cert], plain[files.key], plain[files.peer_ca], ca)
-            peers, clients = _authorities(files.peer_ca), _authorities(files.ca)
-            return Contexts(
-                _accepting(files, files.peer_ca, files.ca),
-                _accepting(files, files.ca),
-                _context(ssl.PROTOCOL_TLS_CLIENT, files, files.peer_ca),
-                trusting(files.peer_ca),
-                peers,
-                clients,
-            )
+        for path in filter(None, files):
+            read_pem(path)
+        return Contexts(
+            _accepting(files, files.peer_ca, files.ca),
+            _accepting(files, files.ca),
+            _context(ssl.PROTOCOL_TLS_CLIENT, files, files.peer_ca),
+            trusting(files.peer_ca),
+            _authorities(files.peer_ca),
+            _authorities(files.ca),
+        )
     except (OSError, ValueError) as error:
         raise BadCertificates(f"{_describe_error(error)}{advice}") from error
 
@@ -276,7 +272,7 @@ def _authorities(path: Path | None) -> frozenset[bytes]:
 def _describe_error(error: OSError | ValueError) -> str:
     if isinstance(error, ssl.SSLError):
         return f"the certificates cannot be used: {(error.reason or str(error)).lower().replace('_', ' ')}"
-    if isinstance(error, NotText):
+    if isinstance(error, NotPem):
         return f"the certificates cannot be used: {error.filename} {error.strerror}"
     if isinstance(error, OSError):
         return f"{error.filename or 'a certificate'} cannot be read: {error.strerror or error}"

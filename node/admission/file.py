@@ -31,11 +31,11 @@ from allsource.config.document import (
     Keys,
     Text,
     expanded_size,
-    lookalikes,
+    invisible_characters,
     read_item,
     read_text,
 )
-from allsource.config.text_file import has_typographic_quotes, padding_of, trimmed
+from allsource.config.text_file import has_typographic_quotes, trimmed
 from allsource.config.values import Boolean, Name
 from allsource.node.admission.grants import NAMES_OF, ROLES, Grant, Role
 from allsource.node.admission.users import LIMIT_KINDS, User, UserLimits, Users, revoked_in
@@ -72,7 +72,7 @@ def users_in(text: str, faults: list[Fault]) -> Users:
     own_faults: list[Fault] = []
     users = _users_in(text, own_faults)
     if own_faults:
-        own_faults += lookalikes(text)
+        own_faults += invisible_characters(text)
     faults += [
         Fault(line, without_tokens(key), without_tokens(message)) for line, key, message in own_faults
     ]
@@ -258,7 +258,7 @@ def _is_mistyped(item: Item) -> bool:
     """Whether typographic quotes or invisible characters would become part of a name."""
     if not isinstance(item, Text) or item.is_quoted:
         return False
-    return has_typographic_quotes(_text(item)) or bool(padding_of(_text(item)))
+    return has_typographic_quotes(_text(item)) or trimmed(_text(item)) != _text(item)
 
 
 def _is_pattern(text: str) -> bool:

@@ -22,10 +22,10 @@ No input costs more than a few nanoseconds per byte.
 
 from __future__ import annotations
 
-import codecs
 import json
 import re
 import threading
+from codecs import BOM_UTF8
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from typing import Any
@@ -113,22 +113,9 @@ def encoding_of(start: bytes) -> str:
     return json.detect_encoding(start[:4]) if len(start) >= 4 else "utf-8"
 
 
-def in_utf8(text: bytes) -> bytes:
-    """A whole JSON text in UTF-8, without a byte order mark. Windows PowerShell writes UTF-16."""
-    encoding = encoding_of(text)
-    if encoding.startswith("utf-8"):
-        return text.removeprefix(codecs.BOM_UTF8)
-    try:
-        return text.decode(encoding).encode()
-    except UnicodeDecodeError as error:
-        raise InvalidRequest(
-            f"the text is not UTF-8, and not valid {encoding.upper()} either (near byte {error.start})"
-        ) from error
-
-
 def value_in(text: bytes) -> bytes:
     """The bytes to store for a text that is one JSON value. Raises `InvalidRequest`."""
-    value = in_utf8(text).strip(WHITE_SPACE)
+    value = text.removeprefix(BOM_UTF8).strip(WHITE_SPACE)
     check_json(value)
     return value
 
@@ -168,7 +155,7 @@ class Decoded:
     """The first half of `decode`: the structs, before the search for duplicate keys."""
 
     def __init__(self, text: bytes, shape: type[msgspec.Struct], items_max: int) -> None:
-        self._text = in_utf8(text)
+        self._text = text.removeprefix(BOM_UTF8)
         self.struct, self._plain = _shaped(self._text, shape, items_max)
 
     def is_exact(self) -> bool:
@@ -190,7 +177,7 @@ class Decoded:
 def decode_each(text: bytes, shape: type[Item], items_max: int) -> Iterator[dict[str, Any]]:
     """Decode a list and yield its objects as `decode` would return them, so that only one dictionary exists
     at a time."""
-    text = in_utf8(text)
+    text = text.removeprefix(BOM_UTF8)
     items, plain = _shaped(text, list[shape], items_max)  # type: ignore[valid-type]
     return _Walk(text, plain).items(items)
 

@@ -19,7 +19,7 @@ from allsource.client.errors import ConnectionRefused
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.origin import WRONG_CLUSTER, NoOriginCheck, Origin
 from allsource.config.addresses import written_address
-from allsource.config.text_file import is_quoted, padding_of
+from allsource.config.text_file import is_quoted, trimmed
 from allsource.storage.model.errors import AllsourceError, Unavailable
 
 OTHERS_S = 0.5
@@ -118,8 +118,8 @@ async def compare_seeds(seeds: Sequence[Address], dialler: Dialler, wakeup: asyn
 
 def secret_hint(secret: str) -> str:
     """What a file or a shell has probably added to a secret, as a clause for the error if it is wrong."""
-    if padding := padding_of(secret):
-        return f"; the given secret {padding}"
+    if trimmed(secret) != secret:
+        return "; the given secret has white space, a line break or a byte order mark at an end"
     if is_quoted(secret):
         return "; the given secret is in quotes"
     return "; the given secret has a variable that was not expanded" if "${" in secret else ""

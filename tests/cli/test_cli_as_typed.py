@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
 import ssl
-import sys
+import subprocess
 import textwrap
+from contextlib import ExitStack
 from pathlib import Path
 
 import click
@@ -15,6 +15,7 @@ from click.testing import CliRunner
 
 from allsource.cli.certs.command import certs
 from allsource.cli.control.scratch import copy_config
+from allsource.cli.preflight import reject_pipes
 from allsource.cli.targets import DurationOption, given_secret
 from allsource.cli.users.edit import UsersDocument
 from allsource.client import InvalidRequest, tls_context
@@ -95,7 +96,7 @@ def test_a_user_is_added_before_a_closing_marker(marker):
 @pytest.mark.parametrize(
     ("text", "cause"),
     [
-        (USERS.replace("orders", "\u201corders\u201d"), "typographic"),
+        (USERS.replace("orders", "\u201corders\u201d"), "\u201corders\u201d"),
         (
             f"- &u {{name: a, grants: [&g {{roles: [{'read,' * 500}]}}{', *g' * 500}]}}\n" + "- *u\n" * 500,
             "aliases",
@@ -118,29 +119,59 @@ def files(tmp_path):
     return CertificateFiles(*load_settings(config, {}).tls.files("n1"))
 
 
-@pytest.fixture(params=["in memory", "in a file"] if sys.platform == "linux" else ["in a file"])
-def _converted_copy(request, monkeypatch):
-    """Some builds of Python have `memfd_create`, and others do not. Each tests the code for both."""
-    if request.param == "in a file":
-        monkeypatch.delattr(os, "memfd_create", raising=False)
-    elif not hasattr(os, "memfd_create"):
-        create = ctypes.CDLL(None).memfd_create
-        monkeypatch.setattr(os, "memfd_create", lambda name: create(name.encode(), 0), raising=False)
-
-
-@pytest.mark.usefixtures("_converted_copy")
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_certificates_from_another_editor(files, encoding):
+def test_certificates_from_notepad(files):
     trusted = read_contexts(files).peers
     for path in files[:3]:
-        path.write_text(textwrap.indent(path.read_text(), "  "), encoding, newline="\r\n")
+        path.write_text(path.read_text(), "utf-8-sig", newline="\r\n")
     assert read_contexts(files).peers == trusted
     assert set(tls_context(files.peer_ca, files.cert, files.key).get_ca_certs(True)) == trusted
 
 
-def test_a_certificate_that_is_not_pem_is_named(files):
-    files.peer_ca.write_bytes(ssl.PEM_cert_to_DER_cert(files.peer_ca.read_text()))
-    with pytest.raises(BadCertificates, match=r"ca\.pem.*DER"):
+NOT_PEM = {
+    "DER": ssl.PEM_cert_to_DER_cert,
+    "UTF-16": lambda pem: pem.encode("utf-16"),
+    "cut off": lambda pem: pem[:200].encode(),
+    "a second block that is indented": lambda pem: (pem + textwrap.indent(pem, "  ")).encode(),
+    "a second block in UTF-16": lambda pem: pem.encode() + pem.encode("utf-16-le"),
+    "two blocks on one line": lambda pem: (pem.strip() + pem).encode(),
+}
+
+
+@pytest.mark.parametrize("form", NOT_PEM)
+def test_a_file_that_openssl_would_not_read_completely_is_named(files, form):
+    files.peer_ca.write_bytes(NOT_PEM[form](files.peer_ca.read_text()))
+    with pytest.raises(BadCertificates, match=r"ca\.pem is not PEM"):
         read_contexts(files)
-    with pytest.raises(InvalidRequest, match="too large"):
+    with pytest.raises(InvalidRequest, match=r"ca\.pem is not PEM"):
+        tls_context(files.peer_ca)
+
+
+@pytest.mark.process
+def test_a_client_reads_its_files_from_pipes(files):
+    with ExitStack() as stack:
+        pipes = [
+            stack.enter_context(subprocess.Popen(["cat", path], stdout=subprocess.PIPE)).stdout
+            for path in (files.peer_ca, files.cert, files.key)
+        ]
+        context = tls_context(*(f"/dev/fd/{pipe.fileno()}" for pipe in pipes))
+    assert set(context.get_ca_certs(True)) == read_contexts(files).peers
+
+
+def test_an_endless_certificate():
+    with pytest.raises(InvalidRequest, match="regular file"):
         tls_context("/dev/zero")
+
+
+@pytest.mark.parametrize("piped", ["config", "secret", "users"])
+def test_a_supervisor_rejects_a_pipe_that_its_nodes_could_not_read(tmp_path, piped):
+    paths = {name: tmp_path / name for name in ("config", "secret", "users")}
+    paths["secret"].write_text("correct horse")
+    paths["config"].write_text(
+        CONFIG.replace("correct horse", "{file: secret}") + "auth: {users_file: users}"
+    )
+    settings = load_settings(paths["config"], {})
+    reject_pipes(settings, paths["config"], settings.nodes)
+    paths[piped].unlink(missing_ok=True)
+    os.mkfifo(paths[piped])
+    with pytest.raises(click.UsageError, match=f"{piped} is a pipe"):
+        reject_pipes(settings, paths["config"], settings.nodes)

@@ -28,8 +28,7 @@ def with_data_dir(written):
 SAVED = {
     "byte order mark": MINIMAL.encode("utf-8-sig"),
     "UTF-16": MINIMAL.replace("\n", "\r\n").encode("utf-16"),
-    "UTF-16 without a mark": MINIMAL.encode("utf-16-be"),
-    "UTF-32": MINIMAL.encode("utf-32"),
+    "UTF-16, big-endian": f"\ufeff{MINIMAL}".encode("utf-16-be"),
     "CR": MINIMAL.replace("\n", "\r").encode(),
     "tabs between tokens": MINIMAL.replace(": ", ":\t").replace("\n", "\t\n\t\n\t# note\n").encode(),
     "document markers": f"%YAML 1.2\n---\n{MINIMAL}...\n".encode(),
@@ -45,6 +44,13 @@ SAVED = {
 def test_every_form_gives_the_same_settings(load, tmp_path, form):
     (tmp_path / "saved.yaml").write_bytes(SAVED[form])
     assert load_settings(tmp_path / "saved.yaml", {}) == load()
+
+
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be", "utf-32", "utf-32-be", "cp1252"])
+def test_a_secret_in_another_encoding_is_never_read_as_another_secret(load, tmp_path, encoding):
+    (tmp_path / "key").write_bytes((SECRET + "é" * (encoding == "cp1252")).encode(encoding))
+    with pytest.raises(ConfigFault, match="UTF-8"):
+        load(with_secret("{file: key}"), whole=True)
 
 
 def test_the_first_merged_mapping_wins(load):
@@ -68,9 +74,10 @@ def test_words_in_any_case_and_values_from_the_environment(load):
     ("text", "line", "cause"),
     [
         ("log:\n\tlevel: info\n", 8, "tab"),
+        ("durability: \x07os\n", 7, "U+0007"),
         ("log:\n\xa0\xa0level: info\n", 8, "U+00A0"),
         ("partitions:\xa08\ndurability: os\n", 7, "U+00A0"),
-        ("durability: \u201cos\u201d\n", 7, "typographic"),
+        ("durability: \u201cos\u201d\n", 7, "\u201cos\u201d"),
         ("partitions: ${COUNT}\n", 7, "{env: COUNT}"),
         ("log: {level: ${LEVEL}}\n", 7, "{env: NAME}"),
         ("auth: {users_file: $CONF/users.yaml}\n", 7, "{env: CONF}"),

@@ -336,7 +336,6 @@ def test_one_error(faults: Faults, text: str, fault: Fault) -> None:
         ("a: 'open\n", 2, "not valid YAML: while scanning a quoted scalar"),
         ("a: *nobody\n", 1, "not valid YAML: found undefined alias"),
         ("a: 1\n---\nb: 2\n", 2, "not valid YAML: expected a single document"),
-        ("a: \x07\n", 0, "not valid YAML: the character #x0007 is not allowed"),
         ("[" * 5000, 0, "is nested too deeply"),
         ('a: "\\UFFFFFFFF"\n', 0, "not valid YAML"),
     ],
@@ -357,7 +356,7 @@ def test_a_directory_and_a_binary_file_are_rejected(tmp_path: Path) -> None:
     (tmp_path / "binary.yaml").write_bytes(b"a: \xff\xfe")
     for path, message in (
         (tmp_path, "Is a directory"),
-        (tmp_path / "binary.yaml", "not UTF-8 text (byte 3)"),
+        (tmp_path / "binary.yaml", "not UTF-8 text in line 1"),
     ):
         with pytest.raises(ConfigFault) as caught:
             load_settings(path, {})

@@ -27,7 +27,7 @@ from msgspec import UNSET, Raw, UnsetType
 from allsource.cluster.protocol.requests import AppendRequest, PartitionPage, ReadPartition
 from allsource.node.http import rawjson
 from allsource.node.http.appends import AppendDraft, Content, EventDraft, StreamDraft
-from allsource.node.http.bodies import UnsupportedBody, in_declared_charset
+from allsource.node.http.bodies import UnsupportedBody
 from allsource.node.http.cloudevents.attributes import (
     BATCH,
     LABELS,
@@ -101,8 +101,6 @@ def cloud_events(
     `InvalidRequest` and `TooLarge`."""
     if mode is Mode.BINARY:
         return [_from_binary(headers, body, stream)]
-    kind = next((value for name, value in headers if name.lower() == "content-type"), "")
-    body = in_declared_charset(body, kind)
     if mode is Mode.STRUCTURED:
         return [_from_json(rawjson.decode(body, _CloudEvent, 1), "", stream)]
     events = rawjson.decode_each(body, _CloudEvent, events_max)
@@ -228,7 +226,7 @@ def _content(body: bytes, kind: str) -> Content:
     media = media.strip()
     if media.endswith(("/json", "+json")):
         try:
-            return Content(rawjson.value_in(in_declared_charset(body, kind)))
+            return Content(rawjson.value_in(body))
         except InvalidRequest as error:
             raise InvalidRequest(f"the body must be {media}: {error.message}") from error
     is_utf8 = "charset" not in parameters or "utf-8" in parameters

@@ -114,7 +114,7 @@ class Bodies:
             marks = self.joined([self.object({"name": '"m"', "position": "1"})], "[]")
             text = self.object({"streams": self.joined(parts, "[]")}, marks=marks, fail_if=fail_if)
         if self.is_odd():
-            return self.spaced(text).encode(self.random.choice(["utf-8-sig", "utf-16"]), "replace")
+            return self.spaced(text).encode("utf-8-sig", "replace")
         return self.spaced(text).encode(errors="surrogateescape")
 
 

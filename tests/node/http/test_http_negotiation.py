@@ -1,4 +1,4 @@
-"""`Accept` and `Accept-Encoding` with their weights, and the character set of a request body."""
+"""`Accept` with its weights, and the character set of a request body."""
 
 from __future__ import annotations
 
@@ -30,7 +30,9 @@ async def http():
         (f"{BATCH};q=0, */*", JSON, JSON),
         (f"{MSGPACK};q=0.5, {JSON};q=0.9", JSON, JSON),
         (f"{MSGPACK};q=0.5, application/*", JSON, JSON),
-        (f'{JSON};note="a,{MSGPACK};q=0"', JSON, JSON),
+        ("text/html, image/gif, *; q=.2, */*; q=.2", JSON, JSON),
+        (f'json, a/b/c,, a/"b;c/d, {MSGPACK}', MSGPACK, MSGPACK),
+        (f"{MSGPACK}-seq, */*", JSON, JSON),
         (f"{MSGPACK}-seq", JSON, JSON),
         (f"{JSON}, {MSGPACK}", MSGPACK, MSGPACK),
         (f"{JSON};q=0, */*", MSGPACK, MSGPACK),
@@ -59,8 +61,6 @@ async def test_several_accept_headers_are_one_list(http):
     [
         {"Accept": f"{JSON};q=0"},
         {"Accept": f"{BATCH}, */*;q=0"},
-        {"Accept-Encoding": "gzip, identity;q=0"},
-        {"Accept-Encoding": "*;q=0"},
     ],
 )
 async def test_nothing_is_appended_if_no_response_is_acceptable(http, headers):
@@ -81,20 +81,12 @@ async def test_nothing_is_appended_if_no_response_is_acceptable(http, headers):
 )
 async def test_a_route_knows_its_own_types(http, path, kind):
     assert (await http.get(path, headers={"Accept": f"{kind};q=0, */*;q=0"})).status == 406
-    only = {"Accept": f"{kind}, */*;q=0", "Accept-Encoding": "identity, *;q=0"}
+    only = {"Accept": f"{kind}, */*;q=0"}
     async with http.get(path, headers=only) as answer:
         assert (answer.status, answer.content_type) == (200, kind)
 
 
-SAVED = [
-    ("utf-8-sig", ""),
-    ("utf-16", ""),
-    ("utf-16-be", "; charset=UTF-16BE"),
-    ("utf-16", "; charset=ISO-8859-1"),
-    ("utf-8", "; charset=ISO-8859-1"),
-    ("cp1252", '; charset="Windows-1252"'),
-    ("iso-8859-15", ";charset=iso-8859-15"),
-]
+SAVED = [("utf-8-sig", ""), ("utf-8", "; charset=ISO-8859-1")]
 EVENT = {"specversion": "1.0", "id": "1", "source": "/s", "type": "T"}
 
 
@@ -122,8 +114,11 @@ async def test_an_administrative_body_is_read_in_the_same_way(http, encoding, la
     assert (answer.status, await answer.json()) == (201, {"name": "monday"})
 
 
-@pytest.mark.parametrize("label", ["", "; charset=utf-8", "; charset=euc-jp", "; charset=iso-8859-12"])
-async def test_a_character_set_is_never_guessed(http, label):
-    data = json.dumps(BODY, ensure_ascii=False).encode("cp1252")
-    answer = await http.post(URL, data=data, headers={"Content-Type": JSON + label})
+@pytest.mark.parametrize("path", [URL, "/v1/checkpoints"])
+@pytest.mark.parametrize(
+    ("encoding", "label"), [("cp1252", ""), ("cp1252", "; charset=cp1252"), ("utf-16", "")]
+)
+async def test_another_character_set_is_rejected(http, path, encoding, label):
+    data = json.dumps(BODY, ensure_ascii=False).encode(encoding)
+    answer = await http.post(path, data=data, headers={"Content-Type": JSON + label})
     assert (answer.status, "UTF-8" in (await answer.json())["message"]) == (400, True)
