@@ -128,9 +128,10 @@ async def test_the_operating_pages_can_be_followed(clusters: Clusters, tmp_path:
 SAID = {
     "allsource cluster apply config/three-nodes.yaml --dry-run": "24 replicas to create",
     "allsource cluster status": "4 members",
-    "allsource import events.jsonl.zst": "0 events imported",
-    "allsource import tuesday.csv --stream account --type kind --id payment_no --skip-deleted"
-    " --assume-new '*'": "1 event imported, 1 was there already",
+    "allsource import events.jsonl.zst --new-times": "0 events imported",
+    "allsource import tuesday.csv --stream account --type kind --id payment_no --skip-deleted": (
+        "1 event imported, 1 was there already"
+    ),
     "allsource drill stop-node --rounds 1": "PASSED: 1 round of stop-node on 3 nodes with rocksdb",
     "allsource verify --data-dir config/data/three-nodes/n1/checkpoints/monday": "all is well",
     "curl -s localhost:8101/metrics": "allsource_ready 1.0",

@@ -63,7 +63,7 @@ async def test_an_export_without_the_ids_of_deleted_events_is_imported(
     new = await clusters.adopt(clusters.config(1, "new", partitions=1))
     await new.start_all()
     for _ in range(2):
-        done = await allsource("import", file, "--config", new.config)
+        done = await allsource("import", file, "--new-times", "--config", new.config)
         assert done.returncode == 0, done.stderr
         assert "left out" not in done.stderr
     async with Client(new.addresses, secret=CLIENT_SECRET, timeout_s=PATIENCE_S) as client:

@@ -37,7 +37,7 @@ async def test_other_options_store_no_row_twice(clusters: Clusters, tmp_path: Pa
     await cluster.start_all()
     assert await load(TODAY, range(100, 102), *NAMED) == 1
     assert await load(TODAY, range(100, 103), *DATED) == 0
-    assert await load(TODAY, range(200, 202), *DATED, "--new-times") == 0
+    assert await load(TODAY, range(200, 202), *DATED, "--new-times", "--new-events") == 0
     assert await load(TODAY, range(200, 202), *NAMED) == 1
     async with Client(cluster.addresses, secret=CLIENT_SECRET, timeout_s=PATIENCE_S) as client:
         assert (await client.stream_info("s")).current_version == 5

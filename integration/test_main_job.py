@@ -110,7 +110,7 @@ async def test_a_table_equals_the_events_after_import_parking_retention_and_rest
     with closing(sqlite3.connect(tmp_path / "ledger.db")) as database:
         database.execute("CREATE TABLE payments (stream, version, amount)")
         async with launched(old) as client, projecting(client, database, failing):
-            await allsource("import orders.jsonl.zst", old)
+            await allsource("import orders.jsonl.zst --new-times", old)
             await until(has_settled)
             await allsource("retention set order- --max-count 2 --yes", old)
             await until(lambda: has_expired("order-0"))

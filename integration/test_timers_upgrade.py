@@ -149,6 +149,8 @@ async def test_a_new_export_ends_the_copies_of_timers_that_release_04_has_set(
 
     async def run(program: list[str], verb: str, name: str, cluster: ClusterProcess) -> str:
         words = *program, verb, str(tmp_path / name), "--config", str(cluster.config)
+        if (program, verb) == (this, "import"):
+            words = *words, "--new-times"
         command = await asyncio.create_subprocess_exec(*words, stderr=asyncio.subprocess.PIPE)
         printed = (await command.communicate())[1].decode()
         assert command.returncode == 0, printed

@@ -102,7 +102,7 @@ async def test_a_killed_import_can_be_repeated(clusters: Clusters, tmp_path: Pat
     source, target = await clusters.start(1, "source"), await clusters.start(1, "target")
     file = tmp_path / "all.jsonl.zst"
     sizes: list[int] = []
-    into = ("import", "--config", target.config)
+    into = ("import", "--new-times", "--config", target.config)
     async with client_of(source) as client:
         for first in (0, 50):
             await append(client, first, 50)

@@ -157,7 +157,7 @@ def test_commands_that_connect_to_a_cluster_work(run, node):
     assert "order-1" in command("streams")
     assert "order-1" in command("tail")
     command("export", "events.jsonl.zst")
-    command("import", "events.jsonl.zst")
+    command("import", "events.jsonl.zst", "--new-times")
 
 
 def test_every_command_has_its_help_without_posix(run):

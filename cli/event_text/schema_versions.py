@@ -67,12 +67,3 @@ def with_version(event: NewEvent, version: int | None, default: int | None = Non
 
 def _as_stored(event: NewEvent, metadata: bytes) -> Event:
     return Event("", 0, 0, 0, 0, event.id, event.type, event.data, metadata, event.encoding)
-
-
-def before_version(metadata: bytes) -> set[bytes]:
-    """What the metadata may have been before `with_version`, as JSON."""
-    rest = re.sub(rb'^\{"%b":\d+,?' % KEY.encode(), b"{", metadata)
-    if rest == metadata:
-        return {metadata or b"null"}
-    with_null = re.sub(rb"\d+", b"null", metadata, count=1)
-    return {metadata, rest, with_null, b"null" if rest == b"{}" else rest}

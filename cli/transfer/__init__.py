@@ -5,7 +5,6 @@ Packages, of which each imports only those above it
     stream_state   deletions and timers
     exporter       the commands `export` and `tail`
     inputs         other programs' files
-    precautions    what `import` checks beyond its contract
     importer       the command `import`
     move           the command `move`
 

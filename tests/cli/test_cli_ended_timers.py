@@ -128,7 +128,7 @@ def test_a_repeated_import_stores_the_barrier_of_an_interrupted_one(start, monke
     source.export()
     with monkeypatch.context() as patch:
         patch.setattr(InputTimers, "_set_pending", interrupt)
-        assert target.run("import", source.file)[0]
+        assert target.run("import", source.file, "--new-times")[0]
     assert (records(target), target.db.timers("a")) == (0, [])
     assert copy(source, target) == 1
 

@@ -13,7 +13,7 @@ from allsource.node.admission.grants import Grant
 from allsource.node.admission.users import User
 from allsource.storage.model.appends.append import append_part
 from allsource.testing.node import MemoryNode
-from tests.support.imports import Commands, cli, event, joining, lines
+from tests.support.imports import Commands, cli, event, lines
 
 pytestmark = pytest.mark.long
 
@@ -125,13 +125,15 @@ def test_a_row_before_a_stored_one_of_the_same_time_is_late(cli):
     assert cli.load(stored, *BY_FIELDS, "--sort")[0] == 0
     status, printed = cli.load(added + stored, *BY_FIELDS, "--sort")
     assert (status, "line 1" in printed, len(cli.events())) == (1, True, 1)
-    assert cli.load(added, *BY_FIELDS, "--sort")[0] == 0, "another file may continue at the same time"
+    assert cli.load(added, *BY_FIELDS, "--sort", "--new-events")[0] == 0, (
+        "another file may continue at the same time"
+    )
 
 
 def test_a_sorted_file_can_grow_after_its_late_row_was_imported(cli):
     assert cli.load(rows(1, 5), *BY_FIELDS, "--sort")[0] == 0
-    assert cli.load(rows(3), *BY_FIELDS, "--new-times")[0] == 0
-    assert joining(cli.load(rows(1, 5, 6, 7), *BY_FIELDS, "--sort", "--new-times")) == (
+    assert cli.load(rows(3), *BY_FIELDS, "--new-times", "--new-events")[0] == 0
+    assert cli.load(rows(1, 5, 6, 7), *BY_FIELDS, "--sort", "--new-times", "--new-events") == (
         0,
         "2 events imported, 2 were there already\n",
     )
@@ -142,7 +144,7 @@ def test_a_truncated_row_is_not_called_late(cli):
     with cli.node.blocking_client() as client:
         client.truncate("s", before=2)
     status, printed = cli.load(rows(1, 5, 6, 3), *BY_FIELDS, "--sort")
-    assert (status, "line 2" in printed, "under another id" in printed) == (1, True, True)
+    assert (status, "line 2" in printed, "--new-events" in printed) == (1, True, True)
     assert cli.load(rows(1, 5, 6), *BY_FIELDS, "--sort", "--skip-deleted")[0] == 0
     assert cli.load(rows(3), *BY_FIELDS, "--new-times")[0] == 0
     assert len(cli.events()) == 3

@@ -48,7 +48,7 @@ def test_no_import_brings_a_deleted_row_back(postgres_url, postgres_schemas, nig
     assert nightly(postgres_url, [2, 3, 4]) == [5, "reused", 4]
 
     command(postgres_url, "export", tmp_path / "export")
-    command(copy := next(postgres_schemas), "import", tmp_path / "export", "--keep-ids")
+    command(copy := next(postgres_schemas), "import", tmp_path / "export", "--keep-ids", "--new-times")
     end_the_window(copy)
     command(copy, "scavenge")
     assert nightly(copy, [2, 3, 6]) == [5, "reused", 4, 6]

@@ -1052,7 +1052,11 @@ async def import_again(world: World, again: bool) -> None:
     only_if(in_file)
     listed = [event for event in world.model.events.values() if event.key in in_file]
     present = [event for event in listed if not event.deleted or is_stored_again(world, event)]
-    text = (await world.run("import", world.cluster.export, "--skip-deleted", *["--again"] * again)).text
+    text = (
+        await world.run(
+            "import", world.cluster.export, "--new-times", "--skip-deleted", *["--again"] * again
+        )
+    ).text
     new, there, skipped = (
         number_before(words, text) for words in ("events? imported", "w.* there", "skipped")
     )
@@ -1127,7 +1131,7 @@ async def import_csv(world: World) -> None:
     file = world.directory / "history.csv"
     file.write_text("\n".join(["stream,type,id,timestamp,encoding,data,labels", *rows]))
     for count in (len(rows), 0):
-        text = (await world.run("import", file, "--sort")).text
+        text = (await world.run("import", file, "--sort", "--new-events", "--assume-new=*")).text
         require(number_before("events? imported", text) == count, f"{count} rows are new: {text}")
     found = {(event.stream, event.version): event async for event in world.client.scan()}
     for stream, event, time_us in history:
@@ -1150,7 +1154,7 @@ async def import_overlap(world: World, stream: str, by_field: bool, restores: bo
     only_if(model.streams.get(stream, Stream()).state != "closed" and not world.wrong_clock)
     only_if(model.suspended or not model.policies)
     events = [new_event(world, TYPES[0], world.random.randbytes(16)) for _ in range(4)]
-    prefix, options = ("row-", ["--id=id", "--new-events"]) if by_field else ("", [])
+    prefix, options = ("row-", ["--id=id", "--new-events"]) if by_field else ("", ["--new-events"])
 
     async def load(listed: list[NewEvent], new: list[NewEvent]) -> None:
         model = world.model  # a restore replaces it
@@ -1205,11 +1209,11 @@ async def migrate(world: World, keep_times: bool = False) -> None:
     model = Model(len(world.clusters), old.events, old.streams, timers=old.timers, ended=old.ended)
     model.commands = old.commands
     running = await change_cluster(world, model, world.new_cluster())
-    await world.run("import", file, *["--keep-times"] * keep_times)
+    await world.run("import", file, "--keep-times" if keep_times else "--new-times")
     outbox.release(world)
     if '{"timer":' in earlier:
         (older := world.directory / "older.jsonl").write_text(earlier)
-        text = (await world.run("import", older, "--partial", "--again")).text
+        text = (await world.run("import", older, "--new-times", "--partial", "--again")).text
         world.seen["timer of an older export"] += "later export" in text
     found = {key_of(event): event.position async for event in world.client.scan()}
     for event in model.events.values():

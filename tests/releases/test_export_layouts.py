@@ -48,7 +48,7 @@ async def test_a_continued_export_of_0_6_keeps_its_bytes(tmp_path):
     (tmp_path / "other").mkdir()
     config = write_config(tmp_path / "other", CLUSTERS[1], **SETTINGS | {"cluster_name": "other"})
     async with running(config) as (_, client):
-        await command("import", file, "--config", config, "--timeout", 60)
+        await command("import", file, "--new-times", "--config", config, "--timeout", 60)
         found = sorted([event async for event in client.scan() if event.stream[0] != "$"])
         assert list(map(NewEvent.again, found)) == events
         for stream, event in zip(("s", "u"), events, strict=True):

@@ -339,7 +339,7 @@ async def test_streams_with_reserved_names_are_delivered_exported_and_imported(t
         await consuming
         assert acknowledged(handled) == recorded.events
         await command("export", export, "--config", config)
-        await command("import", export, "--again", "--config", config)
+        await command("import", export, "--new-times", "--again", "--config", config)
         assert await client.list_streams(prefix="_") == []
         body = {"events": [{"type": "Later", "data": 1}], "expected_version": "exists"}
         assert (await nodes.http("a", "/v1/streams/$settings/events", body))[0] == 201
@@ -349,7 +349,7 @@ async def test_streams_with_reserved_names_are_delivered_exported_and_imported(t
                     await client.append(system_or_missing, NewEvent.json("Forged"), expected)
     other = restore_config(tmp_path / "other")
     async with running(other) as (_, client):
-        await command("import", export, "--config", other)
+        await command("import", export, "--new-times", "--config", other)
         imported = {event.id: event.stream async for event in client.scan()}
         assert {event.id for event in recorded.events} <= imported.keys()
         assert imported[recorded.streams()["$settings"][0].id] == "_settings"

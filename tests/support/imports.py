@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -14,6 +13,12 @@ from allsource.testing.node import MemoryNode
 from tests.support.store_names import after_store_names
 
 NAMED = ("--stream", "who", "--type", "what")
+
+
+def with_times(options):
+    """These options of an import, with `--new-times` unless one of them keeps the times."""
+    keeps_times = any(str(each).split("=")[0] in ("--keep-times", "--time", "--sort") for each in options)
+    return options if keeps_times else (*options, "--new-times")
 
 
 class Commands:
@@ -31,14 +36,14 @@ class Commands:
 
     def load(self, text, *options):
         self.file.write_bytes(text)
-        return self("import", self.file, *options)
+        return self("import", self.file, *with_times(options))
 
     def pipe(self, text, *options):
         """Like `load`, from an input that can be read only once."""
         os.mkfifo(pipe := self.file.with_name("pipe"))
         with ThreadPoolExecutor(1) as writer:
             writer.submit(pipe.write_bytes, text)
-            result = self("import", pipe, *options)
+            result = self("import", pipe, *with_times(options))
         pipe.unlink()
         return result
 
@@ -67,14 +72,6 @@ def event(data, stream="s", **more):
 def remove(cli, operation, *arguments):
     with cli.node.blocking_client() as client:
         getattr(client, operation)("s", *arguments)
-
-
-def joining(result):
-    """The result of an import without its warning about rows of another input, which it must have."""
-    status, printed = result
-    rest, found = re.subn(r"allsource: .* joined streams that have rows of another input.*\n", "", printed)
-    assert found == 1, printed
-    return status, rest
 
 
 def refused(cli, text, *options):

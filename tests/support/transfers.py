@@ -16,6 +16,7 @@ from allsource.storage.model.answers import removals_of
 from allsource.storage.repository import open_repository
 from allsource.testing.node import MemoryNode
 from tests.node.users import listed, token_of, write_users
+from tests.support.imports import with_times
 from tests.support.store_names import after_store_names
 from tests.support.stores import Database, set_partition_count
 
@@ -56,7 +57,7 @@ class Cluster:
         return printed
 
     def load(self, *options, status=0):
-        actual, printed = self.run("import", self.file, *options)
+        actual, printed = self.run("import", self.file, *with_times(options))
         assert actual == status, printed
         return printed
 

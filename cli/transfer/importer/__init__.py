@@ -14,7 +14,8 @@ Before the first write
     first_pass       reads a file or a pipe for the checks
     checking         checks the whole input
     checked_rows     keeps the parsed rows for storing
-    stored_rows      compares their ids with those in their streams
+    stored_rows      compares them with their streams
+    row_rules        decides whether each is stored, deleted or new
     piped            holds the beginning of a pipe for that
     sorting          sorts the input by time
     reused_ids       finds the ids that an input has twice

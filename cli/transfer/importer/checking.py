@@ -25,10 +25,10 @@ from allsource.cli.transfer.destination import CALL_S, Destination, at_line
 from allsource.cli.transfer.export_format.completeness import Completeness
 from allsource.cli.transfer.export_format.lines import Stored, header_in, section_end_in
 from allsource.cli.transfer.importer.checked_rows import CheckedRows
+from allsource.cli.transfer.importer.options import Options
 from allsource.cli.transfer.importer.reused_ids import ReusedIds
 from allsource.cli.transfer.importer.stored_rows import StoredRows
-from allsource.cli.transfer.inputs.events import EventReader
-from allsource.cli.transfer.precautions.interface import OTHER_OPTIONS, Batches, ResemblingRows
+from allsource.cli.transfer.inputs.events import EventReader, IdSource
 from allsource.cli.transfer.stream_state.timers import check_timer_line
 from allsource.client import AccessDenied, InvalidRequest
 from allsource.storage.concurrency.tasks import for_each
@@ -62,8 +62,7 @@ def advice(*, can_sort: bool) -> str:
     if can_sort:
         return "Add --sort to keep the times, or --new-times to store the events with the current time"
     return (
-        "Add --new-times, and keep the other options, to store the remaining events with the current time."
-        f" {OTHER_OPTIONS}"
+        "Add --new-times, and keep the other options, to store the remaining events with the current time"
     )
 
 
@@ -96,8 +95,8 @@ class InputCheck:
     """Call `add` with all records, and then `end`. Both raise `InvalidRequest` if the input must not be
     imported.
 
-    `newest.times_us` is empty if the events get new times. `resembling` looks for rows that are stored
-    under other ids (rule 140). `rows` is a cache that receives the parsed rows.
+    `newest.times_us` is empty if the events get new times. `stored` compares the rows with their streams
+    (rule 140). `rows` is a cache that receives the parsed rows.
     """
 
     def __init__(
@@ -105,7 +104,7 @@ class InputCheck:
         reader: EventReader,
         newest: Newest,
         event_bytes_max: int,
-        resembling: ResemblingRows,
+        stored: StoredRows,
         *,
         partitions: int,
         is_partial: bool,
@@ -115,12 +114,13 @@ class InputCheck:
         """Whether `add` has stopped at an export that gets new times. The import checks that later."""
         self.unindexed: set[Place] = set()
         """After `end`, the lines whose ids must not be indexed, because other events have the same ids."""
-        self.stored = StoredRows()
         self.records = 0
         """How many records have passed the check."""
         self.events = 0
         self._reused: ReusedIds | None = None
-        self._reader, self._rows, self._resembling = reader, rows, resembling
+        self._reader, self._rows, self._stored = reader, rows, stored
+        self._exported = StoredRows(Options())
+        """The old events of exports."""
         self._newest_us, self._partitions = newest.times_us, partitions
         self._keeps_times = bool(newest.times_us)
         self._is_cluster_used = not newest.is_unused
@@ -207,7 +207,7 @@ class InputCheck:
 
     def _add_event(self, record: Record, fields: Fields) -> None:
         """Check an event's size and time, and hand it to the checks that `end` completes."""
-        reader, is_old = self._reader, None  # None if the time is not checked
+        reader, is_old = self._reader, False
         item = reader.read(record, fields, in_export=self._in_export)
         self._completeness.event()
         self.events += 1
@@ -217,18 +217,17 @@ class InputCheck:
             raise event_too_large(self._bytes_max, size)
         # A stream with a reserved name may be renamed, so its partition is not known yet.
         if not is_reserved(item.stream):
-            if reader.derivation is None:  # the id is not derived, so it may occur twice
+            if reader.id_source != IdSource.DERIVED:  # only such an id can occur twice
                 self._reused = self._reused or ReusedIds(self._partitions)
                 self._reused.add([item])
             if self._keeps_times:
                 is_old = self._add_time(item)
-            # An old event may be late, and any row may meet the rows of an earlier import.
-            if is_old or (self._is_cluster_used and not self._in_export):
-                self.stored.add(item, is_old=bool(is_old))
-        if not self._in_export:
-            self._resembling.add(item, reader, record, fields, is_passed=is_old)
+            if self._in_export and is_old:
+                self._exported.add_exported(item)
+            elif self._is_cluster_used and not self._in_export:
+                self._stored.add(item, reader, fields, is_old=is_old)
         if self._rows is not None:
-            self._rows.add(item, record, is_derived=reader.derivation is not None)
+            self._rows.add(item, record, is_derived=reader.id_source == IdSource.DERIVED)
 
     def _add_time(self, item: Stored) -> bool:
         """Check the event's time, and return whether the event is old."""
@@ -251,40 +250,30 @@ class InputCheck:
             )
         return False
 
-    async def end(self, destination: Destination, again: Batches, *, is_whole: bool = True) -> list[str]:
-        """Make the checks that need the cluster, and return warnings.
-
-        `again` reads the input once more. `is_whole` is false if only the beginning of a pipe was added.
-        Changed options are reported before wrong times, because the advice about times assumes unchanged
-        ids.
-        """
+    async def end(self, destination: Destination, *, is_whole: bool = True) -> None:
+        """Make the checks that need the cluster. `is_whole` is false if only the beginning of a pipe was
+        added. Ids are checked before times, because the advice about times assumes unchanged ids."""
         self._end_export()
         try:
             self._completeness.end()
         except InvalidRequest as error:
             raise InvalidRequest(f"line {self._last_line}: {error.message}") from None
-        await self.stored.read(destination)
-        await self._resembling.check_options(destination, again, self.stored.complete, is_whole=is_whole)
+        await self._stored.compare(destination, is_last=is_whole)
+        await self._exported.find_late(destination)
+        late_rows = sorted(self._stored.late + self._exported.late)
         if self._order_error is not None:
             if self._reader.id_field:  # sorting changes no id, so only the missing rows count
-                # In a stream with deletions, a late row may be a deleted one.
                 self._is_too_old = any(
-                    not late.has_deletions and late.earliest_us < self._newest_us[late.partition]
-                    for late in self.stored.late
+                    late.earliest_us < self._newest_us[late.partition] for late in late_rows
                 )
             await for_each(self._first_new_us, partial(self._note_later_deletion, destination))
             raise self._order_error
-        warnings = await self._resembling.check_rows(destination, again, has_export=self._in_export)
-        # A late event gets the error that the leader would raise.
-        for late in sorted(self.stored.late):
-            if not late.may_be_deleted:
-                try:
-                    time_of_append(
-                        late.partition, late.time_us, self._newest_us[late.partition], self._time_max_us
-                    )
-                except InvalidRequest as error:
-                    raise at_line(late.place, error) from None
-        return warnings
+        for late in late_rows:  # each gets the error that the leader would raise
+            newest_us = self._newest_us[late.partition]
+            try:
+                time_of_append(late.partition, late.time_us, newest_us, self._time_max_us)
+            except InvalidRequest as error:
+                raise at_line(late.place, error) from None
 
     async def _note_later_deletion(self, destination: Destination, partition: int) -> None:
         """Note if a deletion has advanced the partition's time beyond a new event of the input."""

@@ -33,10 +33,6 @@ class Counts:
     undeleted_with_labels: int = 0
     renumbered: int = 0
     """The new events that got another version than in the input."""
-    joined: int = 0
-    """The new rows that went to streams with rows of another input."""
-    joined_without_id: int = 0
-    """Those of them that have a derived id."""
     ids_not_kept: int = 0
     """The ids that were to be kept (rule 137), but could not be indexed."""
     edited: set[Place] = field(default_factory=set)

@@ -2,13 +2,8 @@
 
 Suppose that A, B, C were imported, their stream was truncated before C, and the input is imported again. A
 and B cannot be read, so they look new. In an export of whole streams, an event is deleted if its version is
-below the stream's `first_version`. In other input, any of these shows that it is deleted:
-
-- An earlier import has stored its line.
-- The stream has an event that follows it in the input.
-- The cluster still knows its id, or the first id of its part.
-
-Without such evidence, `precautions.forgotten` gives a *verdict* from the order and the times.
+below the stream's `first_version`. For other input, `stored_rows` has decided before the write. If the
+stream has lost events since then, the cluster still knows their ids.
 
 `--undelete` appends a deleted event to its stream as a *copy* with a new id. The stream is then
 *renumbered*: its further events go to its end, and no longer to their original versions. Input without
@@ -20,9 +15,7 @@ A deleted snapshot never comes back: it is only a cache, and may hold data that 
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
 from collections.abc import Sequence
-from dataclasses import dataclass
 
 from allsource.cli.event_text.records import Place
 from allsource.cli.transfer.destination import Destination, StoredPart, StreamMismatch, at_line
@@ -30,9 +23,9 @@ from allsource.cli.transfer.export_format.lines import Stored
 from allsource.cli.transfer.importer.counts import Counts
 from allsource.cli.transfer.importer.known_deletions import KnownDeletions
 from allsource.cli.transfer.importer.options import Options
-from allsource.cli.transfer.importer.stream_contents import Content, StreamContents, copy_of
+from allsource.cli.transfer.importer.stored_rows import StoredRows
+from allsource.cli.transfer.importer.stream_contents import StreamContents, copy_of
 from allsource.cli.transfer.inputs.events import is_derived
-from allsource.cli.transfer.precautions.interface import Forgotten, Verdict
 from allsource.cli.transfer.stream_state.deletions import Removal
 from allsource.cli.transfer.stream_state.later_lines import LaterLines
 from allsource.storage.model.arguments import NUMBER_MAX
@@ -44,7 +37,6 @@ _DELETED_ID = (
     " deleted, remove its line, and pass --partial for an export. Pass --undelete to store it with a new"
     " id, which also brings back every other deleted event of the input"
 )
-_LOST_MEANWHILE = "this event's stream has lost events during the import. Repeat the import"
 
 
 class _IdLookup:
@@ -63,17 +55,6 @@ class _IdLookup:
         part = self.parts.get(incoming.event.id)
         # The stream's versions below `_first_version` are deleted.
         return 0 if part is None else max(0, min(part.last + 1, self._first_version) - part.first)
-
-
-@dataclass(slots=True)
-class _Countdown:
-    """Follows one stream's input through its deleted parts. The cluster knows only a part's first id and
-    its length. So if an id begins a deleted part of three, the next two events are *counted* too."""
-
-    remaining: int = 0
-    was_last_counted: bool = False
-    expects_new: bool = False
-    """Whether an event has proved new since the last deleted part, so that the next is probably new too."""
 
 
 class DeletedEvents:
@@ -96,8 +77,8 @@ class DeletedEvents:
         self.by_version, self.by_field = by_version, by_field
         self.records = KnownDeletions(destination, later, options.named_erasures, by_version=by_version)
         self.records.originals_until |= options.originals_until
-        self.forgotten: Forgotten | None = None
-        """Gives the verdicts. The import sets it before the first event."""
+        self.compared: StoredRows | None = None
+        """Knows which rows were deleted before the import. The import sets it before the first event."""
         self.imported_lines = 0
         """The last line that an earlier import has stored. The import raises it while it resumes."""
         self.skipped_below: dict[str, int] = {}
@@ -111,7 +92,9 @@ class DeletedEvents:
         self._contents = StreamContents(destination)
         self._reads_all_streams = False
         self._renumbered: set[str] = set()
-        self._countdowns: defaultdict[str, _Countdown] = defaultdict(_Countdown)
+        self._rest_of_part: dict[str, int] = {}
+        """By stream, how many of an export's next events belong to a deleted part. The cluster knows only a
+        part's first id and its length."""
         self._last_skipped: dict[str, int] = {}
         """For `incomplete` streams and snapshot streams, the last skipped version. It is dropped when the
         input deletes that version too."""
@@ -129,8 +112,6 @@ class DeletedEvents:
         self._contents.expect_new_events(streams)
         for stream in streams:
             self.checked_heads.pop(stream, None)
-            if stream in self._countdowns:
-                self._countdowns[stream].expects_new = False
         self._contents.drop(await self.records.refresh(partition))
 
     def note_conflict(self) -> None:
@@ -221,11 +202,10 @@ class DeletedEvents:
                 is_compared = are_original[at] and incoming.version >= skipped_below
                 if is_compared and content.has_other_content(incoming):
                     self._counts.edited.add(incoming.place)
-                if countdown := self._countdowns.get(stream):  # a present event ends a deleted part
-                    countdown.remaining, countdown.was_last_counted = 0, False
+                self._rest_of_part.pop(stream, None)
                 outcomes.append(None)
             elif not incoming.copy_id and await self._is_deleted(
-                incoming, state, content, lookup, precedes_present=at < last_present
+                incoming, state, content.version, lookup, precedes_present=at < last_present
             ):
                 outcomes.append(await self._copy_or_skip(incoming, state))
             elif is_stream_deleted and stream in self.incomplete and not self._options.skip_deleted:
@@ -238,7 +218,7 @@ class DeletedEvents:
         self,
         incoming: Stored,
         state: DeletionState,
-        content: Content,
+        head_version: int,
         lookup: _IdLookup,
         *,
         precedes_present: bool,
@@ -252,69 +232,23 @@ class DeletedEvents:
             return False
         keeps_versions = self._keeps_versions(incoming.stream)
         if is_snapshot_stream(incoming.stream):
-            is_empty = content.version < state.first_version
+            is_empty = head_version < state.first_version
             would_reopen = is_empty and incoming.stream in self._last_skipped
             return would_reopen or not keeps_versions  # in doubt, a snapshot counts as deleted
         if keeps_versions:
             return False
-        forgotten = self.forgotten
-        verdict = forgotten.verdict(incoming, content.ids, content.first_us) if forgotten else None
-        if self.was_imported(incoming.place) or verdict is Verdict.DELETED:
+        if self.was_imported(incoming.place):
             return True
-        if verdict is None and precedes_present:
-            return await self._is_deleted_meanwhile(incoming, lookup)
-        if self.by_field and verdict in (Verdict.PROBABLY_DELETED, Verdict.DISPUTED):
-            verdict = Verdict.UNDECIDED  # both rest on the order of the rows
-        return await self._is_deleted_by_id(incoming, verdict, lookup)
-
-    async def _is_deleted_meanwhile(self, incoming: Stored, lookup: _IdLookup) -> bool:
-        """Whether a missing event that precedes a stored one was deleted during this import. A version or a
-        derived id proves that it was stored first. An event with neither may be new, and needs a lookup of
-        its id."""
-        has_fixed_order = not self.by_field and (incoming.version or is_derived(incoming.event.id))
-        if has_fixed_order or await self._is_deleted_by_id(incoming, None, lookup):
+        verdict = self.compared.is_deleted(incoming, state.first_version) if self.compared else None
+        if verdict is not None:
+            return verdict
+        # A version or a derived id proves that an event was stored before those that follow it.
+        if precedes_present and not self.by_field and (incoming.version or is_derived(incoming.event.id)):
             return True
-        # An unknown id shows that the event is new only if the stream keeps the ids of deleted events.
-        if incoming.stream not in self._destination.with_kept_ids:
-            raise at_line(incoming.place, StreamMismatch(_LOST_MEANWHILE))
-        return False
-
-    async def _is_deleted_by_id(self, incoming: Stored, verdict: Verdict | None, lookup: _IdLookup) -> bool:
-        """Whether a missing event belongs to a deleted part, or else counts as deleted by its `verdict`."""
-        countdown = self._countdowns[incoming.stream]
-        if remaining := await self._rest_of_deleted_part(incoming, verdict, lookup):
-            countdown.remaining, countdown.expects_new = remaining - 1, False
-            return True
-        has_kept_ids = incoming.stream in self._destination.with_kept_ids
-        if self.forgotten and self.forgotten.counts_as_deleted(
-            incoming, verdict, has_kept_ids=has_kept_ids, by_field=self.by_field
-        ):
-            return True
-        countdown.remaining, countdown.expects_new = 0, True
-        return False
-
-    async def _rest_of_deleted_part(
-        self, incoming: Stored, verdict: Verdict | None, lookup: _IdLookup
-    ) -> int:
-        """How many events from this one on belong to a deleted part."""
-        forgotten, countdown = self.forgotten, self._countdowns[incoming.stream]
-        follows_counted, countdown.was_last_counted = countdown.was_last_counted, False
-        seems_new = countdown.expects_new and verdict in (None, Verdict.NEW)
-        # A *kept* id stays known however long ago its event was deleted.
-        may_be_kept = self._destination.keeps_ids or not is_derived(incoming.event.id)
-        is_worth_lookup = not seems_new or may_be_kept or lookup.parts is not None
-        if is_worth_lookup and (length := await lookup.deleted_from(incoming)):  # the event begins a part
-            if forgotten:
-                forgotten.found_deleted(incoming)
-            return length
-        if not countdown.remaining:
-            if follows_counted and forgotten:
-                forgotten.check_after_counted(incoming)  # an inserted row may have shifted the count
-            return 0
-        if forgotten and forgotten.is_too_late(incoming):  # the count may include a new row
-            return countdown.remaining if forgotten.counts_as_deleted(incoming, Verdict.DISPUTED) else 0
-        countdown.was_last_counted = True
-        return countdown.remaining
+        rest = await lookup.deleted_from(incoming) or self._rest_of_part.pop(incoming.stream, 0)
+        if rest and incoming.version:
+            self._rest_of_part[incoming.stream] = rest - 1
+        return rest > 0
 
     async def has_deleted_id(self, incoming: Stored) -> bool:
         """Whether a deleted event has the id that the cluster has rejected as used. That event can be in

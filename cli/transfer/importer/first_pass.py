@@ -6,7 +6,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Set
 from contextlib import suppress
-from functools import partial
 from io import BufferedReader
 
 from allsource.cli.event_text.records import Place, Record, Splitter
@@ -16,36 +15,33 @@ from allsource.cli.transfer.importer.checking import InputCheck, Newest, newest_
 from allsource.cli.transfer.importer.options import Options
 from allsource.cli.transfer.importer.piped import HeldPipe
 from allsource.cli.transfer.importer.report import warn
+from allsource.cli.transfer.importer.stored_rows import StoredRows
 from allsource.cli.transfer.inputs.events import EventReader
 from allsource.cli.transfer.inputs.reading import Reading
-from allsource.cli.transfer.precautions.interface import Batches, Precautions
 from allsource.cli.transfer.progress import ProgressLine
 from allsource.cli.transfer.stream_state.later_lines import LaterLines
 from allsource.client import Client, InvalidRequest
 from allsource.client.client import limits_of
+
+Batches = Callable[[], Iterable[Iterable[Record]]]
+"""Reads the input from its beginning, as batches of records."""
 
 
 class FirstPass:
     """Call `check_input` or `check_pipe`, which fill in the public attributes. The pass parses with readers
     of its own, because a reader has state. `reader` is the one that the import then uses for storing."""
 
-    def __init__(
-        self,
-        options: Options,
-        reading: Reading,
-        reader: EventReader,
-        precautions: Precautions,
-        later: LaterLines,
-    ) -> None:
+    def __init__(self, options: Options, reading: Reading, reader: EventReader, later: LaterLines) -> None:
         self.rows = CheckedRows(keep_times=options.keep_times)
         self.was_empty = False
         """Whether the cluster has never had an event."""
-        self.shared: Set[str] = frozenset()
-        """The streams that already have rows of another input."""
+        self.stored = StoredRows(options, reading.id_field)
+        self.has_unchecked_rows = False
+        """Whether a pipe may bring rows that `stored` must still compare."""
         self.unindexed: Set[Place] = frozenset()
         """The lines whose ids must not be indexed, because other events have the same ids."""
         self._options, self._reading, self._reader = options, reading, reader
-        self._precautions, self._later = precautions, later
+        self._later = later
         self._check: InputCheck | None = None
         self._skipped_text: list[str] = []
         """The warnings about text that the check has ignored, such as titles above a CSV header."""
@@ -65,28 +61,28 @@ class FirstPass:
         """Check the whole input without storing it. `share` converts a number of records to a fraction of
         the input. Returns about how many events it has; 0 if that is unknown."""
         destination, warnings = await destination_of(client), list[str]()
-        newest, is_sorted = await newest_of(destination), self._options.sort
+        newest, options = await newest_of(destination), self._options
         self.was_empty = newest.is_unused
-        reads_times = self._options.keep_times or is_sorted
-        new_reader = partial(
-            self._reading.reader, keep_times=reads_times, new_times=self._options.new_times
+        reader = self._reading.reader(
+            warnings.append,
+            keep_times=options.keep_times or options.sort,
+            new_times=options.has_chosen_times,
+            unordered=options.unordered,
         )
-        reader = new_reader(warnings.append)
-        reader.beginning = self._reader.beginning  # the first rows, from which an error suggests `--id`
+        reader.beginning = self._reader.beginning  # the first rows, whose fields an error lists
         self._check = check = InputCheck(
             reader,
             newest if self._options.keep_times else newest._replace(times_us=[]),
             (await limits_of(client)).event_bytes_max,
-            self._precautions.resembling_rows(new_reader, is_unused=newest.is_unused, is_sorted=is_sorted),
+            self.stored,
             partitions=destination.partitions,
             is_partial=self._options.partial,
             rows=self.rows,
         )
         await self._check_all(check, batches, share)
         check.check_version_field()
-        for warning in await check.end(destination, batches):
-            warn(warning)
-        self.shared, self.unindexed = check.stored.shared, check.unindexed
+        await check.end(destination)
+        self.unindexed = check.unindexed
         # Cached rows are not parsed again, so this pass supplies the count of repeats and the warnings.
         if self.rows.is_available:
             self._reader.repeated = reader.repeated
@@ -97,29 +93,28 @@ class FirstPass:
         # Causal order reads the whole export before storing it, and so needs no look ahead.
         return 0 if self._options.orders_causally else await self._look_ahead(batches())
 
-    async def check_pipe(self, client: Client, held: HeldPipe) -> bool:
-        """Buffer the beginning of a pipe in `held`, and compare it with the cluster. Returns whether more
-        text may follow that would need the comparison too."""
+    async def check_pipe(self, client: Client, held: HeldPipe) -> None:
+        """Buffer the beginning of a pipe in `held`, and compare it with the cluster."""
         destination = await destination_of(client)
         is_used = not (await newest_of(destination)).is_unused
         # An empty cluster has no rows to compare, and causal order sees an export's erasures in time.
         if self._options.orders_causally and not is_used:
-            return False
+            return
         check = InputCheck(
-            self._reading.reader(),
+            self._reading.reader(
+                new_times=self._options.has_chosen_times, unordered=self._options.unordered
+            ),
             Newest(times_us=[], is_unused=False),
             (await limits_of(client)).event_bytes_max,
-            self._precautions.resembling_rows(self._reading.reader, is_unused=False, is_sorted=False),
+            self.stored,
             partitions=destination.partitions,
             is_partial=True,
         )
         await held.fill(holds_rows=is_used, holds_export=not self._options.orders_causally)
         if is_used:
-            for warning in await held.check(check, destination):
-                warn(warning)
-            self.shared = check.stored.shared
+            await held.check(check, destination)
         await self._look_ahead(held.batches())
-        return is_used and not held.has_ended
+        self.has_unchecked_rows = is_used
 
     async def _check_all(self, check: InputCheck, batches: Batches, share: Callable[[int], float]) -> None:
         progress = ProgressLine("checked", "records")

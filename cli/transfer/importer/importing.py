@@ -1,7 +1,7 @@
 """One run of `import`: checks the input, stores it, and records the progress (rule 136).
 
-1. **Check.** A file is read once without writing (`FirstPass`). Of a pipe, only the beginning is
-   checked. With `--sort`, the whole input is sorted first.
+1. **Check.** A file is read once without writing (`FirstPass`). A pipe is checked in batches, each
+   before it is stored. With `--sort`, the whole input is sorted first.
 2. **Read.** `LineParser` fills an `InputPart` buffer: one for any leading rows, and one for each
    export. Rows that the check has cached are not parsed again.
 3. **Store.** The buffer is written after each block of text. An export that gets new times is instead
@@ -48,10 +48,10 @@ from allsource.cli.transfer.importer.options import Options
 from allsource.cli.transfer.importer.piped import HeldPipe
 from allsource.cli.transfer.importer.report import ImportReport, warn
 from allsource.cli.transfer.importer.sorting import SortedInput
+from allsource.cli.transfer.importer.stored_rows import StoredRows
 from allsource.cli.transfer.importer.storing import Storing
 from allsource.cli.transfer.inputs.reading import Reading
 from allsource.cli.transfer.inputs.source import ReadAhead
-from allsource.cli.transfer.precautions.interface import NO_ASSUMPTIONS, Assumptions, Precautions
 from allsource.cli.transfer.progress import ProgressLine
 from allsource.cli.transfer.stream_state.deletions import InputStreams, Removal
 from allsource.cli.transfer.stream_state.later_lines import LaterLines
@@ -67,6 +67,11 @@ _PAUSE_S = 1.0
 """If a pipe is silent for this long after a finished export, the export is stored. More runs may follow."""
 _MANY_TIMES = 20_000
 """With more distinct timestamps, causal order is slow enough for a warning."""
+_TOO_LARGE = "If the object has an array of events, name its key with --events"
+_CHOOSE_TIMES = (
+    "an export has the original times of its events. Pass --keep-times to keep them, with --sort if the"
+    " number of partitions differs, or --new-times to store the events with the current time"
+)
 _EVENTS_ONLY = (
     "--undelete brings back no timers. To set one again, run `allsource append STREAM --no-event --timer"
     " JSON`, with the object under `timer` in its line of the input, but without `stream` and the event's"
@@ -81,7 +86,6 @@ class Import:
     def __init__(
         self,
         *,
-        assumptions: Assumptions = NO_ASSUMPTIONS,
         reading: Reading | None = None,
         skipped_below: dict[str, int] | None = None,
         **flags: Any,
@@ -91,19 +95,19 @@ class Import:
         self._reader = self._reading.reader(
             warn,
             keep_times=options.keep_times,
-            new_times=options.new_times,
+            new_times=options.has_chosen_times,
+            unordered=options.unordered,
             dates_exports=options.orders_causally,
         )
-        self._precautions = Precautions(self._reading, assumptions, warn, undelete=options.undelete)
         self._later = LaterLines(notes_events=options.undelete)
         """Sees each line as early as possible, to know which events a later line erases."""
-        self._first_pass = FirstPass(options, self._reading, self._reader, self._precautions, self._later)
+        self._first_pass = FirstPass(options, self._reading, self._reader, self._later)
         self._sorted = SortedInput(self._reader, partial=options.partial) if options.sort else None
         self._part: InputPart | None = None
         self._storings: list[Storing] = []
         self._skipped_below = skipped_below or {}
-        self.report = ImportReport(self._storings, self._reader, options, new_events=assumptions.new_events)
-        self._parser = LineParser(options, self._reader, self._precautions, self.report)
+        self.report = ImportReport(self._storings, self._reader, options)
+        self._parser = LineParser(options, self._reader, self.report)
         self.progress = ProgressLine("imported")
         self._read_progress = ProgressLine("read", "records")
         """The progress line while input is only collected, for sorting or for causal order."""
@@ -129,7 +133,7 @@ class Import:
             try:
                 await self._import(client, file)
             except RecordTooLarge as error:
-                raise self._reading.explained(error) from None
+                raise InvalidRequest(f"{error.message}. {_TOO_LARGE}") from None
             except InvalidRequest as error:
                 if error.details.get("reason") != OUT_OF_ORDER:
                     raise
@@ -166,7 +170,7 @@ class Import:
     async def _check_file(self, client: Client, file: BufferedReader, bytes_max: int) -> None:
         start = file.tell()
         batches = functools.partial(self._first_pass.file_batches, file, start, bytes_max)
-        # The reader looks at the first rows again when it suggests a field for `--id`.
+        # The reader looks at the first rows again when it lists their fields.
         self._reader.beginning = lambda: chain.from_iterable(batches())
         self._expected_events = await self._first_pass.check_input(
             client, batches, lambda _: _share_of(file) or 0
@@ -185,8 +189,6 @@ class Import:
         self._part = part = await self._begin_part(client, rows.first)
         if rows.has_given_ids:
             part.storing.expect_given_ids()
-        if self._precautions.is_due:
-            await self._record_options(client, part)
         self._parser.completeness.event(rows.count)
         for items in rows.batches():
             for item in items:
@@ -235,11 +237,9 @@ class Import:
         beginning.result()
 
     async def _store_held(self, client: Client, held: HeldPipe, splitter: Splitter) -> None:
-        has_unchecked_rest = await self._first_pass.check_pipe(client, held)
+        await self._first_pass.check_pipe(client, held)
         for text in held.texts:
             await self._receive(client, self._records(splitter, text))
-        if has_unchecked_rest:
-            self._precautions.end_of_checked_text()
 
     async def _wait_for(self, readable: asyncio.Event) -> None:
         """Wait for more input. If the pipe pauses after a finished export, store that export meanwhile."""
@@ -282,23 +282,12 @@ class Import:
                     part = await self._next_part(client, record)
                 if not is_header:
                     self._parser.buffer_record(record, fields, part)
-                    if self._precautions.is_due:
-                        await self._record_options(client, part)
                 elif part.header is None:
                     raise InvalidRequest(f"{record.place}: the export's first line cannot be read")
         except InvalidRequest:
             await self._store()  # the events before an invalid line
             raise
         await self._store()
-
-    async def _record_options(self, client: Client, part: InputPart) -> None:
-        """Before the first write, record this import's options in the cluster (rule 140)."""
-        try:
-            is_resumed = bool(part.storing.deleted.imported_lines)  # those of an earlier import
-            await self._precautions.record(await destination_of(client), is_resumed=is_resumed)
-        except InvalidRequest:
-            part.items = []  # the first row may be stored under another id too
-            raise
 
     async def _next_part(self, client: Client, record: Record) -> InputPart:
         """Finish the current part, if there is one, and begin the next with this record."""
@@ -332,6 +321,8 @@ class Import:
         streams = InputStreams(has_whole_stream, keeps_all=storing.renumbers, undelete=options.undelete)
         part = InputPart(header, storing, streams, whole, timers)
         if header is None:
+            storing.deleted.compared = self._first_pass.stored
+            part.uncompared = self._first_pass.stored if self._first_pass.has_unchecked_rows else None
             return part
         part.is_own_export = is_export_of(header, view["founding_id"])
         # The mark holds a byte offset, which is useless if another program has rewritten the export.
@@ -342,6 +333,12 @@ class Import:
             part.resumes_after = await part.mark.read(again=options.again)
             if part.resumes_after:
                 await storing.deleted.load_all()
+        if not (options.has_chosen_times or part.resumes_after):  # only an import with new times has a mark
+            raise InvalidRequest(f"{record.place}: {_CHOOSE_TIMES}")
+        if not storing.deleted.by_version:
+            await storing.deleted.load_all()
+            part.uncompared = storing.deleted.compared = StoredRows(options)
+            part.with_losses = set(storing.deleted.records.states)
         if options.orders_causally:
             part.order = CausalOrder(header.partitions, partitions)
         return part
@@ -356,7 +353,6 @@ class Import:
             whole=whole,
             by_field=not is_export and self._reading.id_field is not None,
             was_empty=self._first_pass.was_empty and not self._storings,
-            shared=() if is_export else self._first_pass.shared,  # streams with another input's rows
             on_progress=self._show_stored,
         )
         storing.unindexed |= self._first_pass.unindexed  # the lines whose ids occur twice
@@ -364,9 +360,6 @@ class Import:
         self._storings.append(storing)
         if is_export:
             storing.expect_given_ids()
-            by_version = storing.deleted.by_version
-            await self._precautions.begin_export(Destination(client, partitions), by_version=by_version)
-        storing.deleted.forgotten = self._precautions.forgotten  # judges whether missing rows are deleted
         return storing
 
     # -- from parts to the cluster
@@ -378,7 +371,7 @@ class Import:
         items = part.take_confirmed()  # up to the first unexplained gap in versions
         if part.order is None:
             ended, part.last_section = part.last_section, None
-            await self._store_step(part.storing, items)
+            await self._store_step(part, items)
             await self._move_mark(part, ended)
         else:
             part.order.add(items)
@@ -413,11 +406,15 @@ class Import:
             if len(steps) > 1 and await part.storing.has(last_step[-1]):
                 steps = [list(chain.from_iterable(steps))]
             for step in steps:
-                await self._store_step(part.storing, step)
+                await self._store_step(part, step)
         ended, part.last_section = part.last_section, None
         await self._move_mark(part, ended)
 
-    async def _store_step(self, storing: Storing, items: list[Stored | Removal]) -> None:
+    async def _store_step(self, part: InputPart, items: list[Stored | Removal]) -> None:
+        storing = part.storing
+        if part.uncompared is not None and items:
+            imported_lines = storing.deleted.imported_lines
+            await part.uncompared.compare(storing.destination, is_last=False, imported_lines=imported_lines)
         if not self.progress.events:
             self.progress.restart()
         try:

@@ -7,11 +7,13 @@ is *held* in the buffer until then.
 
 from __future__ import annotations
 
+from collections.abc import Container
 from dataclasses import dataclass, field
 
 from allsource.cli.transfer.export_format.lines import Header, SectionEnd, Stored
 from allsource.cli.transfer.importer.causes import CausalOrder
 from allsource.cli.transfer.importer.export_mark import ExportMark, Section
+from allsource.cli.transfer.importer.stored_rows import StoredRows
 from allsource.cli.transfer.importer.storing import Storing
 from allsource.cli.transfer.stream_state.deletions import DeletedLine, InputStreams, Removal
 from allsource.cli.transfer.stream_state.timers import InputTimers
@@ -30,6 +32,10 @@ class InputPart:
     whole: bool
     """Whether the export has whole streams, so that a gap in the versions implies a truncation."""
     timers: InputTimers
+    uncompared: StoredRows | None = None
+    """Collects the events that must be compared with their streams before they are stored (rule 140)."""
+    with_losses: Container[str] = ()
+    """The streams for which an export needs that: those that had deleted events before the import."""
     is_own_export: bool = False
     """Whether the export comes from the cluster that imports it."""
     order: CausalOrder | None = None
@@ -70,6 +76,8 @@ class InputPart:
             self.items.append(self.streams.remove(gap))
         if item.version:  # 0 if the line has none
             self.streams.add(item.stream, item.version, item.event.id)
+        if self.uncompared is not None and item.stream in self.with_losses:
+            self.uncompared.add_exported(item)
         self.items.append(item)
 
     def section_end(self, end: SectionEnd) -> None:

@@ -18,8 +18,7 @@ from allsource.cli.transfer.importer.export_mark import Section
 from allsource.cli.transfer.importer.input_part import InputPart
 from allsource.cli.transfer.importer.options import Options
 from allsource.cli.transfer.importer.report import ImportReport
-from allsource.cli.transfer.inputs.events import EventReader
-from allsource.cli.transfer.precautions.interface import Precautions
+from allsource.cli.transfer.inputs.events import EventReader, IdSource
 from allsource.cli.transfer.stream_state.timers import TIMER_LINES
 from allsource.client import InvalidRequest
 from allsource.storage.model.partition import is_reserved
@@ -31,13 +30,11 @@ _READ_AGAIN = (b'{"deletion":', b'{"deleted_events":', *TIMER_LINES)
 class LineParser:
     """Parses all parts of one input, except their headers. Raises `InvalidRequest` at an invalid line."""
 
-    def __init__(
-        self, options: Options, reader: EventReader, precautions: Precautions, report: ImportReport
-    ) -> None:
+    def __init__(self, options: Options, reader: EventReader, report: ImportReport) -> None:
         self.completeness = Completeness()
         """Counts an export's lines, and compares that with the counts in its section ends."""
         self.last_line = 0
-        self._options, self._reader, self._precautions, self._report = options, reader, precautions, report
+        self._options, self._reader, self._report = options, reader, report
 
     def buffer_event_lines(self, splitter: Splitter, lines: bytes, part: InputPart | None) -> bool:
         """The fast path: parse and buffer many event lines of an export at once. Returns False if they must
@@ -48,7 +45,7 @@ class LineParser:
         if not splitter.can_skip(lines) or self._options.undelete:
             return False
         events = self._reader.read_exported(lines, splitter.line)
-        if events is None or self._precautions.must_note(events):
+        if events is None:
             return False
         splitter.skip(len(events))
         self.completeness.event(len(events))
@@ -86,9 +83,11 @@ class LineParser:
         self.completeness.event()
         if event is not None:
             part.add(event)
-            if self._reader.derivation is None:  # the id is not derived
+            if self._reader.id_source != IdSource.DERIVED:
                 part.storing.expect_given_ids()
-            self._precautions.note(event, self.completeness.events, self._reader, record, fields)
+            is_row = not (in_export or is_reserved(event.stream))  # a reserved name may still change
+            if is_row and part.uncompared is not None and event.place > part.uncompared.last_place:
+                part.uncompared.add(event, self._reader, fields)
 
     def skip_imported(self, record: Record, part: InputPart, imported: Section) -> None:
         """Skip an event before the mark, unless its stream has deleted events. On reaching the mark, check

@@ -19,7 +19,6 @@ from allsource.cli.transfer.importer.following_groups import handle_again_option
 from allsource.cli.transfer.importer.importing import Import
 from allsource.cli.transfer.importer.options import Index
 from allsource.cli.transfer.inputs.reading import FieldOptions, Reading
-from allsource.cli.transfer.precautions.interface import Assumptions
 from allsource.client import InvalidRequest
 
 
@@ -58,10 +57,13 @@ def _text_encoding(context: click.Context, option: click.Parameter, name: str | 
     "--assume-deleted",
     metavar="STREAM",
     multiple=True,
-    help="Take this stream's events in doubt for deleted ones. Implies --skip-deleted. Can end in *.",
+    help="Skip this stream's rows that may be deleted events. Implies --skip-deleted. Can end in *.",
 )
-@click.option("--assume-new", metavar="STREAM", multiple=True, help="Take them for new ones.")
-@click.option("--new-events", is_flag=True, help="Store events that only resemble imported ones.")
+@click.option("--assume-new", metavar="STREAM", multiple=True, help="Store them as new events.")
+@click.option(
+    "--new-events", is_flag=True, help="Store rows although their stream may have them under other ids."
+)
+@click.option("--skip-edited", is_flag=True, help="Skip the rows whose ids are stored with other content.")
 @click.option("--skip-timers", is_flag=True, help="Do not set the file's pending timers.")
 @click.option("--keep-times", is_flag=True, help="Keep the events' original times. Needs the role admin.")
 @click.option("--events", "under", metavar="KEY", help="The key that has the array of events.")
@@ -88,9 +90,13 @@ def _text_encoding(context: click.Context, option: click.Parameter, name: str | 
 )
 @click.option("--sort", is_flag=True, help="Sort the whole input by time first. Implies --keep-times.")
 @click.option(
-    "--new-times", is_flag=True, help="Store with new times, but keep the ids of --time and --sort."
+    "--new-times", is_flag=True, help="Give the events the current time, although the input has times."
 )
-@click.option("--unordered", is_flag=True, help="Store an export faster. Effects may precede causes.")
+@click.option(
+    "--unordered",
+    is_flag=True,
+    help="Accept rows whose versions decrease. Store an export faster: effects may precede causes.",
+)
 @click.option(
     "--index",
     type=click.Choice(get_args(Index)),
@@ -123,11 +129,14 @@ def load(
     --time, and the key of their array with --events. A row of a CSV file is read like an object whose keys
     are the names in the header.
 
-    Events keep their ids, types, data, metadata, labels and order, and by default get new timestamps.
-    Exported events keep their versions if their stream was empty. The export's deletions are applied, which
-    needs the role delete. The import is idempotent, also without ids: if it was interrupted or the file has
-    grown, run it again. A file is checked before the first write. An export is stored in the order of its
-    original times, so that causes stay before their effects.
+    Events keep their ids, types, data, metadata, labels and order. An export, and an event with a
+    "timestamp", needs --keep-times or --new-times. Exported events keep their versions if their stream was
+    empty. The export's deletions are applied, which needs the role delete. With new times, an export is
+    stored in the order of its original times, so that causes stay before their effects.
+
+    The import is idempotent, also without ids: if it was interrupted or the file has grown, run it again.
+    A file is checked before the first write. If no id shows whether a row is new, edited or deleted, the
+    import fails, and names the option with which you decide.
 
     The export's pending timers are set last, and those that are overdue then fire. The store that made
     the export keeps its own.
@@ -147,7 +156,6 @@ def load(
         raise click.UsageError("--keep-ids needs every id indexed: drop --index first")
     options["undelete"] |= options["unverified"]
     skip_deleted |= bool(options["assume_deleted"])
-    options["assumptions"] = Assumptions(*map(options.pop, ("assume_deleted", "assume_new", "new_events")))
     keep_times = keep_times or sort or given.time is not None
     command = Import(
         skip_deleted=skip_deleted,

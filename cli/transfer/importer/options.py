@@ -22,6 +22,10 @@ class Options:
     unverified: bool = False
     handle_again: tuple[str, ...] = ()
     skip_deleted: bool = False
+    skip_edited: bool = False
+    new_events: bool = False
+    assume_deleted: tuple[str, ...] = ()
+    assume_new: tuple[str, ...] = ()
     skip_timers: bool = False
     keep_times: bool = False
     new_times: bool = False
@@ -34,6 +38,11 @@ class Options:
     """Set by the command `undelete`."""
     originals_until: dict[str, int] = field(default_factory=dict)
     """Set by the command `undelete`, for `KnownDeletions`."""
+
+    @property
+    def has_chosen_times(self) -> bool:
+        """Whether the user has said which times the events get. An undeleted event needs a new one."""
+        return self.keep_times or self.new_times or self.undelete
 
     @property
     def orders_causally(self) -> bool:

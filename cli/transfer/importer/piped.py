@@ -1,9 +1,9 @@
 """Buffers the beginning of a pipe, so that `import` can read it twice like a file.
 
-The first pass looks for rows that are stored under other ids (rule 140), and for lines that erase earlier
+The first pass compares the rows with their streams (rule 140), and looks for lines that erase earlier
 events. A pipe may never end, so the buffer is limited in time and size.
 
-Text from a pipe may exist nowhere else, so the check rejects it only if an event would be stored twice.
+Text from a pipe may exist nowhere else, so the check rejects it only if the user must decide on a row.
 After any other fault, the import still stores the lines before the faulty one.
 """
 
@@ -14,7 +14,6 @@ import math
 import time
 from collections.abc import Iterator
 from contextlib import suppress
-from itertools import chain, islice
 
 from allsource.cli.event_text.records import Record, Splitter
 from allsource.cli.transfer.destination import Destination
@@ -65,20 +64,15 @@ class HeldPipe:
                 if not text:
                     await asyncio.wait_for(self._readable.wait(), PAUSE_S if self.texts else None)
 
-    async def check(self, check: InputCheck, destination: Destination) -> list[str]:
-        """Raise `InvalidRequest` if the cluster has a held event under another id. Returns warnings."""
+    async def check(self, check: InputCheck, destination: Destination) -> None:
+        """Raise `InvalidRequest` if the user must decide on a held row."""
         with suppress(InvalidRequest):  # the import reports an invalid line when it gets there
             for batch in self.batches():
                 check.add(batch)
                 if check.stopped_at_export:  # that export is checked later, while it is put in order
                     break
                 await asyncio.sleep(0)  # for signals and the client's connections
-        return await check.end(
-            destination,
-            # Rereads the records that have passed, as one batch. `check.records` is their number.
-            lambda: [islice(chain.from_iterable(self.batches()), check.records)],
-            is_whole=self.has_ended,
-        )
+        await check.end(destination, is_whole=self.has_ended)
 
     def batches(self) -> Iterator[Iterator[Record]]:
         """The held records."""

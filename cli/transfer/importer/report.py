@@ -16,11 +16,7 @@ from allsource.storage.model.printable import pluralize
 class ImportReport:
     """Adds up the counts of an import. `storings` is the import's list, which grows with each export."""
 
-    def __init__(
-        self, storings: list[Storing], reader: EventReader, options: Options, *, new_events: bool
-    ) -> None:
-        self._new_events = new_events
-        """`--new-events`: the user has said that rows which resemble stored ones are new."""
+    def __init__(self, storings: list[Storing], reader: EventReader, options: Options) -> None:
         self._storings, self._reader, self._options = storings, reader, options
         self.timers: list[InputTimers] = []
         self.skipped_timers = 0
@@ -83,7 +79,6 @@ class ImportReport:
             for warning in storing.removing.warnings():
                 warn(warning)
         self._warn_of_ids()
-        self._warn_of_overlap()
         if edited := [place for each in self._counts for place in each.edited]:
             warn(
                 f"{min(edited)}: the store has this event's id with other content, and keeps that"
@@ -94,26 +89,6 @@ class ImportReport:
                 f"{min(places)}: the store has this event with another schema version or none, and keeps"
                 f" that ({pluralize(len(places), 'such event')}). A stored event cannot change: to correct"
                 " the versions, import into another store"
-            )
-
-    def _warn_of_overlap(self) -> None:
-        """Warn if rows were added to streams that have rows of another input, and no id could show whether
-        the inputs overlap."""
-        if self._new_events:
-            return
-        for counts in self._counts:
-            # `joined` counts the rows that were added to such streams.
-            if counts.joined_without_id:
-                count, why = counts.joined_without_id, "without an id"
-            elif counts.joined and not (counts.known or counts.undeleted or counts.skipped):
-                count, why = counts.joined, "whose ids were all new"
-            else:
-                continue
-            warn(
-                f"{pluralize(count, 'row')} {why} joined streams that have rows of another input. If the"
-                " inputs overlap, the common rows are now stored twice: overlapping inputs need the same"
-                " --id, with values that are written the same way. If they do not overlap, --new-events"
-                " silences this warning, and some checks for rows that resemble stored ones"
             )
 
     def _warn_of_ids(self) -> None:

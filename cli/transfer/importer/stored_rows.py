@@ -1,31 +1,37 @@
-"""Finds out, before an import's first write, which rows of the input their streams already have.
+"""Compares the rows of an input with their streams before they are written, by `row_rules`.
+
+A file is compared at once. A pipe and an export are compared in batches, each before its first write.
 
 Times never decrease in a partition, so an import with `--keep-times` could fail midway. A row is
-*old* if its partition already has an event of that time or later. That is harmless if the row is stored.
-Otherwise the row is *late*, and `checking` can reject the input in advance.
+*old* if its partition already has an event of that time or later. That is harmless if the row is stored or
+deleted. Otherwise the row is *late*, and `checking` can reject the input in advance.
 """
 
 from __future__ import annotations
 
+import asyncio
 import struct
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Sequence
 from contextlib import aclosing, suppress
-from functools import partial
 from typing import NamedTuple
 
+from allsource.cli.event_text.event_fields import Fields
 from allsource.cli.event_text.records import Place
-from allsource.cli.transfer.destination import Destination
+from allsource.cli.transfer.destination import Destination, Head
 from allsource.cli.transfer.export_format.lines import Stored
-from allsource.cli.transfer.inputs.events import is_derived
-from allsource.cli.transfer.stream_state.deleted_copies import COPY_KEY_BYTES
-from allsource.cli.transfer.stream_state.deletions import copy_key
-from allsource.client import AccessDenied
+from allsource.cli.transfer.importer.options import Options
+from allsource.cli.transfer.importer.row_rules import Held, Loss, Row, StreamRules
+from allsource.cli.transfer.inputs.events import EventReader, IdSource, content_digest
+from allsource.cli.transfer.inputs.id_field import is_from_field
+from allsource.client import AccessDenied, Event
 from allsource.storage.concurrency.tasks import for_each
+from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.partition import partition_of
+from allsource.storage.model.stream_names.snapshots import is_snapshot_stream
 
-_ID_BYTES = 16
-_OLD_ROW = struct.Struct("<16s3q")
-"""An old row: its id, its time, and the two numbers of its `Place` in the input."""
+_ROW = struct.Struct("<16sB6q")
+"""A `Row`, packed to save memory."""
 
 
 class LateRow(NamedTuple):
@@ -36,84 +42,173 @@ class LateRow(NamedTuple):
     partition: int
     earliest_us: int
     """The earliest time of the stream's late rows."""
-    has_deletions: bool
-    """Whether the stream's first events are deleted."""
-    may_be_deleted: bool
-    """Whether the row may be missing only because it was deleted."""
 
 
 class StoredRows:
-    """Call `add` with each row, and then `read`, which fills in `complete`, `shared` and `late`. They omit
-    a stream that is deleted forever or that the user may not read; the append reports any error for it."""
+    """Call `add` with each row of a batch, and then `compare`. It passes over a stream that is deleted
+    forever or that the user may not read; the append reports any error for it."""
 
-    def __init__(self) -> None:
-        self.complete: set[str] = set()
-        """The streams that have all their rows."""
-        self.shared: set[str] = set()
-        """The streams in which this input's new rows join those of another input, for the report."""
+    def __init__(self, options: Options, id_field: str | None = None) -> None:
         self.late: list[LateRow] = []
-        self._ids: dict[str, bytearray] = {}
-        self._old: dict[str, bytearray] = {}
+        self.last_place = Place(0)
+        """Where the last row is in the input."""
+        self._options, self._id_field = options, id_field
+        self._rows: defaultdict[str, bytearray] = defaultdict(bytearray)
         self._types: set[str] = set()
+        self._rules: dict[str, StreamRules] = {}
+        """The streams of earlier batches."""
+        self._deleted: dict[str, set[bytes]] = {}
+        self._first_versions: dict[str, int] = {}
+        """For each stream that had lost events when it was compared, its first version then."""
+        self._losses: dict[int, dict[str, tuple[int, int]]] = {}
+        """By partition and stream, the time of the last deletion and the lowest erased version, or 0."""
+        self._reading_losses = asyncio.Lock()
+        self._is_field_known = False
+        """Whether the store has shown an id from `id_field`."""
 
-    def add(self, item: Stored, *, is_old: bool) -> None:
-        """Remember a row's id, and also its time and line if it is old."""
-        self._ids.setdefault(item.stream, bytearray()).extend(item.event.id)
-        self._types.add(item.event.type)
-        if is_old:
-            packed = _OLD_ROW.pack(item.event.id, item.timestamp_us, *item.place)
-            self._old.setdefault(item.stream, bytearray()).extend(packed)
+    def add(self, item: Stored, reader: EventReader, fields: Fields, *, is_old: bool = False) -> None:
+        """Remember the row that `reader` has just read from these fields."""
+        event, content = item.event, 0
+        if reader.id_source != IdSource.DERIVED and event.data:  # an erased line equals any event
+            # A CloudEvent that is delivered again may have other attributes, such as `traceparent`.
+            content = content_digest(event, item.labels, with_metadata="specversion" not in fields)
+        whole_row, other_id = hash(event.data) if reader.wraps else 0, hash(reader.other_id(item, fields))
+        time_us = item.timestamp_us if is_old else 0
+        self._rows[item.stream] += _ROW.pack(
+            event.id, reader.id_source, content, whole_row, other_id, time_us, *item.place
+        )
+        self._types.add(event.type)
+        self.last_place = item.place
 
-    async def read(self, destination: Destination) -> None:
-        await for_each(list(self._ids), partial(self._read_stream, destination))
+    def add_exported(self, item: Stored) -> None:
+        """Remember an event of an export, with its original time if that was read."""
+        packed = _ROW.pack(item.event.id, IdSource.EXPORT, 0, 0, 0, item.timestamp_us, *item.place)
+        self._rows[item.stream] += packed
 
-    async def _read_stream(self, destination: Destination, stream: str) -> None:
-        """Read a stream, and match its events with the rows by id. An undeleted event has a new id,
-        which begins with the `copy_key` of the row's id."""
-        ids, old = set(_split(self._ids.pop(stream))), self._old.pop(stream, b"")
-        found, undeleted, is_shared = set[bytes](), set[bytes](), False
-        with suppress(AccessDenied):
-            if (head := await destination.head(stream)) is None:
-                return
-            has_deletions = head.first_version > 1
-            ids_by_copy_key = {copy_key(stream, each): each for each in ids} if has_deletions else {}
-            async with aclosing(destination.events(stream, head.first_version, head.version)) as events:
-                async for event in events:
-                    if event.id in ids:
-                        found.add(event.id)
-                    elif original := ids_by_copy_key.get(event.id[:COPY_KEY_BYTES]):
-                        undeleted.add(original)
-                    elif is_derived(event.id) and event.type in self._types:
-                        # A row of another input. A timer's event has a similar id, so the type must fit.
-                        is_shared = True
-                    # Without old rows, none can be late, so the rest of a shared stream does not matter.
-                    if len(found) == len(ids) or (is_shared and not old):
-                        break
-            if len(found) == len(ids):
-                self.complete.add(stream)
-            elif is_shared:
-                self.shared.add(stream)
+    def is_deleted(self, item: Stored, first_version: int) -> bool | None:
+        """Whether a missing row is a lost event. None if its stream, which now begins at `first_version`,
+        has lost events since it was compared."""
+        if item.event.id in self._deleted.get(item.stream, ()):
+            return True
+        return False if self._first_versions.get(item.stream) == first_version else None
+
+    async def compare(self, destination: Destination, *, is_last: bool, imported_lines: int = 0) -> None:
+        """Apply the rules to the batch, and fill in `late`. Raises `StreamMismatch` if the user must
+        choose. `imported_lines` is how many lines an earlier import has stored."""
+        if not self._rows:
+            return
+        destination.finds_kept_ids = self._options.keep_ids is not False
+        errors = []
+
+        async def compare_stream(stream: str) -> None:
+            rows = self._take(stream)
+            with suppress(AccessDenied):
+                if rules := self._rules.get(stream) or await self._read(destination, stream, rows, is_last):
+                    await self._apply(destination, rules, rows, imported_lines)
+                    if rules.relies_on_field:
+                        errors.append(rules.relies_on_field)
+
+        await for_each(list(self._rows), compare_stream)
+        if errors and not self._is_field_known:
+            raise errors[0]
+
+    async def find_late(self, destination: Destination) -> None:
+        """Only fill in `late`, for the old events of an export. The import decides on its deleted events
+        later, so here a missing event counts as deleted unless it follows a present one."""
+
+        async def find(stream: str) -> None:
+            rows = self._take(stream)
+            with suppress(AccessDenied):
+                if rules := await self._read(destination, stream, rows, is_last=True):
+                    present = rules.match(rows)
+                    if rules.loss is not None:
+                        last = max((at for at, row in enumerate(rows) if row.id in present), default=None)
+                        rows = [] if last is None else rows[last:]
+                    self._note_late(destination, stream, [row for row in rows if row.id not in present])
+
+        await for_each(list(self._rows), find)
+
+    def _take(self, stream: str) -> list[Row]:
+        return list(map(Row._make, _ROW.iter_unpack(self._rows.pop(stream))))
+
+    async def _apply(
+        self, destination: Destination, rules: StreamRules, rows: list[Row], imported_lines: int
+    ) -> None:
+        stream, present = rules.stream, rules.match(rows)
+        missing = [row for row in rows if row.id not in present]
+        if rules.loss is not None and not is_snapshot_stream(stream):
+            first_version = self._first_versions[stream]
+            found = await destination.parts_from(stream, (row.id for row in missing))
+            parts = {
+                id_: min(part.last + 1, first_version) - part.first
+                for id_, part in found.items()
+                if part.first < first_version
+            }
+            self._is_field_known |= any(map(self._is_from_field, parts))
+            keeps_ids = stream in destination.with_kept_ids
+            deleted = rules.deleted(
+                rows, present, parts, keeps_ids=keeps_ids, imported_lines=imported_lines
+            )
+            self._deleted.setdefault(stream, set()).update(deleted)
+            missing = [row for row in missing if row.id not in deleted]
+        rules.check_new(missing, self._types)
+        self._note_late(destination, stream, missing)
+
+    def _note_late(self, destination: Destination, stream: str, missing: Sequence[Row]) -> None:
+        if old := [row for row in missing if row.time_us]:
             partition = partition_of(stream, destination.partitions)
-            if late := _late_row(old, found | undeleted, partition, has_deletions=has_deletions):
-                self.late.append(late)
+            self.late.append(LateRow(old[0].place, old[0].time_us, partition, min(r.time_us for r in old)))
+
+    def _is_from_field(self, event_id: bytes) -> bool:
+        return self._id_field is not None and is_from_field(event_id, self._id_field)
+
+    async def _read(
+        self, destination: Destination, stream: str, rows: Sequence[Row], is_last: bool
+    ) -> StreamRules | None:
+        """Read a stream before the import writes to it. None if it is deleted forever."""
+        if (head := await destination.head(stream)) is None:
+            return None
+        rules = StreamRules(stream, self._options, self._id_field)
+        if head.first_version > 1:
+            rules.loss = await self._loss_of(destination, stream, head)
+            self._first_versions[stream] = head.first_version
+        unseen, has_contents = {row.id for row in rows}, any(row.content for row in rows)
+        async with aclosing(destination.events(stream, head.first_version, head.version)) as events:
+            async for event in events:
+                # After a deletion, any event may be an undeleted copy of a row.
+                may_be_row = event.id in unseen or not is_last or rules.loss is not None
+                rules.hold(event.id, _held(event, is_compared=has_contents and may_be_row))
+                self._is_field_known = self._is_field_known or self._is_from_field(event.id)
+                unseen.discard(event.id)
+                if is_last and not unseen:
+                    break
+        if not is_last:
+            self._rules[stream] = rules
+        return rules
+
+    async def _loss_of(self, destination: Destination, stream: str, head: Head) -> Loss:
+        partition, lost = partition_of(stream, destination.partitions), head.first_version - 1
+        async with self._reading_losses:
+            if stream not in self._losses.get(partition, ()):
+                self._losses[partition] = await _losses_in(destination, partition)
+        until_us, first_erased = self._losses[partition].get(stream, (NUMBER_MAX, 0))
+        return Loss(lost, has_erased=0 < first_erased <= lost, until_us=until_us)
 
 
-def _split(ids: bytearray) -> Iterator[bytes]:
-    packed = bytes(ids)
-    return (packed[at : at + _ID_BYTES] for at in range(0, len(packed), _ID_BYTES))
+async def _losses_in(destination: Destination, partition: int) -> dict[str, tuple[int, int]]:
+    """By stream, the time of its last deletion record, and its lowest erased version or 0."""
+    losses: dict[str, tuple[int, int]] = {}
+    for record in (await destination.records(partition)).records:
+        _, earlier = losses.get(record.stream, (0, 0))
+        lowest = [low for low, _ in record.state.erased[:1] + record.erased_deleted[:1]]
+        losses[record.stream] = record.timestamp_us, min(filter(None, [earlier, *lowest]), default=0)
+    return losses
 
 
-def _late_row(
-    old: bytes | bytearray, found: set[bytes], partition: int, *, has_deletions: bool
-) -> LateRow | None:
-    """The stream's first late row. With deletions, a missing row before a stored one counts as deleted."""
-    rows = list(_OLD_ROW.iter_unpack(old))  # each is (id, time, line, item)
-    present = [at for at, (id_, _, _, _) in enumerate(rows) if id_ in found]
-    start = max(present, default=0) if has_deletions else 0
-    missing = [(time_us, place) for id_, time_us, *place in rows[start:] if id_ not in found]
-    if not missing:
-        return None
-    first_us, place = missing[0]
-    earliest_us = min(time_us for time_us, _ in missing)
-    may_be_deleted = has_deletions and not present
-    return LateRow(Place(*place), first_us, partition, earliest_us, has_deletions, may_be_deleted)
+def _held(event: Event, *, is_compared: bool) -> Held:
+    contents: tuple[int, ...] = ()
+    if is_compared and event.data:
+        contents = (content_digest(event, event.labels),)
+        if event.metadata:  # a row without metadata loses nothing if the event has some
+            contents += (content_digest(event, event.labels, with_metadata=False),)
+    return Held(event.type, hash(event.data), contents)

@@ -21,7 +21,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import islice, pairwise
@@ -43,7 +43,6 @@ from allsource.cli.transfer.importer.deleted import DeletedEvents
 from allsource.cli.transfer.importer.following_groups import FollowingGroups, Original
 from allsource.cli.transfer.importer.options import Index, Options
 from allsource.cli.transfer.importer.placement import Placement
-from allsource.cli.transfer.inputs.events import is_derived
 from allsource.cli.transfer.stream_state.deletions import Removal
 from allsource.cli.transfer.stream_state.later_lines import LaterLines
 from allsource.cli.transfer.stream_state.removing import Removing
@@ -108,7 +107,6 @@ class Storing:
     `whole`: the input is an export of whole streams.
     `by_field`: `--id` identifies the rows.
     `was_empty`: the cluster has never had an event before.
-    `shared`: the streams that have rows of another input.
     """
 
     def __init__(
@@ -120,7 +118,6 @@ class Storing:
         whole: bool,
         by_field: bool = False,
         was_empty: bool = False,
-        shared: Container[str] = (),
         on_progress: Callable[[], None] = lambda: None,
     ) -> None:
         by_version = whole and not options.behind  # whether original versions identify the events
@@ -139,9 +136,9 @@ class Storing:
         )
         self._groups = FollowingGroups(destination, options.handle_again)
         self._placement = Placement(destination, self.deleted, self.counts, whole=whole)
-        self._destination, self._index, self._on_progress = destination, options.index, on_progress
+        self.destination, self._index, self._on_progress = destination, options.index, on_progress
         self._client, self._partitions = destination.client, destination.partitions
-        self._whole, self._was_empty, self._shared = whole, was_empty, shared
+        self._whole, self._was_empty = whole, was_empty
         # Kept ids stay known after a deletion (rule 137). `keep_ids` is None if the user has not chosen.
         destination.keeps_ids = bool(options.keep_ids)
         destination.finds_kept_ids = options.keep_ids is not False
@@ -154,7 +151,7 @@ class Storing:
         """Note that the input has ids which are not derived. By default the cluster keeps those (rule 137),
         unless versions identify the events. Derived ids are hashes of data, and should not outlast a
         deletion."""
-        self._destination.keeps_ids |= self._keeps_given_ids
+        self.destination.keeps_ids |= self._keeps_given_ids
 
     async def store(self, items: Iterable[Stored | Removal]) -> None:
         """Store the events and deletions durably. Raises `StreamMismatch`, or the cluster's error for one,
@@ -181,7 +178,7 @@ class Storing:
         if isinstance(item, Removal) or not item.version:
             return False
         with suppress(AccessDenied):  # the append reports that with its line
-            found, _ = await self._destination.read(item.stream, item.version, 1)
+            found, _ = await self.destination.read(item.stream, item.version, 1)
             return [event.id for event in found] == [item.event.id]
         return False
 
@@ -198,7 +195,7 @@ class Storing:
         if stream not in self._reserved:
             self._reserved[stream] = f"_{stream[1:]}"
             with suppress(NotFound):
-                info = await self._destination.retrying(self._client.stream_info, stream)
+                info = await self.destination.retrying(self._client.stream_info, stream)
                 if info.partition < self._partitions:
                     self._reserved[stream] = stream
             if self._reserved[stream] != stream:
@@ -338,7 +335,7 @@ class Storing:
     async def _send_together(self, requests: Sequence[AppendRequest]) -> list[AppendResult | BaseException]:
         """Send the requests concurrently, and return their outcomes. Calls that take `_CHAIN_S` longer than
         the first are cancelled, because after a failover the client would retry them in random order."""
-        calls = [asyncio.create_task(self._destination.append(request)) for request in requests]
+        calls = [asyncio.create_task(self.destination.append(request)) for request in requests]
         try:
             await asyncio.wait(calls[:1])
             await asyncio.wait(calls, timeout=_CHAIN_S, return_when=asyncio.FIRST_EXCEPTION)
@@ -355,7 +352,7 @@ class Storing:
         last request, unless that has failed."""
         index = self._index_for(events)
         # Merging parts leaves ids unindexed. If ids are to be kept, only events with versions may merge.
-        may_merge = not self._destination.keeps_ids or any(incoming.version for incoming in events)
+        may_merge = not self.destination.keeps_ids or any(incoming.version for incoming in events)
         conflicts = 0
         while events:
             await self._groups.check(
@@ -364,7 +361,7 @@ class Storing:
             is_contended = conflicts >= _CONFLICTS_MAX and not any(each.copy_id for each in events)
             parts = self._parts(events, index, is_contended)
             try:
-                done = await self._destination.append(self._request(parts, events))
+                done = await self.destination.append(self._request(parts, events))
             except (InvalidRequest, AccessDenied, StreamDeleted) as error:
                 events = await self._append_first_half(events, error)
             except (WrongExpectedVersion, EventIdConflict) as error:
@@ -422,7 +419,7 @@ class Storing:
         self._note_stored(events, done, part_count)
         places = {(each.stream, each.event.id): each.place for each in events}
         for stream, first_version, _ in done.streams:
-            async for event in self._destination.events(stream, searched[stream] + 1, first_version - 1):
+            async for event in self.destination.events(stream, searched[stream] + 1, first_version - 1):
                 if place := places.get((stream, event.id)):
                     message = _STORED_TWICE.format(stream=stream, version=event.version)
                     raise at_line(place, StreamMismatch(message))
@@ -448,7 +445,7 @@ class Storing:
             self._placement.remember(stream, last_version)
             if stream in checked_heads:
                 checked_heads[stream] = max(checked_heads[stream], last_version)
-        if self._destination.keeps_ids:
+        if self.destination.keeps_ids:
             counts.ids_not_kept += len(events) - part_count  # each part indexes one id
         if done.duplicate:
             counts.known += len(events)
@@ -462,9 +459,6 @@ class Storing:
             counts.new += 1
             if incoming.version and incoming.version != version:
                 counts.renumbered += 1
-            if incoming.stream in self._shared:
-                counts.joined += 1
-                counts.joined_without_id += not self.deleted.by_field and is_derived(incoming.event.id)
 
     async def _append_first_half(self, events: Sequence[Stored], error: Rejected) -> Sequence[Stored]:
         """Halve a rejected append, until it fits or one event is the cause. Returns what is left."""
@@ -490,7 +484,7 @@ class Storing:
         """Which ids of this append to index."""
         if len({incoming.event.id for incoming in events}) < len(events):
             return "first"
-        return "all" if self._destination.keeps_ids else self._index
+        return "all" if self.destination.keeps_ids else self._index
 
     def _parts(
         self,

@@ -15,7 +15,6 @@ from allsource.cli.transfer.inputs.events import content_digest
 from allsource.cli.transfer.stream_state.deleted_copies import COPY_KEY_BYTES
 from allsource.cli.transfer.stream_state.deletions import copy_key
 from allsource.client import Event, NewEvent
-from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.deletion.deletions import DeletionState
 from allsource.storage.model.recent import Recent
 
@@ -30,8 +29,6 @@ class Content(NamedTuple):
     ids: dict[bytes, int | None]
     """Maps each event's id to the digest of its content. For `has_copy`, the id's first `COPY_KEY_BYTES`
     are a key too, with the value None."""
-    first_us: int
-    """The time of its first event."""
 
     def has_original(self, incoming: Stored, *, may_be_reused: bool) -> bool:
         """Whether the stream has this event under its own id. With `may_be_reused`, another event may have
@@ -72,14 +69,13 @@ class StreamContents:
         self._cache.drop([stream])
         head = await self._destination.head(stream) or Head(version=0, first_version=1)
         if known is None or known.version > head.version:
-            known = Content(version=0, ids={}, first_us=NUMBER_MAX)
-        ids, first_us = known.ids, known.first_us
+            known = Content(version=0, ids={})
+        ids = known.ids
         first_unread = max(known.version + 1, head.first_version)
         async for event in self._destination.events(stream, first_unread, head.version):
             ids[event.id] = _digest(event, event.labels)
             ids[event.id[:COPY_KEY_BYTES]] = None
-            first_us = min(first_us, event.timestamp_us)
-        content = Content(head.version, ids, first_us)
+        content = Content(head.version, ids)
         self._cache.put(stream, content)
         return content
 

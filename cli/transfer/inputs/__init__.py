@@ -11,5 +11,5 @@ Modules, in the order in which the text passes them
     id_field       computes the ids of `--id`
     row_versions   finds each object's schema version
     seen_rows      recognizes the rows that an input repeats
-    suggestions    suggests the options for an input that cannot be read
+    field_list     lists the fields of an input that needs options
 """

@@ -11,11 +11,11 @@ that correcting a failed line does not change the ids of later lines that other 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from contextlib import suppress
+from enum import IntEnum
 from hashlib import blake2b
 from itertools import count, repeat
-from typing import NamedTuple
 
 import msgspec
 
@@ -30,11 +30,11 @@ from allsource.cli.transfer.export_format.lines import (
     event_lines_in,
     section_end_in,
 )
+from allsource.cli.transfer.inputs.field_list import field_list
 from allsource.cli.transfer.inputs.foreign import KEYS, FieldMissing, FieldNames, time_in
 from allsource.cli.transfer.inputs.id_field import field_id
 from allsource.cli.transfer.inputs.row_versions import RowVersions
 from allsource.cli.transfer.inputs.seen_rows import SeenRows
-from allsource.cli.transfer.inputs.suggestions import Rows, suggest_options
 from allsource.cli.transfer.stream_state.deletions import DeletedLine, Removal
 from allsource.node.http.cloudevents.incoming import Mode, cloud_events
 from allsource.storage.model.errors import InvalidRequest
@@ -43,8 +43,6 @@ from allsource.storage.model.labels import labels_of
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.partition import check_stream_id
 
-_STREAMS_MAX = 100_000
-"""The order of versions is checked for this many recent streams."""
 NO_ID = bytes(16)
 """What precedes the first derived id of a stream."""
 
@@ -53,7 +51,6 @@ _OTHER_LINES = frozenset(
 )
 _REQUIRED = ("stream", "type", "data")
 _NOT_STORED = {
-    "timestamp": "events get the time of the import without --keep-times",
     "partition": "the stream's name determines the partition",
     "tag": "a tag is the {part} of the stream's name",
     "tag_number": "the store numbers the events of a tag",
@@ -65,29 +62,20 @@ _LABELS_AS_DATA = (
 )
 _ID_NOT_STORED = "'id' is not a UUID, so only its hash is stored. To keep it, copy it into 'metadata'"
 _NOT_AGAIN = "Do that only for other events or another store: this one could store the edited events twice"
+_HAS_TIME = (
+    "this event has a 'timestamp'. Pass --keep-times to store it with that time, or --new-times to store it"
+    " with the current time"
+)
 
 
-class Derivation(NamedTuple):
-    """The inputs of a derived id: the `previous` derived id of the stream, and the row's `text_for_id`."""
+class IdSource(IntEnum):
+    """Where an event of the input has its id from."""
 
-    previous: bytes
-    text: bytes
-    time: bytes
-    """The row's time, as JSON."""
-    is_wrapped: bool
-    """Whether the event's data is the whole row."""
-
-    @property
-    def is_dated(self) -> bool:
-        """Whether the text has a time, so that an equal row of another input is the same event."""
-        return self.time != b"null"
-
-    @property
-    def time_us(self) -> int:
-        """0 if the row has no readable time, which is valid with new times."""
-        with suppress(InvalidRequest):
-            return time_in({"timestamp": self.time}, "timestamp")
-        return 0
+    OWN = 0
+    FIELD = 1
+    """The field that `--id` names."""
+    DERIVED = 2
+    EXPORT = 3
 
 
 def text_for_id(fields: Fields) -> bytes:
@@ -118,6 +106,7 @@ class EventReader:
     - `warn` is called once for each kind of input that may be stored otherwise than the user expects.
     - `names` maps another program's fields to those of an event. Without it, no field is renamed.
     - With `dates_exports`, an export's events carry their times even without `keep_times`, for sorting.
+    - With `unordered`, a stream's versions may decrease.
     - `under` is the value of `--events`, and `id_field` that of `--id`.
     - `schema_version` and `version_field` are the values of `--schema-version`.
     """
@@ -130,19 +119,18 @@ class EventReader:
         keep_times: bool = False,
         new_times: bool = False,
         dates_exports: bool = False,
+        unordered: bool = False,
         under: str | None = None,
         schema_version: int | None = None,
         version_field: str | None = None,
         id_field: str | None = None,
     ) -> None:
         self.id_field = id_field
-        self.beginning: Rows = lambda: ()
-        """Yields the first objects of the input once more, to suggest a field for `--id`."""
+        self.beginning: Callable[[], Iterable[Record]] = tuple
+        """Yields the first objects of the input once more, to list their fields."""
         self.repeated = 0
-        self.derivation: Derivation | None = None
-        """How the id of the last event was derived; None if it has its own id, or one from `id_field`."""
-        self.has_computed_id = False
-        """Whether the id of that event is derived, or comes from `id_field`."""
+        self.id_source = IdSource.OWN
+        """That of the last event."""
         self._warn = warn
         self._names = names
         self._under = under
@@ -152,21 +140,10 @@ class EventReader:
         self._warnings: set[str] = set()
         self._has_read_event = self._has_read_time = False
         self._unreported_keys = dict(_NOT_STORED)
-        if keep_times or new_times:
-            del self._unreported_keys["timestamp"]
-        self._last_versions: dict[str, int] | None = {}
-        """The last version of recent streams; None once a wrong order was reported."""
+        self._is_time_chosen = keep_times or new_times
+        self._last_versions: dict[str, int] | None = None if unordered else {}
         self._last_ids: dict[str, bytes] = {}
         self._seen = SeenRows()
-
-    @property
-    def has_time_format(self) -> bool:
-        return self._names is not None and self._names.time_format is not None
-
-    @property
-    def is_undated(self) -> bool:
-        """Whether no row can have a time."""
-        return self._names is not None and "timestamp" not in self._names.paths
 
     @property
     def wraps(self) -> bool:
@@ -176,7 +153,7 @@ class EventReader:
     def read(self, record: Record, fields: Fields, *, in_export: bool = False) -> Stored | None:
         """Convert an object to an event; None if it repeats an earlier one with the same id. Raises
         `InvalidRequest`."""
-        self.derivation, self.has_computed_id = None, False
+        self.id_source = IdSource.EXPORT if in_export else IdSource.OWN
         original, is_wrapped = fields, False
         if self._names is not None and not in_export:
             fields = self._renamed(self._names, record, original)
@@ -190,7 +167,7 @@ class EventReader:
         fields_for_id = fields
         if self._names is None and self.schema_versions.field in fields:
             fields = {key: raw for key, raw in fields.items() if key != self.schema_versions.field}
-        self._check_keys(record, fields, in_export=in_export)
+        self._check_keys(fields, in_export=in_export)
         stream = string_in(fields, "stream")
         check_stream_id(stream)
         id_ = id_in(fields) if in_export else self._id_of_row(stream, fields, original, record.place)
@@ -206,6 +183,8 @@ class EventReader:
                 parsed = parsed._replace(timestamp_us=time_in(fields, "timestamp"))
         if "labels" in fields:
             parsed = parsed._replace(labels=_labels(fields))
+        if not (in_export or self._is_time_chosen) and fields.get("timestamp", b"null") != b"null":
+            raise InvalidRequest(_HAS_TIME)
         if "position" not in fields:  # with a position, allsource itself has written the line
             self._check_dropped_keys(fields, record.place)
         if not in_export and id_ is not None and self._is_repeat(parsed, self._content_of(parsed)):
@@ -214,8 +193,8 @@ class EventReader:
             self._check_order(parsed)
         return parsed
 
-    def _check_keys(self, record: Record, fields: Fields, *, in_export: bool) -> None:
-        """Reject missing and unknown keys. For the first object, the error suggests options."""
+    def _check_keys(self, fields: Fields, *, in_export: bool) -> None:
+        """Reject missing and unknown keys. For the first object, the error lists the fields."""
         try:
             check_keys(fields, _REQUIRED, KEYS)
         except InvalidRequest as error:
@@ -223,9 +202,8 @@ class EventReader:
                 raise
             # Without a stream or a type, the other keys are not the problem.
             missing = [f"{key!r} is missing" for key in ("stream", "type") if key not in fields]
-            options = self._suggestion(fields, {}, record.text)
             problem = missing[0] if missing else error.message
-            raise InvalidRequest(f"{problem}. {options}") from None
+            raise InvalidRequest(f"{problem}. {self._field_list(fields)}") from None
         self._has_read_event = True
 
     def _read_cloud_event(self, record: Record, fields: Fields) -> Stored | None:
@@ -245,10 +223,21 @@ class EventReader:
                 hint = ". To identify the events by it, pass --id id" if self.id_field is None else ""
                 raise InvalidRequest(error.message + hint) from None
             self._warn_once(place, _ID_NOT_STORED)
-        self.has_computed_id = True
         if self.id_field is None:
             return None
+        self.id_source = IdSource.FIELD
         return field_id(stream, string_in(fields, "type"), original, self.id_field)
+
+    def other_id(self, row: Stored, fields: Fields) -> bytes:
+        """The id that the last row would get if it had more or fewer fields; empty if there is none. A UUID
+        in `id` counts only while all fields are those of an event."""
+        if "id" in fields and self._names is not None:
+            with suppress(InvalidRequest):
+                if self.wraps:
+                    return id_in(fields) or b""
+                if self.id_source == IdSource.OWN and self.id_field is not None:
+                    return field_id(row.stream, row.event.type, fields, self.id_field)
+        return b""
 
     def time_of(self, record: Record, fields: Fields, *, in_export: bool) -> int:
         """The time that `read` will find. Raises `InvalidRequest`."""
@@ -257,25 +246,19 @@ class EventReader:
         is_first_row = not in_export and not self._has_read_time
         # With none of these keys, the input is another program's, and needs options to name its fields.
         if is_first_row and fields.keys().isdisjoint(("specversion", "timestamp", "stream")):
-            options = self._suggestion(fields, {}, record.text)
-            raise InvalidRequest(f"'stream' is missing. {options}")
+            raise InvalidRequest(f"'stream' is missing. {self._field_list(fields)}")
         self._has_read_time = True
         return time_in(fields, "time" if "specversion" in fields else "timestamp")
 
     def _renamed(self, names: FieldNames, record: Record, fields: Fields) -> Fields:
-        """The fields under the usual keys. If one is missing, the error suggests options."""
+        """The fields under the usual keys. If one is missing, the error lists the fields."""
         try:
             return names.renamed(record, fields)
         except FieldMissing as error:
-            # An object with neither a type nor a time may be a document that contains the events.
-            is_document = not error.present.keys() & {"type", "timestamp"}
-            given = names.given if is_document else error.present
-            options = self._suggestion(fields, given, record.text if is_document else b"")
-            raise InvalidRequest(f"{error.message}. {options}") from None
+            raise InvalidRequest(f"{error.message}. {self._field_list(fields)}") from None
 
-    def _suggestion(self, fields: Fields, given: Mapping[str, str], document: bytes) -> str:
-        given = given if self.id_field is None else {**given, "id": self.id_field}
-        return suggest_options(fields, given, document, self._under, self.beginning)
+    def _field_list(self, first: Fields) -> str:
+        return field_list(first, self.beginning(), self._under)
 
     def read_exported(self, text: bytes, first_line: int) -> list[Stored] | None:
         """What `read` returns for each of these lines of an export, parsed and validated by columns. None
@@ -352,24 +335,19 @@ class EventReader:
             )
 
     def _check_order(self, parsed: Stored) -> None:
-        """Warn once if a stream's versions decrease."""
+        """Reject a row whose version is below that of its stream's previous row."""
         if self._last_versions is None:
             return
-        previous = self._last_versions.get(parsed.stream, 0)
-        if len(self._last_versions) >= _STREAMS_MAX:
-            self._last_versions.clear()
-        self._last_versions[parsed.stream] = parsed.version
-        if parsed.version < previous:
-            self._last_versions = None
-            self._warn(
-                f"{parsed.place}: version {parsed.version} of {parsed.stream!r} follows version"
-                f" {previous}; events are stored in the order of the input, not by their versions"
+        if parsed.version < (previous := self._last_versions.get(parsed.stream, 0)):
+            raise InvalidRequest(
+                f"version {parsed.version} of {parsed.stream!r} follows version {previous}. Sort the input"
+                " by version, or pass --unordered to store the events in the order of the input"
             )
+        self._last_versions[parsed.stream] = parsed.version
 
     def _derived_id(self, stream: str, fields: Fields) -> bytes:
-        previous, text = self._last_ids.get(stream, NO_ID), text_for_id(fields)
-        self.derivation = Derivation(previous, text, fields.get("timestamp", b"null"), self.wraps)
-        self._last_ids[stream] = id_ = derived_id(previous, text)
+        self.id_source = IdSource.DERIVED
+        self._last_ids[stream] = id_ = derived_id(self._last_ids.get(stream, NO_ID), text_for_id(fields))
         return id_
 
     def _content_of(self, row: Stored) -> int:
@@ -421,11 +399,11 @@ def _version(fields: Fields) -> int:
     return int(raw)
 
 
-def content_digest(event: Event | NewEvent, labels: Iterable[str]) -> int:
+def content_digest(event: Event | NewEvent, labels: Iterable[str], *, with_metadata: bool = True) -> int:
     """A hash of what an edit can change. It ignores the schema version, which a repeated import may add."""
-    metadata: object = event.metadata
+    metadata: object = event.metadata if with_metadata else b""
     with suppress(ValueError, RecursionError):
-        if event.metadata and isinstance(metadata := json.loads(comparable(event.metadata)), dict):
+        if metadata and isinstance(metadata := json.loads(comparable(event.metadata)), dict):
             metadata.pop(SCHEMA_VERSION, None)
     return hash((event.type, comparable(event.data), repr(metadata or None), frozenset(labels)))
 

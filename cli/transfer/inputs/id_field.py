@@ -9,18 +9,15 @@ events.
 from __future__ import annotations
 
 import json
-from contextlib import suppress
 from functools import lru_cache
 from hashlib import blake2b
-from itertools import islice
 
 from allsource.cli.event_text.event_fields import Fields, shown_json
-from allsource.cli.transfer.inputs.foreign import scalars, text_of_value, value_at
+from allsource.cli.transfer.inputs.foreign import text_of_value, value_at
 from allsource.cli.transfer.inputs.time_checks import ROUNDED
 from allsource.storage.model.errors import InvalidRequest
 
 _SUFFIX_BYTES = 4
-_FIELDS_MAX = 50
 
 
 def field_id(stream: str, type_: str, row: Fields, field: str) -> bytes:
@@ -43,25 +40,8 @@ def field_id(stream: str, type_: str, row: Fields, field: str) -> bytes:
     return bytes(start) + _suffix(field)
 
 
-def possible_ids(stream: str, type_: str, row: Fields) -> dict[bytes, str]:
-    """Maps each id that some `--id` could give the row to that field, to detect a changed `--id`. Only
-    `_FIELDS_MAX` fields are tried."""
-    found = {}
-    # `scalars` adds nested strings and numbers by their dotted paths. Deeply nested ones are tried last.
-    values = {**row, **scalars(row), **scalars(row, depth=_FIELDS_MAX)}
-    for field in islice(values, _FIELDS_MAX):
-        with suppress(InvalidRequest):
-            found[field_id(stream, type_, values, field)] = field
-    return found
-
-
 def is_from_field(event_id: bytes, field: str) -> bool:
     return event_id.endswith(_suffix(field))
-
-
-def field_mark(field: str) -> str:
-    """The name of the mark in partition 0 which shows that an import has used this field."""
-    return f"import:id/{_suffix(field).hex()}"
 
 
 @lru_cache

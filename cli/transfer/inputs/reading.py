@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Callable, Iterator
 from io import BufferedReader
@@ -11,15 +10,12 @@ from typing import NamedTuple
 
 import click
 
-from allsource.cli.event_text.records import RecordTooLarge
 from allsource.cli.event_text.schema_versions import given_version
 from allsource.cli.transfer.inputs.csv_rows import as_json
 from allsource.cli.transfer.inputs.events import EventReader
 from allsource.cli.transfer.inputs.foreign import FieldNames
 from allsource.cli.transfer.inputs.source import text_of
-from allsource.cli.transfer.inputs.suggestions import suggest_array
 from allsource.cli.transfer.inputs.wrapped import arrays_under
-from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.partition import check_stream_id
 
 _NUMBER = re.compile(r"[-+]?[0-9.]+")
@@ -88,18 +84,6 @@ class Reading(NamedTuple):
     def has_version(self) -> bool:
         return self.schema_version is not None or self.version_field is not None
 
-    @property
-    def has_time_format(self) -> bool:
-        return self.names is not None and self.names.time_format is not None
-
-    @property
-    def options(self) -> str:
-        """The options on which a row's id can depend, as text. Imports store its digest to detect changed
-        options (rule 140), so its form must not change."""
-        names = self.names and (sorted(self.names.paths.items()), self.names.time_format, self.names.stream)
-        id_option = [] if self.id_field is None else [self.id_field]
-        return json.dumps([self.encoding, names, *id_option])
-
     def texts(self, file: BufferedReader, bytes_max: int, warn: Callable[[str], object]) -> Iterator[bytes]:
         """The input as JSON objects, or arrays of them."""
         blocks = text_of(file, self.encoding)
@@ -112,7 +96,7 @@ class Reading(NamedTuple):
             wanted.append(self.id_field)
         return as_json(blocks, wanted, bytes_max, warn)
 
-    def reader(self, warn: Callable[[str], object] = lambda _: None, **times: bool) -> EventReader:
+    def reader(self, warn: Callable[[str], object] = lambda _: None, **flags: bool) -> EventReader:
         return EventReader(
             warn,
             names=self.names,
@@ -120,12 +104,5 @@ class Reading(NamedTuple):
             schema_version=self.schema_version,
             version_field=self.version_field,
             id_field=self.id_field,
-            **times,
+            **flags,
         )
-
-    def explained(self, error: RecordTooLarge) -> InvalidRequest:
-        """The error for an oversized object. If the object contains an array of events, it suggests
-        `--events`."""
-        given = (self.names.given if self.names else {}) | ({"id": self.id_field} if self.id_field else {})
-        options = suggest_array(error.beginning, given, self.under)
-        return InvalidRequest(f"{error.message}. {options}") if options else error

@@ -529,9 +529,9 @@ async def test_a_restored_cluster_takes_only_the_later_changes_of_timers_from_an
         await run("export", newer, "--config", site.old)
     assert site.restore()[0] == 0
     async with running(load_settings(site.new)) as nodes, nodes.client() as client:
-        await run("import", older, "--config", site.new)
+        await run("import", older, "--new-times", "--config", site.new)
         assert await client.timers("a") == at_backup
-        await run("import", newer, "--config", site.new)
+        await run("import", newer, "--new-times", "--config", site.new)
         assert await names(client, "a") == ["stays", "new", "moves"]
 
 

@@ -118,13 +118,9 @@ def test_text_above_the_header_is_reported(cli):
     assert (status, "line 3" in printed) == (0, True)
 
 
-def test_unknown_columns_give_the_options_that_read_them(cli):
+def test_unknown_columns_are_listed(cli):
     status, printed = cli.load(b"Report;;\nOrder ID;Event;Date\n7;Paid;2021-03-04\n")
-    assert (status, "--stream 'Order ID' --type Event" in printed, "--time Date" in printed) == (
-        1,
-        True,
-        True,
-    )
+    assert (status, "'Order ID'" in printed, "2021-03-04" in printed) == (1, True, True)
 
 
 def test_an_ambiguous_date_needs_its_format(cli):

@@ -110,11 +110,11 @@ def test_a_removal_is_applied_to_the_imported_events_only(
     with MemoryNode(partitions=1) as node:
         source = Commands(node, tmp_path, capsys)
         source.load(rows(1, 2, 3))
-        assert source("export", file)[0] == cli("import", file)[0] == 0
+        assert source("export", file)[0] == cli("import", file, "--new-times")[0] == 0
         remove(source, *removal)
         assert source("export", file)[0] == 0
     appended = start_writer(monkeypatch)
-    status, printed = cli("import", file, "--behind")
+    status, printed = cli("import", file, "--new-times", "--behind")
     assert (status, imported(cli)) == (0, left), printed
     assert sum(each.type == "U" and not each.erased for each in cli.events()) == len(appended)
 

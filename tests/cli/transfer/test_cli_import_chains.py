@@ -104,7 +104,7 @@ def test_nothing_is_stored_after_a_rejected_row(start, monkeypatch, streams):
     cluster.load("--keep-times")  # so stream b has the version that its next row expects to create
     cluster.write(rows[1:])
     intercept(monkeypatch, reject)
-    assert "line 11" in cluster.load("--keep-times", status=1)
+    assert "line 11" in cluster.load("--keep-times", "--new-events", status=1)
     assert stored(cluster) == expected(rows[:11])
 
 

@@ -80,17 +80,17 @@ def test_3_a_repeated_import_stores_only_what_is_missing(cli, monkeypatch, optio
     assert numbers(cli) == [1, 2, 3, 4, 5]
 
 
-def test_4_inputs_with_ids_may_overlap_and_gain_columns(cli):
+def test_4_inputs_with_ids_may_overlap(cli):
     assert cli.load(days(1, 2, 4), *BY_NUMBER)[0] == 0
     assert cli.load(days(2, 3, 4, 5), *BY_NUMBER) == (0, "2 events imported, 2 were there already\n")
-    assert cli.load(table("5,s,T,a,x", "6,s,T,b,x", header="no,who,what,at,note"), *BY_NUMBER)[0] == 0
-    assert numbers(cli) == [1, 2, 4, 3, 5, 6]
+    assert numbers(cli) == [1, 2, 4, 3, 5]
 
 
 def test_5_a_stored_event_stays_if_its_row_has_other_content(cli):
     assert cli.load(table("1,s,T,old"), *BY_NUMBER)[0] == 0
-    status, printed = cli.load(table("1,s,T,new"), *BY_NUMBER)
-    assert (status, "other content" in printed, cli.data()[0]["at"]) == (0, True, "old")
+    for text in (table("1,s,T,new"), table("1,s,T,old,x", header="no,who,what,at,note")):
+        assert "--skip-edited" in refused(cli, text, *BY_NUMBER)
+        assert (cli.load(text, *BY_NUMBER, "--skip-edited")[0], cli.data()[0]["at"]) == (0, "old")
 
 
 def test_5_an_export_is_compared_again_on_request(start):
@@ -116,6 +116,27 @@ def test_7_events_get_new_times_and_a_passed_time_is_rejected(cli):
     assert cli.load(days(1), *BY_NUMBER)[0] == 0
     kept, new = cli.events()
     assert (f"{kept.timestamp:%F}", new.timestamp_us >= began_us) == ("2024-03-02", True)
+
+
+@pytest.mark.parametrize("choice", ["--keep-times", "--new-times"])
+def test_7_an_export_needs_a_choice_of_times(start, choice):
+    source, target = start(), start()
+    source.add("s", 1)
+    source.export()
+    status, printed = target.run("import", source.file)
+    assert (status, choice in printed, target.state("s")) == (1, True, None)
+    assert target.run("import", source.file, choice)[0] == 0
+    ((original,), (copy,)) = source.db.stream("s"), target.db.stream("s")
+    assert (copy.timestamp == original.timestamp) == (choice == "--keep-times")
+
+
+def test_7_an_import_with_new_times_continues_without_the_choice(start):
+    source, target = start(), start()
+    for number, options in ((1, ["--new-times"]), (2, [])):
+        source.add("s", number)
+        source.export()
+        assert target.run("import", source.file, *options)[0] == 0
+    assert target.data("s") == {1: 1, 2: 2}
 
 
 def test_8_a_file_is_read_to_its_end_first_and_a_pipe_only_with_sort(cli):
@@ -166,7 +187,7 @@ def test_11_a_continued_export_follows_its_source(start):
     assert (target.state("s"), len(target.db.timers("s"))) == (source.state("s"), 1)
 
 
-def test_12_an_input_that_resembles_stored_rows_can_be_rejected(cli):
+def test_12_a_row_that_may_be_stored_under_another_id_is_refused(cli):
     rows = [event(letter) for letter in "abcd"]
     assert cli.load(lines(*rows[:3]))[0] == 0
     assert "--new-events" in refused(cli, lines(*rows[1:]))

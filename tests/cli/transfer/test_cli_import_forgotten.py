@@ -7,7 +7,7 @@ from uuid import UUID
 import pytest
 
 from allsource.storage.model.partition import partition_of
-from tests.support.imports import Commands, event, joining, lines, refused, remove
+from tests.support.imports import Commands, event, lines, refused, remove
 from tests.support.samples import slow_after
 from tests.support.transfers import Node, starting
 
@@ -82,19 +82,11 @@ def test_a_stored_row_shows_that_those_of_earlier_appends_are_deleted(cli):
 
 
 @pytest.mark.parametrize("rows", [dated, with_ids])
-def test_an_old_deletion_stops_a_file_without_a_mark(cli, rows):
+def test_an_old_deletion_stops_another_file(cli, rows):
     assert cli.load(rows(2, 1), "--sort")[0] == 0
     forget(cli, "delete")
     refused(cli, rows(3, 2, 1), "--sort", "--new-times")
-    assert cli.load(rows(7), "--new-times") == (0, "1 event imported\n")
-
-
-def test_the_next_file_follows_a_truncation(cli):
-    assert cli.load(dated(1, 2), "--sort")[0] == 0
-    forget(cli, "truncate", 2)
-    assert joining(cli.load(dated(3), "--new-times")) == (0, "1 event imported\n")
-    status, printed = cli.load(undated(4))
-    assert (status, "line 1" in printed, cli.data()) == (0, True, [2, 3, 4])
+    assert cli.load(rows(7), "--new-times", "--assume-new=s") == (0, "1 event imported\n")
 
 
 @pytest.mark.parametrize(
@@ -123,7 +115,7 @@ def test_the_user_decides_about_the_deleted_events_of_a_new_export(
             assert list(target.data("s").values()) == list(range(11))[-count:]
 
 
-def test_a_later_event_of_a_new_export_shows_that_earlier_ones_are_deleted(tmp_path, capsys):
+def test_only_the_events_before_a_stored_one_of_a_new_export_are_in_doubt(tmp_path, capsys):
     with starting(tmp_path, capsys) as start:
         source, target = start(2), start(2, window_ms=0)
         for number in range(3):
@@ -136,7 +128,8 @@ def test_a_later_event_of_a_new_export_shows_that_earlier_ones_are_deleted(tmp_p
         source.add("s", 3)
         source.file.unlink()
         source.export("--type", "T")
-        assert "2 skipped" in target.load(status=1)
+        assert "--assume-deleted" in target.load(status=1)
+        assert "2 skipped" in target.load("--assume-deleted=s")
         assert target.data("s") == {3: 2, 4: 3}
 
 
@@ -159,15 +152,8 @@ def test_rows_with_ids_stay_deleted_beyond_one_append(cli):
     text = lines(*[event(n, id=str(UUID(int=n))) for n in range(1, 1003)])
     assert cli.load(text)[0] == 0
     forget(cli, "truncate", 1002)
-    assert cli.load(text, "--skip-deleted")[0] == 0
-    assert cli.data() == [1002]
-
-
-def test_a_newer_row_at_the_top_is_not_deleted(cli):
-    assert cli.load(with_ids(2, 1), "--new-times")[0] == 0
-    forget(cli, "truncate", 2)
-    assert cli.load(with_ids(7, 2, 1), "--new-times", "--assume-deleted", "s")[0] == 0
-    assert cli.data() == [1, 7]
+    assert "--assume-deleted" in refused(cli, text, "--skip-deleted")
+    assert (cli.load(text, "--assume-deleted=s")[0], cli.data()) == (0, [1002])
 
 
 @pytest.mark.parametrize(
@@ -180,7 +166,7 @@ def test_new_events_follow_a_streams_own_deleted_events(tmp_path, capsys, window
         source.add("s", 4, 5)
         getattr(target.db, removal[0])(*removal[1:])
         source.export()
-        target.load("--behind", "--skip-deleted")
+        target.load("--behind", "--skip-deleted", "--assume-new=s")
         assert list(target.data("s").values())[-2:] == [4, 5]
 
 
@@ -199,9 +185,8 @@ def test_erased_rows_stay_erased_in_another_selection(in_window, again):
     remove(cli, "erase")
     remove(cli, "delete")
     assert "--assume-deleted" in refused(cli, with_ids(*again), "--new-times", "--skip-deleted")
-    for _ in range(2):
-        status, printed = cli.load(with_ids(*again), "--new-times", "--assume-deleted", "s")
-        assert (status, "count as deleted" in printed, cli.data()) == (0, True, [7] * (7 in again))
+    status, _ = cli.load(with_ids(*again), "--new-times", "--assume-deleted", "s")
+    assert (status, cli.data()) == (len(again) > 3, []), "it cannot tell which of too many rows are erased"
 
 
 def test_a_row_after_the_deletion_is_not_part_of_a_deleted_append(in_window):
@@ -212,45 +197,30 @@ def test_a_row_after_the_deletion_is_not_part_of_a_deleted_append(in_window):
     assert (in_window.load(*options, "--assume-new", "s")[0], in_window.data()) == (0, [7])
 
 
-def test_a_growing_file_keeps_its_new_rows_during_the_window(in_window):
-    for text in (undated(1), with_ids(5, 6)):
-        assert in_window.load(text, "--new-times")[0] == 0
-    remove(in_window, "delete")
-    assert in_window.load(undated(1, 2, 3), "--new-times", "--assume-deleted", "*")[0] == 0
-    assert in_window.data() == [2, 3]
-
-
-def test_a_row_between_stored_ones_is_not_deleted(cli):
-    assert cli.load(with_ids(1, 2, 4), "--new-times")[0] == 0
-    forget(cli, "truncate", 2)
-    assert cli.load(with_ids(2, 3, 4), "--new-times", "--skip-deleted")[0] == 0
-    assert cli.data() == [2, 4, 3]
-
-
-def test_a_named_stream_stays_deleted_during_the_window(in_window):
-    assert in_window.load(with_ids(1, 2, 3), "--new-times", AS_IN_0_4)[0] == 0
-    remove(in_window, "delete")
-    assert in_window.load(with_ids(2, 3, 7), "--new-times", "--assume-deleted", "s")[0] == 0
-    assert in_window.data() == [7]
-
-
 @pytest.mark.parametrize("seed", slow_after(4, [0, 5, 10, 7, 1, 2, 3, 4, 6, 8, 9, 11]))
 def test_a_growing_file_is_stored_once_whatever_is_removed_between_imports(tmp_path, capsys, seed):
     random, node, rows, first = Random(seed), Node(partitions=1), [], 1
     node.window_ms, has_ids, has_times = (0, Node.window_ms)[seed % 2], seed // 2 % 2, seed // 4 % 3
     with node:
-        cli = Commands(node, tmp_path, capsys)
+        cli, has_erased = Commands(node, tmp_path, capsys), False
         for _ in range(5):
-            for number in range(len(rows) + 1, len(rows) + random.randint(2, 4)):
+            imported = len(rows)
+            for number in range(imported + 1, imported + random.randint(2, 4)):
                 rows.append(event(number))
                 rows[-1] |= {"id": str(UUID(int=number))} if has_ids else {}
                 rows[-1] |= {"timestamp": datetime.now(UTC).isoformat()} if has_times else {}
             status, printed = cli.load(lines(*rows), "--new-times", "--assume-deleted", "*")
+            if status and has_erased and not node.window_ms:  # no id shows which rows are the erased ones
+                assert cli.data() == list(range(first, imported + 1))
+                status, printed = cli.load(lines(*rows[imported:]), "--assume-new=s", "--new-events")
+                assert (status, cli.data()) == (0, list(range(first, len(rows) + 1))), printed
+                return
             assert (status, cli.data()) == (0, list(range(first, len(rows) + 1))), printed
             assert cli.events()[-1].version == len(rows)
             if (before := random.randint(first, len(rows) + 1)) > first:
                 if random.random() < 0.4:
                     remove(cli, "erase", [first])
+                    has_erased = True
                 remove(cli, *(("delete",) if before > len(rows) else ("truncate", before)))
                 first = before
                 assert cli("scavenge", "--wait")[0] == 0
@@ -262,17 +232,6 @@ def test_a_reordered_file_brings_no_erased_row_back(cli):
     remove(cli, "erase", [1, 2])
     forget(cli, "truncate", 3)
     assert "--assume-deleted" in refused(cli, lines(*rows[2::-1], rows[3]), "--skip-deleted")
-
-
-@pytest.mark.parametrize(
-    ("first", "second"), [((1, 2, 3), (2, 3)), ((7, 8, 9), (7, 8))], ids=["place", "append"]
-)
-def test_a_prefix_does_not_override_the_evidence_of_a_deletion(in_window, first, second):
-    assert in_window.load(with_ids(*first), "--new-times", AS_IN_0_4)[0] == 0
-    remove(in_window, "truncate", 3)
-    status, _ = in_window.load(with_ids(*second), "--new-times", "--skip-deleted", "--assume-new", "*")
-    assert status == (first[0] != second[0]), "it stops unless a known id decides"
-    assert in_window.data() == [first[-1]]
 
 
 def test_a_repeated_file_with_local_times_is_in_doubt(cli):
@@ -315,7 +274,7 @@ def test_any_selection_of_rows_with_ids_is_stored_once_during_the_window(in_wind
     cli, random, imported = in_window, Random(seed), set()
     for _ in range(4):
         numbers = random.sample(range(1, 30), 12)
-        status, printed = cli.load(only_ids(*numbers), "--skip-deleted")
+        status, printed = cli.load(only_ids(*numbers), "--skip-deleted", "--assume-new=s")
         assert (status, cli.data()) == (0, [n for n in numbers if n not in imported]), printed
         imported.update(numbers)
         remove(cli, "delete")
@@ -329,7 +288,9 @@ def test_a_late_row_brings_no_erased_one_back(in_window, rows, index):
     assert in_window.load(rows(1, 3, 4), "--new-times", "--index", index)[0] == 0
     remove(in_window, "erase")
     remove(in_window, "delete")
-    refused(in_window, rows(1, 2, 3, 4), "--new-times", "--skip-deleted")
+    status, _ = in_window.load(rows(1, 2, 3, 4), "--new-times", "--skip-deleted")
+    has_known_ids = (rows, index) == (only_ids, "auto")
+    assert (status, in_window.data()) == ((0, [2]) if has_known_ids else (1, []))
 
 
 def test_a_new_row_before_stored_ones_is_not_skipped(in_window):
@@ -354,7 +315,7 @@ def test_a_file_may_use_an_id_in_two_streams(in_window):
 def test_a_late_row_is_not_taken_for_one_that_was_deleted_long_ago(cli):
     assert cli.load(only_ids(1, 2))[0] == 0
     forget(cli, "truncate", 3)
-    assert cli.load(only_ids(10, 12))[0] == 0
+    assert cli.load(only_ids(10, 12), "--assume-new=s")[0] == 0
     assert "--assume-new" in refused(cli, only_ids(11, 12), "--skip-deleted")
 
 
@@ -364,7 +325,7 @@ def test_an_id_is_indexed_in_each_partition_that_has_it(tmp_path, capsys):
         cli = Commands(node, tmp_path, capsys)
         assert cli.load(only_ids(1, 2) + lines(event(2, other, id=str(UUID(int=2)))))[0] == 0
         remove(cli, "delete")
-        assert (cli.load(only_ids(2, 3), "--skip-deleted")[0], cli.data()) == (0, [3])
+        assert (cli.load(only_ids(2, 3), "--skip-deleted", "--assume-new=s")[0], cli.data()) == (0, [3])
 
 
 def test_new_rows_at_the_top_are_not_taken_for_deleted_ones(cli):
@@ -372,13 +333,3 @@ def test_new_rows_at_the_top_are_not_taken_for_deleted_ones(cli):
     forget(cli, "truncate", 3)
     for _ in range(2):
         assert "--assume-new" in refused(cli, only_ids(4, 3), "--skip-deleted")
-
-
-def test_a_decision_on_new_rows_brings_no_erased_one_back(cli):
-    assert cli.load(only_ids(1, 2, 3))[0] == 0
-    remove(cli, "erase", [2])
-    forget(cli, "truncate", 3)
-    assert (cli.load(only_ids(1, 2, 3, 4), "--skip-deleted", "--assume-new", "s")[0], cli.data()) == (
-        0,
-        [3, 4],
-    )

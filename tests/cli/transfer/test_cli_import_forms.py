@@ -1,10 +1,8 @@
-"""`allsource import` of arrays under a key, indexed tables and split times, and its suggestions."""
+"""`allsource import` of arrays under a key, indexed tables and split times."""
 
 import gzip
 import itertools
 import json
-import re
-import shlex
 
 import pytest
 
@@ -25,14 +23,6 @@ DOCUMENTS = {
     "pages": lines({"pages": ITEMS[:1]}, {"pages": None}, {"pages": []}, {"pages": ITEMS[1:]}).decode(),
     "runs.history": json.dumps([{"runs": [{"history": [item]} for item in ITEMS]}, {"runs": []}], indent=1),
 }
-
-
-def suggested(printed):
-    """The options of a message that leaves no choice."""
-    match = re.search(
-        r", pass (--.*?)(?: \(and (.*) to keep the times\))?(?:\. The fields|$)", printed, re.M
-    )
-    return shlex.split(f"{match[1]} {match[2] or ''}")
 
 
 @pytest.mark.parametrize("size", [1, 2, 7, 1000])
@@ -90,22 +80,21 @@ def test_an_object_with_an_array_stays_one_event_without_the_option(cli):
 
 @pytest.mark.parametrize("options", [(), ("--sort",)])
 @pytest.mark.parametrize("limit", [200, 10_000])
-def test_the_error_suggests_the_key_also_for_a_large_document(cli, monkeypatch, limit, options):
+def test_the_error_names_the_option_also_for_a_large_document(cli, monkeypatch, limit, options):
     monkeypatch.setattr(importing, "text_bytes_max", lambda _: limit)
     items = [{"orderId": "s", "eventType": "T", "n": n, "at": "2021-03-04"} for n in range(9)]
     text = lines({"links": {"href": "x"}, "the result": {"events": items}})
     for run in (cli.pipe, cli.load):
         status, printed = run(text, *options)
-        assert (status, suggested(printed)[:2]) == (1, ["--events", "the result.events"])
-        assert ("only its beginning" in printed) == (limit < len(text))
-    assert cli.load(text, *suggested(printed))[0] == 0
+        assert (status, "--events" in printed) == (1, True)
+    assert cli.load(text, "--events", "the result.events", "--stream=orderId", "--type=eventType")[0] == 0
     assert cli.data() == items
 
 
 def test_events_without_a_stream_go_into_the_named_one(cli):
     text = lines({"events": [{"eventType": "T"}]})
     assert "--stream-name" in cli.load(text)[1]
-    options = suggested(cli.load(text, "--stream-name", "s")[1])
+    options = "--events", "events", "--type", "eventType"
     assert cli.load(text, "--stream-name", "s", *options)[0] == 0
     assert cli.data() == [{"eventType": "T"}]
     assert cli.load(text, "--stream-name", "s", "--stream", "x")[0] == 2
@@ -147,31 +136,9 @@ def test_a_date_and_a_time_in_two_columns(cli, more, day, date_format):
     assert [f"{one.timestamp:%F %R}" for one in cli.events()] == ["2021-03-04 09:05", "2021-03-04 14:30"]
 
 
-@pytest.mark.parametrize(
-    ("header", "row", "time"),
-    [
-        ("Case ID,Service Type,Activity,Start Date", "s,Repair,T,2021-03-04", "2021-03-04 00:00"),
-        ("case:concept:name,concept:name,time:timestamp", "s,T,2021-03-04 10:00+00:00", "2021-03-04 10:00"),
-        (",Buyer's ID,Name,Action,Date,Time", "0,s,Ada,T,24/03/2021,2:30 PM", "2021-03-24 14:30"),
-        ("order_id,type,event,Run Time,Date", "s,,T,5,04.03.2021", "2021-03-04 00:00"),
-    ],
-)
-def test_the_suggested_options_work_when_pasted(cli, header, row, time):
-    text = f"{header}\n{row}\n".encode()
-    assert cli.load(text, *suggested(cli.load(text)[1]))[0] == 0
-    assert [(one.type, f"{one.timestamp:%F %R}") for one in cli.events()] == [("T", time)]
-
-
 def test_a_very_wide_object_gets_a_short_message(cli):
     status, printed = cli.load(lines({"orders": {f"o{n}": {"type": "T"} for n in range(20_000)}}))
-    assert (status, len(printed) < 2000) == (1, True)
-
-
-def test_a_choice_is_left_to_the_user(cli):
-    printed = cli.load(b"Order ID,User ID,Status,Service Type,Date\n1,2,Paid,Repair,01/02/2021\n")[1]
-    assert "--stream 'Order ID' or --stream 'User ID'" in printed
-    assert "--type Status or --type 'Service Type'" in printed
-    assert ("%d/%m/%Y" in printed, "%m/%d/%Y" in printed, "pass --" in printed) == (True, True, False)
+    assert (status, len(printed) < 4000) == (1, True)
 
 
 def split_time(day, clock):
@@ -196,26 +163,12 @@ def test_the_options_for_a_formatted_time_cannot_be_dropped(cli, day, clock, tim
         date = ("--time", "Day", "--new-times")
     for options in (date, ("--type", "type")):
         status, printed = cli.load(text, *options)
-        assert (status, "--date" in printed, len(cli.events())) == (1, True, 1)
+        assert (status, len(cli.events())) == (1, 1), printed
 
 
-def test_equal_data_at_another_time_is_another_event(cli):
-    both = ("--date", "Day", "--time", "Clock", "--time-format", "%d.%m.%Y %H:%M")
-    for day, clock in (("02.01.2024", "0:00"), ("02.01.2024", "9:30"), ("01.02.2024", "9:30")):
-        assert cli.load(split_time(day, clock), *both)[0] == 0
-    assert cli.load(split_time("03.02.2024", "9:30"), "--type", "type")[0] == 0
-    assert len(cli.events()) == 4
-
-
-def test_the_key_is_suggested_if_the_first_page_is_empty(cli):
-    text = lines({"events": [], "next": 2}, {"events": [event(0)]})
-    assert cli.load(text, *suggested(cli.load(text)[1]))[0] == 0
-    assert cli.data() == [0]
-
-
-def test_a_numeric_index_is_offered_as_the_stream(cli):
+def test_a_numeric_index_is_listed_as_a_field(cli):
     status, printed = cli.load(b",type,x\n1001,T,a\n1002,T,b\n")
-    assert (status, "--stream 'Unnamed: 0'" in printed) == (1, True)
+    assert (status, "'Unnamed: 0'" in printed) == (1, True)
 
 
 def test_a_date_with_a_time_of_day_needs_a_format(cli):

@@ -1,18 +1,16 @@
 """With `--id`, a row is stored once, and a change of that option stores none twice."""
 
 import asyncio
-import json
 from datetime import timedelta
 from random import Random
-from unittest.mock import AsyncMock
 from uuid import UUID
 
 import pytest
 
 from allsource.cli.transfer.destination import Destination
-from allsource.cli.transfer.inputs.id_field import field_id, possible_ids
-from allsource.cli.transfer.precautions.forgotten import Forgotten
-from allsource.client import AccessDenied, NewEvent
+from allsource.cli.transfer.importer.stored_rows import StoredRows
+from allsource.cli.transfer.inputs.id_field import field_id
+from allsource.client import NewEvent
 from tests.foreign import in_one_part
 from tests.support.imports import Commands, event, lines, refused, remove
 from tests.support.samples import slow_after
@@ -94,20 +92,18 @@ def test_a_new_row_is_not_taken_for_a_deleted_event_of_an_application(cli):
     assert stored(cli) == [2, 1, 3]
 
 
-@pytest.mark.parametrize("options", [["--id=id"], [], ["--forget-ids"]])
+@pytest.mark.parametrize("options", [["--id=id"], []])
 def test_a_truncation_during_the_import_drops_no_late_row(cli, monkeypatch, options):
     rows = {n: event(n, id=str(UUID(int=n))) for n in (1, 2, 3, 4)}
     load(cli, lines(rows[1], rows[2], rows[4]), *options)
-    original = Forgotten.load
+    original = StoredRows.compare
 
-    async def load_and_truncate(*arguments):
-        await original(*arguments)
+    async def compare_and_truncate(*arguments, **named):
+        await original(*arguments, **named)
         await asyncio.to_thread(remove, cli, "truncate", 2)
 
-    monkeypatch.setattr(Forgotten, "load", load_and_truncate)
+    monkeypatch.setattr(StoredRows, "compare", compare_and_truncate)
     later = lines(*rows.values()), *options, "--skip-deleted"
-    if "--forget-ids" in options:
-        assert "Repeat the import" in cli.load(*later)[1]
     load(cli, *later)
     assert cli.data() == [2, 4, 3]
 
@@ -118,8 +114,8 @@ def test_a_field_that_decides_whether_a_uuid_counts_cannot_change(cli, order, in
     earlier, later = [rows, [{**row, "new": 0} for row in rows]][::order]
     load(cli, lines(*earlier[:2]), *NAMES, "--id=id", "--index", index)
     remove(cli, "erase", [2])
-    assert "earlier fields" in refused(cli, lines(*later[1:]), *NAMES, "--id=id")
-    assert "1 event imported" in load(cli, lines(later[2]), *NAMES, "--id=id")
+    assert "--new-events" in refused(cli, lines(*later[1:]), *NAMES, "--id=id")
+    assert "1 event imported" in load(cli, lines(later[2]), *NAMES, "--id=id", "--new-events")
 
 
 def test_a_uuid_can_recur_with_another_type_or_stream(cli):
@@ -171,32 +167,17 @@ def test_an_unsorted_overlap_can_keep_its_times(cli):
     assert "Add --new-times" in refused(cli, table(3, 0), *BY_NO, "--time=day")
 
 
-def test_added_labels_are_reported(cli):
-    load(cli, lines(event({"no": 1}), event({"no": 2})), "--id=data.no")
-    assert "other content" in load(cli, lines(event({"no": 2}, labels=["a:1"])), "--id=data.no")
-
-
 def test_undeleted_rows_are_in_doubt_when_the_option_is_added(cli):
     rows = [event({"no": n}) for n in (1, 2, 3)]
     load(cli, lines(*rows[:2]))
     remove(cli, "delete")
     load(cli, lines(*rows[:2]), "--undelete")
-    assert "may have this event" in refused(cli, lines(*rows[1:]), "--id=data.no")
+    assert "--assume-new" in refused(cli, lines(*rows[1:]), "--id=data.no")
 
 
 def test_an_input_can_repeat_a_row_in_another_form(cli):
     load(cli, lines(event({"no": 1, "n": 2}), event({"n": 2, "no": 1})), "--id=data.no")
     assert stored(cli) == [2]
-
-
-def test_the_ids_that_are_looked_up_do_not_grow_with_the_row():
-    row = {"data": json.dumps(dict.fromkeys(range(3000), 1)).encode()}
-    assert 0 < len(possible_ids("s", "T", row)) <= 50
-
-
-def test_a_deeply_nested_field_is_looked_up():
-    row = {"a": b'{"b": {"c": {"d": {"e": 1}}}}'}
-    assert field_id("s", "T", row, "a.b.c.d.e") in possible_ids("s", "T", row)
 
 
 def test_tables_number_their_rows_separately(cli):
@@ -208,7 +189,7 @@ def test_tables_number_their_rows_separately(cli):
 
 def test_an_edited_row_stays_as_it_was(cli):
     load(cli, table(1, 2), *BY_NO)
-    assert "other content" in load(cli, table(2, 3).replace(b"T,2", b"T,9"), *BY_NO)
+    assert "other content" in load(cli, table(2, 3).replace(b"T,2", b"T,9"), *BY_NO, "--skip-edited")
     assert stored(cli) == [1, 2, 3]
 
 
@@ -217,7 +198,7 @@ def test_an_edited_row_stays_as_it_was(cli):
 def test_an_expired_row_shows_that_the_option_has_changed(cli, later, numbers):
     load(cli, table(1, 2, 3), *BY_NO)
     expire(cli, 4)
-    assert "--id no gives" in refused(cli, table(*numbers), *later)
+    assert "--assume-new" in refused(cli, table(*numbers), *later)
     load(cli, table(*numbers), *BY_NO, "--skip-deleted")
     assert stored(cli) == [n for n in numbers if n > 3]
 
@@ -228,19 +209,14 @@ def test_a_new_id_column_needs_an_input_without_the_imported_rows(cli, earlier, 
     load(cli, table(1, 2, column="old"), *earlier)
     if is_erased:
         remove(cli, "erase", [1, 2])
-    assert "may have this event" in refused(cli, table(2, 3), *BY_NO)
+    assert "--new-events" in refused(cli, table(2, 3), *BY_NO)
     assert "1 event imported" in load(cli, table(3), *BY_NO, "--new-events")
-
-
-def test_an_equal_row_is_never_a_new_event(cli):
-    load(cli, table(1, 2), *NAMES)
-    assert "line 3: stream 's' has this event" in refused(cli, table(3, 2, 4), *BY_NO, "--new-events")
 
 
 def test_later_rows_can_have_the_option(cli):
     load(cli, table(1, 2), *NAMES, "--time=day")
-    load(cli, table(3, 4), *BY_NO, "--time=day")
-    load(cli, table(4, 5), *BY_NO, "--time=day")
+    load(cli, table(3, 4), *BY_NO, "--time=day", "--new-events")
+    load(cli, table(4, 5), *BY_NO, "--time=day", "--new-events")
     assert stored(cli) == [1, 2, 3, 4, 5]
 
 
@@ -272,7 +248,7 @@ def with_uuids(numbers, **more):
 
 
 @pytest.mark.parametrize("order", [1, -1])
-@pytest.mark.parametrize("options", [[], ["--assume-new=*"], ["--assume-new=*", "--undelete"]])
+@pytest.mark.parametrize("options", [[], ["--skip-deleted"], ["--undelete"]])
 def test_one_erased_row_among_many_shows_that_the_fields_have_changed(cli, order, options):
     earlier, later = [{}, {"new": 0}][::order]
     load(cli, with_uuids([150], **earlier), *NAMES, "--id=id")
@@ -280,7 +256,7 @@ def test_one_erased_row_among_many_shows_that_the_fields_have_changed(cli, order
     if options:
         expire(cli, 2)
     printed = refused(cli, with_uuids(range(1, 300), **later), *NAMES, "--id=id", *options)
-    assert "line 150: stream 's' has or had this event" in printed
+    assert ("--assume-new" if options else "--new-events") in printed
 
 
 @pytest.mark.parametrize("options", [[], ["--id=n"], ["--undelete"]])
@@ -288,17 +264,9 @@ def test_one_erased_row_among_many_shows_that_the_option_has_changed(cli, option
     load(cli, table(150), *BY_NO)
     remove(cli, "erase")
     expire(cli, 2)
-    later = table(*range(1, 300)), *NAMES, "--assume-new=*", *options
-    assert "line 151: stream 's' has or had this event" in refused(cli, *later)
-    assert "299 events imported" in load(cli, *later, "--new-events")
-
-
-def test_a_sample_shows_a_changed_option_without_the_mark(cli, monkeypatch):
-    with monkeypatch.context() as patch:
-        patch.setattr(Destination, "move_marks", AsyncMock(side_effect=AccessDenied("no role")))
-        assert "cannot record the options" in load(cli, table(1), *BY_NO)
-    expire(cli, 2)
-    assert "--id no gives" in refused(cli, table(1, 2), *NAMES)
+    later = table(*range(1, 300)), *NAMES, *options
+    assert "--assume-new" in refused(cli, *later)
+    assert "299 events imported" in load(cli, *later, "--assume-new=s")
 
 
 def test_undelete_gives_a_new_row_with_a_uuid_no_other_id(cli):
@@ -320,46 +288,38 @@ def test_edited_metadata_is_reported_in_a_truncated_stream(cli):
     load(cli, lines(event({"no": 1}), event({"no": 2}, metadata={"a": 1, "b": 2})), "--id=data.no")
     expire(cli, 2)
     for a in (1, 3):
-        printed = load(cli, lines(event({"no": 2}, metadata={"b": 2, "a": a})), "--id=data.no")
+        printed = load(
+            cli, lines(event({"no": 2}, metadata={"b": 2, "a": a})), "--id=data.no", "--skip-edited"
+        )
         assert ("other content" in printed) == (a == 3)
-
-
-@pytest.mark.parametrize("is_erased", [False, True])
-def test_undelete_replaces_deleted_rows_in_another_form(cli, is_erased):
-    load(cli, with_uuids([1, 2], new=0), *NAMES, "--id=id")
-    if is_erased:
-        remove(cli, "erase", [1])
-    remove(cli, "delete")
-    later = [with_uuids([1, 2]), *NAMES, "--id=id", "--undelete", "--assume-new=s"]
-    if is_erased:
-        assert "--undelete --new-events" in refused(cli, *later)
-        later.append("--new-events")
-    for _ in range(2):
-        load(cli, *later)
-        assert cli.data() == [1, 2]
 
 
 def test_undelete_does_not_replace_a_row_that_has_come_back(cli):
     load(cli, table(1), *BY_NO)
     remove(cli, "delete")
     load(cli, table(1), *BY_NO, "--undelete")
-    assert "--id no gives" in refused(cli, table(1), *NAMES, "--undelete")
+    assert "--new-events" in refused(cli, table(1), *NAMES, "--undelete")
 
 
 def test_a_dropped_option_is_found_in_rows_that_now_keep_their_uuids(cli):
     load(cli, with_uuids([1], new=0), *NAMES, "--id=id")
-    assert "--id id gives" in refused(cli, with_uuids([1]), *NAMES)
-
-
-def test_rows_with_uuids_are_not_looked_up_by_unused_fields(cli, monkeypatch):
-    """Each looked-up id counts towards the user's `events_per_s`."""
-    load(cli, table(1), *BY_NO)
-    monkeypatch.setattr(Destination, "_look_up", lookup := AsyncMock(return_value={}))
-    load(cli, with_uuids([1, 2]), *NAMES)
-    lookup.assert_not_called()
+    assert "--new-events" in refused(cli, with_uuids([1]), *NAMES)
 
 
 def test_a_row_that_is_stored_under_an_unindexed_id_is_not_rejected(cli):
     load(cli, lines(event({"n": 2})), "--id=data.n")
     remove(cli, "append", in_one_part([NewEvent.json("T", {"n": n}, id=UUID(int=n)) for n in (1, 2)]))
     assert "1 was there" in load(cli, lines(event({"n": 2}, id=str(UUID(int=2)))))
+
+
+def test_a_nightly_import_needs_no_assumption_under_retention(cli):
+    load(cli, table(1, 2), *BY_NO)
+    for night in (2, 3, 4):
+        expire(cli, night + 1)
+        load(cli, table(night, night + 1), *BY_NO, "--skip-deleted")
+        assert stored(cli) == [night + 1]
+
+
+def test_another_type_field_stores_no_row_twice(cli):
+    load(cli, table(1), *BY_NO)
+    assert "--type" in refused(cli, table(1), "--stream=device", "--type=day", "--id=no")

@@ -73,7 +73,8 @@ def test_rows_are_known_in_a_stream_that_an_application_writes_too(cli):
     expire_six(cli)
     remove(cli, "append", NewEvent.json("T", 0))
     expire(cli, "truncate", 9)
-    assert (cli.load(undated(4, 7), "--skip-deleted")[0], cli.data()) == (0, [7])
+    assert "--assume-new" in refused(cli, undated(4, 7), "--skip-deleted")
+    assert (cli.load(undated(4, 7), "--skip-deleted", "--assume-new=*")[0], cli.data()) == (0, [7])
 
 
 def test_other_writers_can_use_the_ids_again(cli):
@@ -107,7 +108,7 @@ def test_the_ids_move_to_another_cluster(cli, tmp_path, capsys):
     assert "--keep-ids" in cli("export", file)[1]
     with without_window() as node:
         moved = Commands(node, tmp_path, capsys)
-        assert moved("import", file, "--keep-ids")[0] == 0
+        assert moved("import", file, "--keep-ids", "--new-times")[0] == 0
         expire(moved, "delete")
         assert (moved.load(undated(9, 7, 3), "--skip-deleted")[0], moved.data()) == (0, [9])
 
@@ -147,14 +148,6 @@ def test_an_id_that_two_streams_share_is_never_left_out_in_silence(cli):
 def test_a_repeated_import_says_that_it_cannot_keep_earlier_ids(cli):
     assert cli.load(undated(1), "--forget-ids")[0] == 0
     assert "--keep-ids" in cli.load(undated(1), "--keep-ids")[1]
-
-
-def test_rows_of_an_import_without_kept_ids_do_not_return_unnoticed(cli):
-    for number, options in ((1, []), (2, ["--forget-ids"]), (3, [])):
-        assert cli.load(undated(number), *options)[0] == 0
-    expire(cli, "truncate", 3)
-    assert "--assume-deleted" in refused(cli, undated(1, 2, 3, 4), "--skip-deleted")
-    assert (cli.load(undated(1, 2, 3, 4), "--assume-deleted", "s")[0], cli.data()) == (0, [3, 4])
 
 
 def test_a_row_that_was_moved_from_a_wrong_stream_stays_deleted(cli):

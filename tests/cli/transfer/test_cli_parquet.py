@@ -443,7 +443,7 @@ def test_an_export_with_deletions_can_be_imported(cli, client, capsys, tmp_path)
     assert cli("export", "lines")[0] == 0
     with MemoryNode() as node:
         other = Commands(node, tmp_path, capsys)
-        assert other("import", "lines")[0] == 0
+        assert other("import", "lines", "--new-times")[0] == 0
         assert [(event.erased, event.json()) for event in other.events()] == [(True, None), (False, 2)]
 
 

@@ -123,7 +123,7 @@ async def exported(target: Target, path: Path, **what: Any) -> int:
 
 async def imported(target: Target, path: Path, *, behind: bool = False, again: bool = False) -> str:
     """Import a file as the command does, and return its message."""
-    command = Import(behind=behind, again=again)
+    command = Import(behind=behind, again=again, new_times=True)
     with closing(command), path.open("rb") as file:
         await command.run(target, file)
     return command.report.summary()

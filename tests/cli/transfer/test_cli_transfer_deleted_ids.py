@@ -338,7 +338,7 @@ def test_many_ids_pass_in_pages_and_an_interrupted_import_adds_the_rest(start, m
             raise Unavailable("interrupted")
 
     monkeypatch.setattr(Destination, "remove", failing)
-    assert target.run("import", source.file)[0] != 0
+    assert target.run("import", source.file, "--new-times")[0] != 0
     assert "left out" not in target.load()
     assert repeat(target, "a{t}", 0, 249, 250, 499, 500, 598) == [1, 250, 251, 500, 501, 599]
     assert repeat(target, "b{t}", 1000, 1500) == [1, 6]

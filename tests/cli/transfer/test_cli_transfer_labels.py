@@ -9,7 +9,7 @@ import pytest
 from allsource import InvalidRequest, NewEvent
 from allsource.cli.events.basic import events_of_lines
 from allsource.testing.node import MemoryNode
-from tests.support.imports import Commands, cli, event, lines
+from tests.support.imports import Commands, cli, event, lines, with_times
 
 pytestmark = pytest.mark.long
 
@@ -34,7 +34,7 @@ def test_an_import_restores_the_labels_of_an_export(cli, tmp_path, capsys, count
     with MemoryNode() as node:
         other = Commands(node, tmp_path, capsys)
         for options in ((), ("--again",)):
-            assert other("import", cli.file, *options)[0] == 0
+            assert other("import", cli.file, *with_times(options))[0] == 0
             assert labels_in(other) == [labels for labels in given for _ in range(count)]
             assert labels_in(other, "erased") == [[], ["c"]]
 

@@ -1,0 +1,257 @@
+"""Decides whether the rows of one stream are stored, deleted or new (rule 140). Pure.
+
+A row is identified by its id. If the stream has that id, the row is *present*, and otherwise *missing*. A
+missing row is new, unless one of these leaves a doubt, which only the user can settle:
+
+- The stream has an imported event that may be the row under another id.
+- The stream has *lost* events, that is deleted ones, and one of them may be the row.
+
+Suppose that a stream has lost two events, and the input is A, B, C. If the store knows the ids of A and B,
+they *explain* both lost events, and C is new. If it knows only that of A, then B and C are in doubt.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections import Counter
+from collections.abc import Container, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Literal, NamedTuple
+
+from allsource.cli.event_text.records import Place
+from allsource.cli.transfer.destination import StreamMismatch, at_line
+from allsource.cli.transfer.importer.options import Options
+from allsource.cli.transfer.inputs.events import IdSource, is_derived
+from allsource.cli.transfer.inputs.id_field import is_from_field
+from allsource.cli.transfer.stream_state.deleted_copies import COPY_KEY_BYTES
+from allsource.cli.transfer.stream_state.deletions import copy_key
+from allsource.storage.model.errors import Rejected
+from allsource.storage.model.printable import pluralize
+
+_EDITED = (
+    "stream {stream!r} has an event with this row's id, but with other content. A stored event cannot"
+    " change. Pass --skip-edited to keep the stored events, or give the row a new id to store it too"
+)
+_WITHOUT_ID = (
+    "this row has no id, and stream {stream!r} has imported events that this input lacks. The row may be"
+    " one of them: inputs can overlap, and an edit or another option changes a row's derived id. Repeat the"
+    " options of the earlier import, or remove the rows that were imported before and pass --new-events"
+)
+_OTHER_ID = (
+    "stream {stream!r} has events that were imported with another --id or --type, or without an id, and"
+    " this row may be one of them. Repeat the options of the earlier import, or remove the rows that were"
+    " imported before and pass --new-events"
+)
+_IN_DOUBT = (
+    "stream {stream!r} has deleted events, and no id shows whether they include {count} of the input from"
+    " here on. Pass --assume-new {name} if none was imported before, or --assume-deleted {name} to skip as"
+    " many as the stream has lost. A name that ends in * is a prefix"
+)
+_MAY_BE_ERASED = (
+    "stream {stream!r} has lost erased events, and no id shows which rows of the input they are. Remove the"
+    " rows that were imported before, and pass --assume-new {name}"
+)
+_UNKNOWN_FIELD = (
+    "stream {stream!r} has deleted events, and no stored id shows that earlier imports have used this --id."
+    " Repeat their --id, or pass --assume-new {name} if none of its rows was imported before"
+)
+_GENERATION_MAX = 1 << 32
+"""The id of an undeleted copy ends in a version, which is below this. Other ids end in a hash."""
+
+
+class Row(NamedTuple):
+    """What the rules need of an event of the input. A hash or a time is 0 if the event has none."""
+
+    id: bytes
+    source: int
+    """An `IdSource`."""
+    content: int
+    """The `content_digest`. A derived id needs none, because it covers the content."""
+    whole_row: int
+    """The hash of the data, if that is the whole row."""
+    other_id: int
+    """The hash of the id that the row would get with more or fewer fields."""
+    time_us: int
+    line: int
+    item: int
+
+    @property
+    def place(self) -> Place:
+        return Place(self.line, self.item)
+
+
+class Held(NamedTuple):
+    """What the rules need of an event that the stream has."""
+
+    type: str
+    data: int
+    """A hash."""
+    contents: tuple[int, ...]
+    """The digests of the rows that equal this event. Empty if it is erased, or was not compared."""
+
+
+@dataclass(slots=True)
+class Loss:
+    """A stream's lost events, and what the input so far has shown about them."""
+
+    unexplained: int
+    """How many of them no row explains."""
+    has_erased: bool
+    until_us: int
+    """The time of the stream's last deletion."""
+    is_passed: bool = False
+    """Whether the input is past its lost events. Only the order of derived ids and of exports shows it."""
+    rest_of_part: int = 0
+    """How many of an export's next events belong to a deleted part, of which only the first id is known."""
+
+
+class StreamRules:
+    """The rules for one stream. `hold` receives its events from before the import. Each batch of rows then
+    goes through `match`, `deleted` if the stream has a `loss`, and `check_new`. These raise
+    `StreamMismatch` if the user must choose."""
+
+    def __init__(self, stream: str, options: Options, id_field: str | None) -> None:
+        self.stream, self.options, self._id_field = stream, options, id_field
+        self.loss: Loss | None = None
+        self.relies_on_field: Rejected | None = None
+        """The error to raise unless the store shows, in any stream, that it knows this `--id`."""
+        self._unmatched: dict[bytes, Held] = {}
+        """By id, the events that are none of the rows so far. The counters below cover only those."""
+        self._copies: dict[bytes, bytes] = {}
+        """The ids of the undeleted copies, by copy key."""
+        self._imported = Counter[tuple[str, bool]]()
+        """The events with computed ids, by type and by whether another `--id`, or none, has given them."""
+        self._hashes = Counter[int]()
+        """The hashes of their ids and their data."""
+
+    def hold(self, event_id: bytes, held: Held) -> None:
+        self._unmatched[event_id] = held
+        if _is_copy(event_id):
+            self._copies[event_id[:COPY_KEY_BYTES]] = event_id
+        self._count(event_id, held, 1)
+
+    def _count(self, event_id: bytes, held: Held, change: int) -> None:
+        if is_derived(event_id):
+            has_same_field = self._id_field is not None and is_from_field(event_id, self._id_field)
+            self._imported[held.type, not (has_same_field or _is_copy(event_id))] += change
+        self._hashes[hash(event_id)] += change
+        self._hashes[held.data] += change
+
+    def match(self, rows: Sequence[Row]) -> dict[bytes, bool]:
+        """The ids of the present rows, each with whether the stream has only an undeleted copy of it."""
+        present: dict[bytes, bool] = {}
+        for row in rows:
+            event_id = row.id
+            if self._copies and event_id not in self._unmatched:
+                event_id = self._copies.get(copy_key(self.stream, row.id), row.id)
+            if (held := self._unmatched.pop(event_id, None)) is None:
+                continue
+            self._count(event_id, held, -1)
+            present[row.id] = event_id != row.id
+            is_edited = held.contents and row.content and row.content not in held.contents
+            if is_edited and not self.options.skip_edited:
+                raise self._error(row, _EDITED)
+        return present
+
+    def deleted(
+        self,
+        rows: Sequence[Row],
+        present: Mapping[bytes, bool],
+        parts: Mapping[bytes, int],
+        *,
+        keeps_ids: bool,
+        imported_lines: int,
+    ) -> set[bytes]:
+        """The ids of the rows that are lost events. `parts` has the length of each deleted part that begins
+        with a row's id. `keeps_ids` says that the stream began with ids that outlast a deletion, and
+        `imported_lines` how many lines an earlier import has stored."""
+        loss, deleted, in_doubt = self.loss, set[bytes](), list[Row]()
+        assert loss is not None
+        # A derived id is a hash of the one before it, so the store has had all rows before a known one.
+        derived = (at for at, row in enumerate(rows) if row.source == IdSource.DERIVED)
+        last_known = max(
+            (at for at in derived if rows[at].id in present or rows[at].id in parts), default=0
+        )
+        for at, row in enumerate(rows):
+            is_exported, is_chained = row.source == IdSource.EXPORT, row.source == IdSource.DERIVED
+            rest_of_part, loss.rest_of_part = parts.get(row.id, loss.rest_of_part), 0
+            if row.id in present:
+                is_copy = present[row.id]
+                loss.unexplained -= is_copy
+                loss.is_passed |= not is_copy and (is_exported or is_chained)
+            elif rest_of_part or row.line <= imported_lines or (is_chained and at < last_known):
+                deleted.add(row.id)
+                loss.unexplained -= 1
+                loss.is_passed |= is_exported
+                loss.rest_of_part = max(0, rest_of_part - 1) if is_exported else 0
+            elif is_exported and row.time_us > loss.until_us:
+                continue  # the source stored it after the deletion
+            elif not (loss.is_passed and (is_exported or is_chained)):
+                in_doubt.append(row)
+        if in_doubt and loss.unexplained > 0:
+            deleted.update(row.id for row in self._assumed_deleted(loss, in_doubt, keeps_ids=keeps_ids))
+        return deleted
+
+    def _assumed_deleted(self, loss: Loss, in_doubt: list[Row], *, keeps_ids: bool) -> list[Row]:
+        """Those of the rows with unknown ids that count as lost events."""
+        assumed, sources = _assumption(self.options, self.stream), {row.source for row in in_doubt}
+        if assumed == "new":
+            return []
+        if keeps_ids and IdSource.DERIVED not in sources and not loss.has_erased:
+            if IdSource.FIELD in sources:  # the store may know these rows by another field
+                self.relies_on_field = self._error(in_doubt[0], _UNKNOWN_FIELD)
+            return []
+        # `--undelete` stores a row either way, but a row with an id of its own must keep it if it is new.
+        is_harmless = self.options.undelete and sources <= {IdSource.DERIVED, IdSource.EXPORT}
+        if assumed is None and (loss.has_erased or not is_harmless):
+            raise self._error(in_doubt[0], _IN_DOUBT, count=pluralize(len(in_doubt), "event"))
+        if loss.has_erased and len(in_doubt) > loss.unexplained and IdSource.EXPORT not in sources:
+            raise self._error(in_doubt[0], _MAY_BE_ERASED)
+        lost = in_doubt[: loss.unexplained]
+        loss.unexplained -= len(lost)
+        return lost
+
+    def check_new(self, rows: Sequence[Row], types: Container[str]) -> None:
+        """Check that none of these missing rows can be an unmatched event. `types` are the input's."""
+        if self.options.new_events or not (rows and self._unmatched):
+            return
+        # Timers and commands also give their events ids of the derived form, so the type must fit too.
+        imported = {
+            is_other for (type_, is_other), count in self._imported.items() if count and type_ in types
+        }
+        has_other_ids = True in imported
+        for row in rows:
+            is_stored = any(each and self._hashes[each] for each in (row.whole_row, row.other_id))
+            if row.source == IdSource.DERIVED:
+                if imported or is_stored:
+                    raise self._error(row, _WITHOUT_ID)
+            elif row.source != IdSource.EXPORT:
+                # If a row's own id has the derived form, such events may be earlier rows of its source.
+                is_distinct = row.source == IdSource.FIELD or not is_derived(row.id)
+                if is_stored or (has_other_ids and is_distinct):
+                    raise self._error(row, _OTHER_ID)
+
+    def _error(self, row: Row, message: str, **values: str) -> Rejected:
+        text = message.format(stream=self.stream, name=shlex.quote(self.stream), **values)
+        return at_line(row.place, StreamMismatch(text))
+
+
+def _is_copy(event_id: bytes) -> bool:
+    return is_derived(event_id) and int.from_bytes(event_id[COPY_KEY_BYTES:]) < _GENERATION_MAX
+
+
+def _assumption(options: Options, stream: str) -> Literal["deleted", "new"] | None:
+    """The user's choice for a stream. Its exact name wins, and then the longest prefix."""
+    deleted, new = _precision(options.assume_deleted, stream), _precision(options.assume_new, stream)
+    if deleted == new:
+        return None
+    return "deleted" if deleted > new else "new"
+
+
+def _precision(patterns: Sequence[str], stream: str) -> int:
+    """How specifically the best pattern matches the stream; 0 if none does."""
+    if stream in patterns:
+        return len(stream) + 2  # more than the longest prefix with its `*`
+    return max(
+        (len(each) for each in patterns if each[-1:] == "*" and stream.startswith(each[:-1])), default=0
+    )
