@@ -90,6 +90,11 @@ def string_in(fields: Fields, key: str, default: str | None = None) -> str:
     raise InvalidRequest(f"{key} must be a string, not {shown_json(raw)}")
 
 
+def text_of_value(raw: bytes) -> str:
+    """A JSON string without its quotes, or another value as written."""
+    return string_in({"": raw}, "") if raw[:1] == b'"' else raw.decode()
+
+
 def shown_json(raw: bytes) -> str:
     """The beginning of a value, for a message."""
     return printable(raw[:40].decode(errors="replace"))

@@ -1,16 +1,16 @@
 """Splits a text into the JSON objects that it lists, while the text arrives. Pure.
 
-The objects follow each other (JSON lines, or the indented output of `jq`), or are the items of an array.
-The splitter only finds where each ends. It hands an object on as soon as it sees a syntax error in it, and
-the parser explains that error.
+The objects follow each other (JSON lines, or the indented output of `jq`), or are the items of an array,
+which may be under a key. msgspec validates each object and finds its end, without building its values.
+This module reads only the punctuation between the objects, so an array can be larger than the memory.
 """
 
 from __future__ import annotations
 
+import json
 import re
-from collections.abc import Iterator
-from enum import Enum, auto
-from typing import NamedTuple
+from collections.abc import Callable, Generator, Iterator
+from typing import NamedTuple, TypeAlias, TypeVar
 
 import msgspec
 
@@ -18,15 +18,12 @@ from allsource.cluster.protocol.handshake_frames import WireLimits
 from allsource.storage.model.errors import InvalidRequest, TooLarge
 from allsource.storage.model.printable import printable
 
-GAP = re.compile(rb"(?:[ \t\r\n]++|\xef\xbb\xbf)*+")
+_GAP = re.compile(rb"(?:[ \t\r\n]++|\xef\xbb\xbf)*+")
 """White space, and the byte order marks that remain when files are concatenated."""
-UNTIL_BRACKET = re.compile(rb'(?:[^"\[\]{}]++|"(?:[^"\\\n]++|\\.)*+")*+')
-_BLANKS = re.compile(rb"[ \t]*+")
-_AFTER_OBJECT = b"\r\n{[\xef"
-DEPTH_MAX = 100_000
-"""Deeper than any parser accepts."""
-_EMPTY_ARRAYS_MAX = 200_000
-"""The limit for consecutive empty arrays. The size limit alone would take a minute to end endless ones."""
+_STRAY = re.compile(rb"[ \t]*+[^\r\n{\[\xef]")
+"""Text after an object that begins no other, as after a surplus closing brace."""
+_EMPTY_ARRAYS_MAX = 50_000
+"""The limit for arrays without a record in a row, which ends an endless input of them."""
 _DELETION = b'{"deletion":{'
 DELETION_BYTES_MAX = 256 << 20
 """The limit for a deletion line of an export. It lists all erased ranges of a stream, and many appends
@@ -34,7 +31,7 @@ apply it."""
 _EXPORTED = re.compile(rb'\{"id":"[-0-9a-f]{36}","stream":"|\{"timer":\{')
 """Begins a line of an export that can have a layout, with which data takes up to twice its size."""
 
-_skip = msgspec.json.Decoder(msgspec.Raw).decode
+_validate = msgspec.json.Decoder(msgspec.Raw).decode
 
 
 def text_bytes_max(limits: WireLimits) -> int:
@@ -54,195 +51,205 @@ class Place(NamedTuple):
 
 
 class Record(NamedTuple):
-    """The text of one object, not yet validated."""
+    """The text of one object."""
 
     text: bytes
     place: Place
 
 
-class RecordTooLarge(TooLarge):
-    """An object exceeds the size limit."""
-
-    beginning = b""
-    """What was read of it, if it is the first of the input."""
-
-
-class _After(Enum):
-    """What was read last in an array."""
-
-    BRACKET = auto()
-    ITEM = auto()
-    COMMA = auto()
+_T = TypeVar("_T")
+_Step: TypeAlias = Generator[Record | None, None, _T]
+"""A part of the splitter. It yields records, and None when it needs more text."""
 
 
 class Splitter:
-    """Splits UTF-8 text into records of at most `bytes_max` bytes, except lines of an export. `line` is
-    the line that it has reached, and `is_blank` says that it has seen only white space."""
+    """Splits UTF-8 text into records of at most `bytes_max` bytes, except lines of an export. With `under`,
+    the records are the items of the array at that path in each document. `line` is the line that the
+    splitter has reached, and `is_blank` says that it has seen only white space."""
 
-    def __init__(self, bytes_max: int) -> None:
-        self.line = 1
-        self.is_blank = True
-        self._bytes_max = bytes_max
-        self._array: _After | None = None
-        self._item = 0
-        self._has_record = False
-        self._gap = 0
-        """The size of the white space since the last record."""
+    def __init__(
+        self, bytes_max: int, under: str | None = None, warn: Callable[[str], object] = lambda _: None
+    ) -> None:
+        self.line, self.is_blank = 1, True
+        self._bytes_max, self._under, self._warn = bytes_max, under, warn
+        self._text, self._masked, self._at = b"", memoryview(b""), 0
+        self._arrived: list[bytes] = []
+        self._awaited = 0
+        """How many bytes must arrive before an unfinished value is parsed again, unless a line ends."""
         self._empty_arrays = 0
-        """The number of empty arrays since the last record."""
-        self._tried_line = 0
-        self._rest = b""
-        """The beginning of a record, of which `_scanned` bytes lead to the nesting level `_depth`."""
-        self._scanned = self._depth = 0
+        self._has_ended = self._is_in_document = self._has_warned = False
+        self._steps = self._documents()
 
     def feed(self, block: bytes, *, last: bool = False) -> Iterator[Record]:
-        """Yield the records that this block completes. Raises `InvalidRequest` with the line."""
-        text, at = self._rest + block, 0
-        while (at := self._skip_gap(text, at)) < len(text):
-            self.is_blank = False
-            if self._take_punctuation(text[at : at + 1]):
-                at += 1
-                continue
-            place = Place(self.line, self._item + 1 if self._array else 0)
-            end = self._end_of_record(text, at, place, last=last)
-            if (end or len(text)) - at > self._bytes_max:
-                self._check_large(text, at, end or len(text), place)
-            if not end and last:
-                raise InvalidRequest(f"{place}: the input is cut off, or this object lacks its end")
-            if not end:
-                break
-            yield Record(text[at:end], place)
-            self.line += text.count(b"\n", at, end)
-            self._scanned = self._depth = self._gap = self._empty_arrays = 0
-            self._item, self._has_record = place.item, True
-            self._array = self._array and _After.ITEM
-            at = end
-        self._rest = text[at:]
-        if last and self._array:
-            raise InvalidRequest(f"line {self.line}: the input is cut off: the array lacks its closing ]")
+        """Yield the records that this block of whole characters completes. Raises `InvalidRequest` with the
+        line."""
+        self._arrived.append(block)
+        self._awaited -= len(block)
+        if self._awaited <= 0 or last or b"\n" in block:
+            self._text = b"".join([self._text[self._at :], *self._arrived])
+            # JSON allows unpaired surrogates, but msgspec does not, so it sees other escapes for them.
+            self._masked = memoryview(self._text.replace(b"\\ud", b"\\u0").replace(b"\\uD", b"\\u0"))
+            self._arrived, self._at, self._awaited, self._has_ended = [], 0, 0, last
+            yield from iter(self._steps.__next__, None)
 
     def can_skip(self, lines: bytes) -> bool:
         """Whether these lines, which each hold one object, would be records if they were fed next."""
-        return not self._rest and self._array is None and len(lines) <= self._bytes_max
+        return not self._is_in_document and self._under is None and len(lines) <= self._bytes_max
 
     def skip(self, count: int) -> None:
         """Pass over `count` such lines, which the caller has parsed."""
-        self.line, self._gap, self._empty_arrays = self.line + count, 0, 0
+        self.line += count
 
-    def _skip_gap(self, text: bytes, at: int) -> int:
-        end = end_of(GAP, text, at)
-        self.line += text.count(b"\n", at, end)
-        self._gap += end - at
-        if self._gap > self._bytes_max:
-            raise self._too_large(f"line {self.line}: the white space is too large: it has")
-        return end
-
-    def _take_punctuation(self, byte: bytes) -> bool:
-        """Whether the byte opens, continues or closes an array of records."""
-        if self._array is None:
-            if byte != b"[":
-                return False
-            self._array, self._item = _After.BRACKET, 0
-        elif byte == b"]":
-            if self._array is _After.COMMA:
-                raise InvalidRequest(f"line {self.line}: JSON allows no comma after an array's last item")
-            self._empty_arrays += self._array is _After.BRACKET
-            if self._empty_arrays > _EMPTY_ARRAYS_MAX:
-                raise InvalidRequest(
-                    f"line {self.line}: the input has more than {_EMPTY_ARRAYS_MAX:,} empty arrays in a row"
-                )
-            self._array = None
-        elif self._array is _After.ITEM:
-            if byte != b",":
-                raise InvalidRequest(f"line {self.line}: expected a comma or ] after item {self._item}")
-            self._array = _After.COMMA
-        else:
-            return False
-        return True
-
-    def _end_of_record(self, text: bytes, start: int, place: Place, *, last: bool) -> int:
-        """The offset after the record; 0 if more text is needed."""
-        if not text.startswith(b"{", start):
-            if last or self._array or text.find(b"\n", start) >= 0:
-                raise _not_an_object(text[start : start + 60], place)
-            return 0
-        if self._tried_line != self.line:  # usually the record is the rest of its line
-            self._tried_line = self.line
-            line = text[start : _end_of_line(text, start)].rstrip(b", \t\r" if self._array else b" \t\r")
-            if text.find(b"\n", start) >= 0 and _is_object(line):
-                return start + len(line)
-        return self._scan(text, start, last=last)
-
-    def _scan(self, text: bytes, start: int, *, last: bool) -> int:
-        """Like `_end_of_record`, by counting the brackets outside strings."""
-        at, depth = start + max(self._scanned, 1), max(self._depth, 1)
-        while (stop := end_of(UNTIL_BRACKET, text, at)) < len(text):
-            if text[stop] in b"[{":
-                before = text[at - 1 : stop].rstrip()
-                if before[-1] not in b"[,:" or depth > DEPTH_MAX:
-                    is_next_record = b"\n" in text[at - 1 + len(before) : stop]
-                    return at - 1 + len(before) if is_next_record else _end_of_line(text, stop)
-                depth += 1
-            elif text[stop] not in b"]}":  # a string without its closing quote
-                if text.find(b"\n", stop) >= 0:
-                    return _end_of_line(text, stop)
-                break
-            elif depth > 1:
-                depth -= 1
-            elif self._array:
-                return stop + 1
-            elif (following := end_of(_BLANKS, text, stop + 1)) < len(text):
-                return stop + 1 if text[following] in _AFTER_OBJECT else _end_of_line(text, stop)
-            elif last:
-                return stop + 1
+    def _documents(self) -> _Step[None]:
+        while byte := (yield from self._peek()):
+            self.is_blank, self._is_in_document = False, True
+            if self._under is not None:
+                yield from self._search(self._under)
+            elif byte == b"[":
+                yield from self._each(b"]", self._record)
             else:
-                break
-            at = stop + 1
-        self._scanned, self._depth = at - start, depth
-        return 0
+                yield from self._record(0)
+            self._is_in_document = False
 
-    def _check_large(self, text: bytes, start: int, end: int, place: Place) -> None:
-        """Raise `TooLarge` for a record above `bytes_max`, unless it is a line of an export within its
-        own limit."""
-        if end - start <= 2 * self._bytes_max and _EXPORTED.match(text, start):
+    def _record(self, item: int) -> _Step[None]:
+        place = Place(self.line, item)
+        if not self._text.startswith(b"{", self._at):
+            raise InvalidRequest(f"{place} is not a JSON object: {self._excerpt()}")
+        text = yield from self._value(place)
+        if not item and _STRAY.match(self._text, self._at):
+            raise InvalidRequest(f"{place} has text after the end of its object: {self._excerpt()}")
+        self._empty_arrays = 0
+        yield Record(text, place)
+
+    def _search(self, path: str, array_depth: int = 0) -> _Step[None]:
+        """Read an object that has the rest of the path, or an array of such objects."""
+        others, is_found = list[str](), False
+
+        def member(_: int) -> _Step[None]:
+            nonlocal is_found
+            if not self._text.startswith(b'"', self._at):
+                raise self._error(f"expected a key in quotation marks, not {self._excerpt()}")
+            key = json.loads((yield from self._value(Place(self.line))))
+            yield from self._punctuation(b":", "a colon")
+            if key != path and not path.startswith(f"{key}."):
+                others[20:] = [repr(key[:40])]
+                yield from self._value(Place(self.line))
+                return
+            is_found = True
+            if key != path:
+                yield from self._search(path[len(key) + 1 :])
+            elif self._text.startswith(b"[", self._at):
+                yield from self._each(b"]", self._record)
+            elif (yield from self._value(Place(self.line))) != b"null":  # Go writes an empty list as null
+                raise self._error(f"--events needs an array, but {self._under!r} is none")
+
+        if self._text.startswith(b"[", self._at) and array_depth < 20:
+            yield from self._each(b"]", lambda _: self._search(path, array_depth + 1))
             return
-        if not text.startswith(_DELETION, start):
-            error = self._too_large(f"{place} is too large: it has")
-            error.beginning = b"" if self._has_record else text[start:end]
-            raise error
-        if end - start > DELETION_BYTES_MAX:
-            message = f"{place} is too large: a deletion can have at most {DELETION_BYTES_MAX:,} bytes"
-            raise TooLarge(message, limit=DELETION_BYTES_MAX)
+        if self._text.startswith(b"{", self._at):
+            yield from self._each(b"}", member)
+        if not is_found:
+            raise self._error(
+                f"--events needs an object with the key {path!r}, not the keys [{', '.join(others)}]"
+            )
+        if others and not self._has_warned:
+            self._has_warned = True
+            self._warn(f"only {self._under!r} is imported, and no other key, such as {', '.join(others)}")
 
-    def _too_large(self, what: str) -> RecordTooLarge:
-        return RecordTooLarge(
-            f"{what} more than {self._bytes_max:,} bytes, which no append can hold"
-            " (limits.append_bytes_max)",
+    def _each(self, closing: bytes, read: Callable[[int], _Step[None]]) -> _Step[None]:
+        """Pass over an array or an object, and let `read` take each of its parts, numbered from 1."""
+        self._at, number = self._at + 1, 0
+        while (byte := (yield from self._peek())) != closing:
+            if number:
+                yield from self._punctuation(b",", f"a comma or {closing.decode()} after item {number}")
+            elif not byte:
+                raise self._error("the input is cut off")
+            yield from read(number := number + 1)
+        self._at += 1
+        self._empty_arrays += not number
+        if self._empty_arrays > _EMPTY_ARRAYS_MAX:
+            raise self._error(f"the input has more than {_EMPTY_ARRAYS_MAX:,} empty arrays in a row")
+
+    def _punctuation(self, mark: bytes, expected: str) -> _Step[None]:
+        """Pass over a comma or a colon, up to the value that must follow."""
+        if (byte := (yield from self._peek())) and byte != mark:
+            raise self._error(f"expected {expected}, not {self._excerpt()}")
+        self._at += len(byte)
+        if not (yield from self._peek()):
+            raise self._error("the input is cut off")
+
+    def _peek(self) -> _Step[bytes]:
+        """Pass over white space, and return the next byte; empty at the end of the input."""
+        size = 0
+        while True:
+            start, self._at = self._at, _GAP.match(self._text, self._at).end()  # type: ignore[union-attr]
+            self.line += self._text.count(b"\n", start, self._at)
+            if self._at < len(self._text) or self._has_ended:
+                return self._text[self._at : self._at + 1]
+            if (size := size + self._at - start) > self._bytes_max:
+                raise self._too_large(f"line {self.line}: the white space", "")
+            yield None
+
+    def _value(self, place: Place) -> _Step[bytes]:
+        """Pass over one JSON value, and return its text."""
+        while True:
+            size = self._size_of_value(place)
+            if (size or len(self._text) - self._at) > self._bytes_max:
+                self._check_large(size or len(self._text) - self._at, place)
+            if size:
+                text = self._text[self._at : self._at + size].rstrip()
+                self.line += text.count(b"\n")
+                self._at += len(text)
+                return text
+            if self._has_ended:
+                raise InvalidRequest(f"{place}: the input is cut off, or this value lacks its end")
+            self._awaited = len(self._text) - self._at  # doubling keeps the work linear
+            yield None
+
+    def _size_of_value(self, place: Place) -> int:
+        """The size of the next value with the white space after it; 0 if more text is needed."""
+        rest = self._masked[self._at :]
+        try:
+            # What follows may continue a number, or be stray text.
+            return len(rest) if len(_validate(rest)) < len(rest) or self._has_ended else 0
+        except RecursionError:
+            raise InvalidRequest(f"{place}: the JSON value is nested too deeply") from None
+        except msgspec.DecodeError as error:
+            # Only the message has the offset. Without one, it says that the text is truncated.
+            reason, _, byte = str(error).removeprefix("JSON is malformed: ").partition(" (byte ")
+        offset = int(byte[:-1]) if byte else len(rest)
+        if reason == "trailing characters":
+            return offset - 1
+        if offset >= len(rest):
+            return 0
+        at = self._at + offset
+        start = max(self._at, at - 20, self._text.rfind(b"\n", 0, at) + 1)
+        line, near = place.line + self._text.count(b"\n", self._at, at), _shown(self._text[start : at + 20])
+        raise InvalidRequest(f"{place} is not JSON: {reason} in line {line}, near: {near}")
+
+    def _check_large(self, size: int, place: Place) -> None:
+        """Raise `TooLarge` for a value above `bytes_max`, unless it is a line of an export within its own
+        limit."""
+        if self._text.startswith(_DELETION, self._at):
+            if size > DELETION_BYTES_MAX:
+                message = f"{place} is too large: a deletion can have at most {DELETION_BYTES_MAX:,} bytes"
+                raise TooLarge(message, limit=DELETION_BYTES_MAX)
+        elif size > 2 * self._bytes_max or not _EXPORTED.match(self._text, self._at):
+            raise self._too_large(str(place), ". If it has an array of events, name its key with --events")
+
+    def _too_large(self, what: str, advice: str) -> TooLarge:
+        return TooLarge(
+            f"{what} is too large: it has more than {self._bytes_max:,} bytes, which no append can hold"
+            f" (limits.append_bytes_max){advice}",
             limit=self._bytes_max,
         )
 
+    def _error(self, message: str) -> InvalidRequest:
+        return InvalidRequest(f"line {self.line}: {message}")
 
-def end_of(pattern: re.Pattern[bytes], text: bytes, at: int) -> int:
-    match = pattern.match(text, at)
-    assert match is not None
-    return match.end()
-
-
-def _end_of_line(text: bytes, at: int) -> int:
-    end = text.find(b"\n", at)
-    return len(text) if end < 0 else end
+    def _excerpt(self) -> str:
+        return _shown(self._text[self._at : self._at + 60])
 
 
-def _is_object(text: bytes) -> bool:
-    if not text.endswith(b"}"):
-        return False
-    try:
-        _skip(text)
-    except (msgspec.DecodeError, RecursionError):
-        return False
-    return True
-
-
-def _not_an_object(beginning: bytes, place: Place) -> InvalidRequest:
-    excerpt = printable(beginning.splitlines()[0].decode(errors="replace"))
-    return InvalidRequest(f"{place} is not a JSON object: {excerpt}")
+def _shown(text: bytes) -> str:
+    return printable(text.splitlines()[0].decode(errors="replace"))

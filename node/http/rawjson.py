@@ -107,12 +107,6 @@ class OpenItem(Item, forbid_unknown_fields=False):
     """An `Item` that may have other keys too, up to `OPEN_KEYS_MAX`, but no lists or objects in them."""
 
 
-def encoding_of(start: bytes) -> str:
-    """The codec of a JSON text, from its first four bytes: a byte order mark, or the zero bytes that ASCII
-    characters have in UTF-16 and UTF-32."""
-    return json.detect_encoding(start[:4]) if len(start) >= 4 else "utf-8"
-
-
 def value_in(text: bytes) -> bytes:
     """The bytes to store for a text that is one JSON value. Raises `InvalidRequest`."""
     value = text.removeprefix(BOM_UTF8).strip(WHITE_SPACE)

@@ -124,7 +124,7 @@ class InputCheck:
         self._newest_us, self._partitions = newest.times_us, partitions
         self._keeps_times = bool(newest.times_us)
         self._is_cluster_used = not newest.is_unused
-        self._bytes_max = event_bytes_max
+        reader.event_bytes_max = self._bytes_max = event_bytes_max
         self._time_max_us = time.time_ns() // 1000 + CLOCK_TOLERANCE_US
         self._is_partial = is_partial
         self._completeness = Completeness()

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Set
 from contextlib import suppress
 from io import BufferedReader
 
-from allsource.cli.event_text.records import Place, Record, Splitter
+from allsource.cli.event_text.records import Place, Record
 from allsource.cli.transfer.destination import destination_of
 from allsource.cli.transfer.importer.checked_rows import CheckedRows
 from allsource.cli.transfer.importer.checking import InputCheck, Newest, newest_of
@@ -144,7 +144,7 @@ class FirstPass:
     def file_batches(self, file: BufferedReader, start: int, bytes_max: int) -> Iterator[Iterable[Record]]:
         """Read the file's records from the offset `start`."""
         file.seek(start)
-        splitter = Splitter(bytes_max)
+        splitter = self._reading.splitter(bytes_max, self._skipped_text.append)
         texts = self._reading.texts(file, bytes_max, self._skipped_text.append)
         try:
             yield from map(splitter.feed, filter(None, texts))

@@ -26,7 +26,7 @@ from itertools import chain
 from typing import Any
 
 from allsource.cli.event_text.event_fields import fields_of
-from allsource.cli.event_text.records import Record, RecordTooLarge, Splitter, text_bytes_max
+from allsource.cli.event_text.records import Record, Splitter, text_bytes_max
 from allsource.cli.output import note, say
 from allsource.cli.targets import Target
 from allsource.cli.transfer.destination import Destination, destination_of
@@ -67,7 +67,6 @@ _PAUSE_S = 1.0
 """If a pipe is silent for this long after a finished export, the export is stored. More runs may follow."""
 _MANY_TIMES = 20_000
 """With more distinct timestamps, causal order is slow enough for a warning."""
-_TOO_LARGE = "If the object has an array of events, name its key with --events"
 _CHOOSE_TIMES = (
     "an export has the original times of its events. Pass --keep-times to keep them, with --sort if the"
     " number of partitions differs, or --new-times to store the events with the current time"
@@ -132,8 +131,6 @@ class Import:
         async with target.connect() as client:
             try:
                 await self._import(client, file)
-            except RecordTooLarge as error:
-                raise InvalidRequest(f"{error.message}. {_TOO_LARGE}") from None
             except InvalidRequest as error:
                 if error.details.get("reason") != OUT_OF_ORDER:
                     raise
@@ -141,7 +138,8 @@ class Import:
                 raise InvalidRequest(f"{error.message}. {advice(can_sort=can_sort)}") from None
 
     async def _import(self, client: Client, file: BufferedReader) -> None:
-        bytes_max = text_bytes_max(await limits_of(client))
+        limits = await limits_of(client)
+        bytes_max, self._reader.event_bytes_max = text_bytes_max(limits), limits.event_bytes_max
         rows, is_blank = self._first_pass.rows, False
         if self._sorted is not None:
             is_blank = await self._read_all(client, file, bytes_max)
@@ -205,11 +203,12 @@ class Import:
             with suppress(RuntimeError):  # the loop has ended before the file
                 loop.call_soon_threadsafe(readable.set)
 
-        splitter = Splitter(bytes_max)
+        splitter = self._reading.splitter(bytes_max, warn)
         source = ReadAhead(self._reading.texts(file, bytes_max, warn), notify)
-        self._reader.beginning = lambda: Splitter(bytes_max).feed(source.first_text)
+        self._reader.beginning = lambda: self._reading.splitter(bytes_max).feed(source.first_text)
         if self._sorted is None and not _is_regular(file):
-            await self._begin_pipe(client, HeldPipe(source, readable, bytes_max), splitter)
+            held = HeldPipe(source, readable, lambda: self._reading.splitter(bytes_max))
+            await self._begin_pipe(client, held, splitter)
         while (text := _next_text(source, splitter)) is not None:
             if text:
                 share = _share_of(file)  # the source reads on while this text is handled

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 
 from allsource.cli.event_text.records import Record, Splitter
@@ -30,10 +30,12 @@ _EXPORT = b'{"allsource_export"'
 
 
 class HeldPipe:
-    """Reads from `source`, whose thread sets `readable`. `bytes_max` is the size limit of one record."""
+    """Reads from `source`, whose thread sets `readable`. `splitter` makes a new splitter for its text."""
 
-    def __init__(self, source: ReadAhead, readable: asyncio.Event, bytes_max: int) -> None:
-        self._source, self._readable, self._bytes_max = source, readable, bytes_max
+    def __init__(
+        self, source: ReadAhead, readable: asyncio.Event, splitter: Callable[[], Splitter]
+    ) -> None:
+        self._source, self._readable, self._splitter = source, readable, splitter
         self.texts: list[bytes] = []
         """The buffered blocks."""
         self.has_ended = self._is_stopped = False
@@ -76,6 +78,6 @@ class HeldPipe:
 
     def batches(self) -> Iterator[Iterator[Record]]:
         """The held records."""
-        splitter = Splitter(self._bytes_max)
+        splitter = self._splitter()
         yield from map(splitter.feed, self.texts)
         yield splitter.feed(b"", last=self.has_ended)

@@ -4,9 +4,8 @@ Modules, in the order in which the text passes them
     reading        combines the others as the options say
     source         reads a file or a pipe as text, with bounded read-ahead
     csv_rows       converts CSV to JSON
-    wrapped        finds an array of events under a key
     foreign        finds the stream, type and time in other programs' objects
-    time_checks    rejects the times that a parser would misread
+    times          reads a row's time
     events         makes an event of each object, and derives its id
     id_field       computes the ids of `--id`
     row_versions   finds each object's schema version

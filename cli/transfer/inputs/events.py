@@ -11,6 +11,7 @@ that correcting a failed line does not change the ids of later lines that other 
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from enum import IntEnum
@@ -31,14 +32,15 @@ from allsource.cli.transfer.export_format.lines import (
     section_end_in,
 )
 from allsource.cli.transfer.inputs.field_list import field_list
-from allsource.cli.transfer.inputs.foreign import KEYS, FieldMissing, FieldNames, time_in
+from allsource.cli.transfer.inputs.foreign import KEYS, FieldMissing, FieldNames
 from allsource.cli.transfer.inputs.id_field import field_id
 from allsource.cli.transfer.inputs.row_versions import RowVersions
 from allsource.cli.transfer.inputs.seen_rows import SeenRows
+from allsource.cli.transfer.inputs.times import time_in
 from allsource.cli.transfer.stream_state.deletions import DeletedLine, Removal
 from allsource.node.http.cloudevents.incoming import Mode, cloud_events
 from allsource.storage.model.errors import InvalidRequest
-from allsource.storage.model.events import Event, NewEvent
+from allsource.storage.model.events import Event, NewEvent, event_too_large
 from allsource.storage.model.labels import labels_of
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.partition import check_stream_id
@@ -129,6 +131,8 @@ class EventReader:
         self.beginning: Callable[[], Iterable[Record]] = tuple
         """Yields the first objects of the input once more, to list their fields."""
         self.repeated = 0
+        self.event_bytes_max = sys.maxsize
+        """A larger row is rejected before its id is derived, which takes 30 times its size in memory."""
         self.id_source = IdSource.OWN
         """That of the last event."""
         self._warn = warn
@@ -215,6 +219,10 @@ class EventReader:
 
     def _id_of_row(self, stream: str, fields: Fields, original: Fields, place: Place) -> bytes | None:
         """The row's own UUID, or else its id from `--id`; None if the id must be derived."""
+        if len(fields["data"]) + len(fields.get("metadata", b"")) > self.event_bytes_max:
+            event = laid_out_event(fields, NO_ID, was_stored=False)  # base64 is shorter when decoded
+            if (size := len(event.data) + len(event.metadata)) > self.event_bytes_max:
+                raise event_too_large(self.event_bytes_max, size)
         try:
             if uuid := id_in(fields):
                 return uuid

@@ -12,9 +12,9 @@ import json
 from functools import lru_cache
 from hashlib import blake2b
 
-from allsource.cli.event_text.event_fields import Fields, shown_json
-from allsource.cli.transfer.inputs.foreign import text_of_value, value_at
-from allsource.cli.transfer.inputs.time_checks import ROUNDED
+from allsource.cli.event_text.event_fields import Fields, shown_json, text_of_value
+from allsource.cli.transfer.inputs.foreign import spelled, value_at
+from allsource.cli.transfer.inputs.times import ROUNDED
 from allsource.storage.model.errors import InvalidRequest
 
 _SUFFIX_BYTES = 4
@@ -23,7 +23,7 @@ _SUFFIX_BYTES = 4
 def field_id(stream: str, type_: str, row: Fields, field: str) -> bytes:
     """The id that `--id field` gives the row. Raises `InvalidRequest` if the field's value cannot identify
     the row."""
-    if not (raw := value_at(row, field)):
+    if not (raw := value_at(row, spelled(field, row))):
         raise InvalidRequest(
             f"the field {field!r} of --id is missing. If it was renamed since an import, rename it back:"
             " ids depend on the name"

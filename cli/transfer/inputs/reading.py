@@ -10,12 +10,12 @@ from typing import NamedTuple
 
 import click
 
+from allsource.cli.event_text.records import Splitter
 from allsource.cli.event_text.schema_versions import given_version
-from allsource.cli.transfer.inputs.csv_rows import as_json
+from allsource.cli.transfer.inputs.csv_rows import Columns, as_json
 from allsource.cli.transfer.inputs.events import EventReader
 from allsource.cli.transfer.inputs.foreign import FieldNames
 from allsource.cli.transfer.inputs.source import text_of
-from allsource.cli.transfer.inputs.wrapped import arrays_under
 from allsource.storage.model.partition import check_stream_id
 
 _NUMBER = re.compile(r"[-+]?[0-9.]+")
@@ -85,16 +85,20 @@ class Reading(NamedTuple):
         return self.schema_version is not None or self.version_field is not None
 
     def texts(self, file: BufferedReader, bytes_max: int, warn: Callable[[str], object]) -> Iterator[bytes]:
-        """The input as JSON objects, or arrays of them."""
+        """The input as JSON, for `splitter`."""
         blocks = text_of(file, self.encoding)
         if self.under is not None:
-            return arrays_under(self.under, blocks, warn)
-        wanted = [*self.names.paths.values()] if self.names else ["stream", "type"]
+            return blocks
+        paths = self.names.paths if self.names else {"stream": "stream", "type": "type"}
+        wanted, naming = [*paths.values()], [paths[key] for key in ("stream", "type") if key in paths]
         # "Unnamed: 0" stands for a first CSV column without a name. If it holds row numbers, `as_json`
         # drops it unless it is in `wanted`.
         if self.id_field and self.id_field.startswith("Unnamed: "):
             wanted.append(self.id_field)
-        return as_json(blocks, wanted, bytes_max, warn)
+        return as_json(blocks, Columns(wanted, naming), bytes_max, warn)
+
+    def splitter(self, bytes_max: int, warn: Callable[[str], object] = lambda _: None) -> Splitter:
+        return Splitter(bytes_max, self.under, warn)
 
     def reader(self, warn: Callable[[str], object] = lambda _: None, **flags: bool) -> EventReader:
         return EventReader(

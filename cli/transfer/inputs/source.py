@@ -1,110 +1,64 @@
 """Reads the input of `import` as UTF-8 text, in blocks of bounded size.
 
-Compression and encoding are recognized by the content, because standard input has no name. A background
-thread reads ahead, so each batch holds the text that arrived while the previous one was being stored. A
-fast source therefore gives large batches, and a slow one (`allsource tail -f --json | allsource import -`)
-has no delay.
+Compression is recognized by the content, because standard input has no name. A background thread reads
+ahead, so each batch holds the text that arrived while the previous one was being stored. A fast source
+therefore gives large batches, and a slow one (`allsource tail -f --json | allsource import -`) no delay.
 """
 
 from __future__ import annotations
 
 import codecs
+import gzip
+import sys
 import threading
 import zlib
 from collections.abc import Callable, Iterator
-from io import BufferedIOBase
+from io import BufferedIOBase, BufferedReader
 from itertools import chain
 
-import zstandard
+import webencodings
 
-from allsource.node.http.rawjson import encoding_of
 from allsource.storage.model.errors import InvalidRequest
+
+if sys.version_info >= (3, 14):
+    from compression import zstd
+else:
+    from backports import zstd
 
 AHEAD_BYTES_MAX = 8 << 20
 """The limit for text that was read but not yet taken."""
 _BLOCK = 1 << 20
-_ZSTD_STEP = 512
-"""The compressed bytes per decompression step, which expand to 16 MiB at most."""
-_GZIP = b"\x1f\x8b"
-_ZSTD = (b"\x28\xb5\x2f\xfd", b"\x50\x2a\x4d\x18")
-"""A frame, or the skippable frame with which `pzstd` begins."""
-_UNSUPPORTED = {b"BZh": "bzip2", b"\xfd7zX": "xz", b"PK\x03\x04": "zip", b"\x04\x22\x4d\x18": "lz4"}
+_OPENERS: dict[bytes, Callable[[BufferedReader], BufferedIOBase]] = {
+    b"\x1f\x8b": gzip.open,
+    b"\x28\xb5\x2f\xfd": zstd.open,
+    b"\x50\x2a\x4d\x18": zstd.open,  # the skippable frame with which `pzstd` begins
+}
+_NO_TEXT = (
+    "the input is not UTF-8 text: it has the byte 0x{:02X} after {!r}. Name its encoding, such as"
+    " --encoding windows-1252. Save a workbook as CSV, and decompress anything but gzip and zstd"
+)
 
 
-def text_of(file: BufferedIOBase, encoding: str | None = None) -> Iterator[bytes]:
-    """Yield the file's text. `encoding` applies unless the first bytes show a Unicode encoding. Raises
-    `InvalidRequest` if the text is corrupt or its compression is cut off."""
-    start, blocks = _peek(iter(lambda: file.read1(_BLOCK), b""))
-    for magic, name in _UNSUPPORTED.items():
-        if start.startswith(magic):
-            raise InvalidRequest(
-                f"the input is compressed with {name}, but only gzip and zstd are read: decompress it into"
-                " a pipe to `allsource import -`" + (". Save a workbook as CSV" if name == "zip" else "")
-            )
-    if start.startswith(_GZIP):
-        blocks = _from_gzip(blocks)
-    elif start.startswith(_ZSTD):
-        blocks = _from_zstd(blocks)
-    start, blocks = _peek(blocks)
-    if (detected := encoding_of(start)) != "utf-8" or encoding is None:
-        encoding = detected
-    yield from blocks if encoding.startswith("utf-8") else _in_utf8(blocks, encoding)
-
-
-def _peek(blocks: Iterator[bytes]) -> tuple[bytes, Iterator[bytes]]:
-    """The first four bytes, and an iterator that still yields all the data."""
-    start = b""
-    for block in blocks:
-        start += block
-        if len(start) >= 4:
-            break
-    return start[:4], chain([start], blocks)
-
-
-def _from_gzip(blocks: Iterator[bytes]) -> Iterator[bytes]:
-    member = None  # decompresses the current one of the file's concatenated gzip streams
+def text_of(file: BufferedReader, encoding: str | None = None) -> Iterator[bytes]:
+    """Yield the file's text in blocks of whole characters. `encoding` applies unless the text has a byte
+    order mark. Raises `InvalidRequest` after the text before a fault."""
+    start, codec = file.peek(4), codecs.lookup(encoding or "utf-8")
+    plain = next((opener(file) for magic, opener in _OPENERS.items() if start.startswith(magic)), file)
+    # Python's codec, because the web's labels differ: its "latin-1" is windows-1252.
+    decoder = webencodings.IncrementalDecoder(webencodings.Encoding(codec.name, codec), "surrogateescape")
     try:
-        for block in blocks:
-            rest = block
-            while rest := rest if member else rest.lstrip(b"\0"):  # members may be padded with zeros
-                member = member or zlib.decompressobj(wbits=zlib.MAX_WBITS | 16)  # 16 selects gzip
-                yield member.decompress(rest, _BLOCK)
-                rest = member.unconsumed_tail
-                if member.eof:
-                    rest, member = member.unused_data, None
-    except zlib.error as error:
-        raise InvalidRequest(f"the gzip data is corrupt: {error}") from None
-    if member:
-        raise InvalidRequest("the gzip data is cut off")
-
-
-def _from_zstd(blocks: Iterator[bytes]) -> Iterator[bytes]:
-    decompressor, frame = zstandard.ZstdDecompressor(), None
-    try:
-        for block in blocks:
-            for at in range(0, len(block), _ZSTD_STEP):
-                rest = block[at : at + _ZSTD_STEP]
-                while rest:
-                    frame = frame or decompressor.decompressobj()
-                    yield frame.decompress(rest)
-                    rest, frame = (frame.unused_data, None) if frame.eof else (b"", frame)
-    except zstandard.ZstdError as error:
-        raise InvalidRequest(f"the zstd data is corrupt: {error}") from None
-    if frame:
-        raise InvalidRequest("the zstd data is cut off")
-
-
-def _in_utf8(blocks: Iterator[bytes], encoding: str) -> Iterator[bytes]:
-    decoder = codecs.getincrementaldecoder(encoding)()
-    try:
-        for block in blocks:
-            yield decoder.decode(block).encode()
-        decoder.decode(b"", final=True)
-    except UnicodeDecodeError as error:
-        raise InvalidRequest(
-            f"the input begins as {encoding.upper()}, but is cut off or continues in another encoding"
-            f" ({error.reason}): save all of it as UTF-8"
-        ) from None
+        blocks = chain(iter(lambda: plain.read1(_BLOCK), b""), [b""])
+        for number, text in enumerate(filter(None, (decoder.decode(one, not one) for one in blocks))):
+            if not number and "\0" in text[:8]:  # UTF-32, UTF-16 without its mark, or no text at all
+                raise InvalidRequest(_NO_TEXT.format(0, text[: text.index("\0")]))
+            yield text.encode()
+    except UnicodeEncodeError as error:  # at the surrogate that stands for an undecodable byte
+        yield (before := text[: error.start]).encode()
+        raise InvalidRequest(_NO_TEXT.format(ord(text[error.start]) & 0xFF, before[-20:])) from None
+    except UnicodeError as error:
+        raise InvalidRequest(f"the input is cut off, or in another encoding: {error}") from None
+    except (EOFError, gzip.BadGzipFile, zlib.error, zstd.ZstdError) as error:
+        raise InvalidRequest(f"the compressed input is cut off or corrupt: {error}") from None
 
 
 class ReadAhead:
@@ -112,7 +66,7 @@ class ReadAhead:
 
     def __init__(self, source: Iterator[bytes], notify: Callable[[], None]) -> None:
         self.first_text = b""
-        """The beginning of the input, which is read again to suggest a field for `--id`."""
+        """The beginning of the input, which is read again to list its fields."""
         self._source = source
         self._notify = notify
         self._blocks: list[bytes] = []

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from allsource.cli.transfer.inputs.csv_rows import as_json
+from allsource.cli.transfer.inputs.csv_rows import Columns, as_json
 from allsource.client import InvalidRequest
 from tests.support.imports import cli
 
@@ -34,7 +34,7 @@ OPTIONS = ("--stream", "order", "--type", "event")
 
 
 def converted(blocks, wanted=("order", "event")):
-    return as_json(iter(blocks), wanted, 1000, lambda _: None)
+    return as_json(iter(blocks), Columns(wanted, wanted), 1000, lambda _: None)
 
 
 @pytest.mark.parametrize("size", [1, 7, 1000])
@@ -105,7 +105,8 @@ def test_an_invalid_row_names_its_line_and_only_a_pipe_stores_the_rows_before_it
 
 def test_json_after_a_line_of_text_is_not_taken_for_csv():
     text = b"connected\n" + b'{"a": 1, "b": 2}\n' * 3
-    assert b"".join(converted([text])) == text
+    with pytest.raises(InvalidRequest, match="does not begin with a JSON object"):
+        list(converted([text]))
 
 
 def test_two_columns_with_one_name_are_rejected(cli):
@@ -133,3 +134,30 @@ def test_an_ambiguous_date_needs_its_format(cli):
         ("Early", "2021-03-04"),
         ("Late", "2021-03-05"),
     ]
+
+
+@pytest.mark.parametrize("header", ["Stream,Type,Data", "STREAM,TYPE,DATA"])
+def test_the_columns_of_an_event_can_have_another_letter_case(cli, header):
+    for first in (header, header.lower()):
+        assert cli.load(f"{first}\ns,T,[1]\n".encode())[0] == 0
+    assert cli.data() == [[1]]
+
+
+def test_an_option_names_a_column_in_another_letter_case(cli):
+    text = b"No,Order,Event,At\n1, s ,T,2021-03-04\n"
+    for spell in (str.lower, str.title):
+        named = zip(("--id", "--stream", "--type", "--time"), ("no", "order", "event", "at"), strict=True)
+        assert cli.load(text, *(f"{option}={spell(name)}" for option, name in named))[0] == 0
+    assert cli.data() == [{"No": "1", "Order": "s", "Event": "T", "At": "2021-03-04"}]
+
+
+@pytest.mark.parametrize("times", [(), ("--time", "at")])
+@pytest.mark.parametrize("row", ["Total,,,3", ",,,EUR", "-,-,-,EUR", "Total,3"])
+def test_a_row_of_totals_or_units_is_named_as_the_cause(cli, row, times):
+    status, printed = cli.load(f"order,event,at,sum\ns,T,2021-03-04,3\n{row}\n".encode(), *OPTIONS, *times)
+    assert (status, "line 3" in printed, "totals, units" in printed, cli.events()) == (1, True, True, [])
+
+
+def test_a_table_that_pandas_has_saved_twice_keeps_its_first_index(cli):
+    assert cli.load(b",Unnamed: 0,order,event\n0,5,s,T\n", *OPTIONS)[0] == 0
+    assert cli.data() == [{"Unnamed: 0": "5", "order": "s", "event": "T"}]

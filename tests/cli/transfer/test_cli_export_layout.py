@@ -10,12 +10,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from allsource.cli.event_text.event_fields import fields_of
-from allsource.cli.event_text.records import Place, Record, RecordTooLarge, Splitter
+from allsource.cli.event_text.records import Place, Record, Splitter
 from allsource.cli.event_text.show import event_json
 from allsource.cli.transfer.export_format.lines import TimerLine, lines_of, other_bytes
 from allsource.cli.transfer.inputs.events import EventReader
 from allsource.cli.transfer.stream_state.timers import timer_in
-from allsource.client import Event, InvalidRequest, NewEvent, PendingTimer, StoredBatch
+from allsource.client import Event, InvalidRequest, NewEvent, PendingTimer, StoredBatch, TooLarge
 from allsource.storage.model.events import JSON
 
 DATA = b'{\r\n\t"name" : "Ada _ %b [\\"x\\\\",\n  "n": [ 1, true,\n{ } ]\n}\n'
@@ -123,5 +123,5 @@ def test_the_line_of_the_largest_event_can_be_read(write):
     line = write(stored(data, b""))
     assert len(line) > 2 * len(data)
     assert [record.text for record in Splitter(len(data) * 3 // 2).feed(line)] == [line.rstrip()]
-    with pytest.raises(RecordTooLarge):
+    with pytest.raises(TooLarge):
         list(Splitter(len(data)).feed(line))

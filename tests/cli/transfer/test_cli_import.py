@@ -221,7 +221,8 @@ def as_line(value, encode):
 
 
 def imported(value, encode):
-    text = b"".join(text_of(io.BytesIO(encode(b'{"stream":"s","type":"T","data": %b }\r\n' % value))))
+    line = encode(b'{"stream":"s","type":"T","data": %b }\r\n' % value)
+    text = b"".join(text_of(io.BufferedReader(io.BytesIO(line))))
     (record,) = Splitter(1 << 20).feed(text, last=True)
     return EventReader().read(record, fields_of(record)).event.data
 

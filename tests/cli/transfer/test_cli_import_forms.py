@@ -1,13 +1,12 @@
 """`allsource import` of arrays under a key, indexed tables and split times."""
 
 import gzip
-import itertools
 import json
 
 import pytest
 
+from allsource.cli.event_text.records import Splitter
 from allsource.cli.transfer.importer import importing
-from allsource.cli.transfer.inputs.wrapped import arrays_under
 from allsource.client import InvalidRequest
 from tests.support.imports import cli, event, lines
 
@@ -17,7 +16,7 @@ ITEMS = [event({"text": ']}"\\', "events": [1]}), event([[], {}])]
 OTHERS = {"before": {"events": [0], "x": '\\"[{'}, "n": -1.5e3, "none": None}
 DOCUMENTS = {
     "events": json.dumps({**OTHERS, "events": ITEMS, "after": [{}]}, indent=2),
-    "a.b": "\ufeff" + json.dumps({"a": {"b": ITEMS}}),
+    "a.b": " \n" + json.dumps({"a": {"b": ITEMS}}),
     "dotted.key": json.dumps({"dotted.key": ITEMS}),
     "größe": json.dumps({"größe": ITEMS}),
     "pages": lines({"pages": ITEMS[:1]}, {"pages": None}, {"pages": []}, {"pages": ITEMS[1:]}).decode(),
@@ -27,27 +26,26 @@ DOCUMENTS = {
 
 @pytest.mark.parametrize("size", [1, 2, 7, 1000])
 @pytest.mark.parametrize("path", DOCUMENTS)
-def test_only_the_arrays_and_the_line_breaks_remain(path, size):
-    text = DOCUMENTS[path].encode()
-    blocks = (text[at : at + size] for at in range(0, len(text), size))
-    rest, items = b"".join(arrays_under(path, blocks, lambda _: None)).decode(), []
-    assert rest.count("\n") == text.count(b"\n")
-    while rest := rest.lstrip():
-        array, end = json.JSONDecoder().raw_decode(rest)
-        items, rest = items + array, rest[end:]
-    assert items == ITEMS
+def test_the_items_under_a_key_are_the_records(path, size):
+    text, splitter = DOCUMENTS[path].encode(), Splitter(1000, path)
+    blocks = [text[at : at + size] for at in range(0, len(text) + size, size)]
+    records = [record for block in blocks for record in splitter.feed(block, last=not block)]
+    assert [json.loads(record.text) for record in records] == ITEMS
+    assert splitter.line == text.count(b"\n") + 1
 
 
 def test_every_cut_of_a_document_is_rejected():
     text = DOCUMENTS["events"].encode()
     for end in range(1, len(text)):
         with pytest.raises(InvalidRequest):
-            list(arrays_under("events", iter([text[:end]]), lambda _: None))
+            list(Splitter(1000, "events").feed(text[:end], last=True))
 
 
-def test_items_are_passed_on_before_the_document_ends():
-    blocks = itertools.chain([b'{"events": ['], itertools.repeat(b"{},"))
-    assert list(itertools.islice(arrays_under("events", blocks, print), 3)) == [b"[", b"{},", b"{},"]
+def test_a_document_can_be_larger_than_a_record():
+    splitter = Splitter(100, "events")
+    assert not list(splitter.feed(b'{"events": ['))
+    for _ in range(100):
+        assert [record.text for record in splitter.feed(b'{"a": 1},')] == [b'{"a": 1}']
 
 
 def test_a_repeated_grown_or_piped_document_stores_each_event_once(cli):
@@ -181,3 +179,10 @@ def test_a_date_with_a_time_of_day_needs_a_format(cli):
         assert "two times" in cli.load(text.replace(b" 00:00:00,10:30", b"," + clock), *both)[1]
     assert cli.load(text, *both, "--time-format", "%Y-%m-%d 00:00:00 %H:%M")[0] == 0
     assert [f"{one.timestamp:%F %R}" for one in cli.events()] == ["2020-03-01 10:30"]
+
+
+@pytest.mark.parametrize("run", ["load", "pipe"])
+def test_an_oversized_row_is_rejected_before_its_values_are_built(cli, monkeypatch, run):
+    monkeypatch.setattr("allsource.cli.transfer.inputs.events._canonical", lambda _: pytest.fail("built"))
+    status, printed = getattr(cli, run)(b'{"stream":"s","type":"T","data":[%b[]]}\n' % (b"[]," * 400_000))
+    assert (status, "line 1" in printed, "at most" in printed) == (1, True, True)

@@ -5,11 +5,12 @@ import json
 import pytest
 
 from allsource import InvalidRequest
-from allsource.cli.transfer.inputs.foreign import time_at, time_in
+from allsource.cli.transfer.inputs.times import check_format, time_at, time_in
 from allsource.storage.model.times import rfc3339
 
 
 def read(text, time_format):
+    check_format(time_format or "")
     return rfc3339(time_in({"at": time_at({"timestamp": json.dumps(text).encode()}, time_format)}, "at"))
 
 
@@ -74,5 +75,5 @@ def test_similar_times_are_read(text, time_format, expected):
 def test_a_clock_is_not_the_offset_of_its_date(midnight, clock, clock_format):
     named = {"date": f'"2023-05-06{midnight}"'.encode(), "timestamp": f'"{clock}"'.encode()}
     with pytest.raises(InvalidRequest):
-        time_at(named, None)
+        time_in({"at": time_at(named, None)}, "at")
     assert time_at(named, f"%Y-%m-%d{midnight} {clock_format}") == b'"2023-05-06T09:00:00+00:00"'

@@ -37,22 +37,25 @@ def read(source: io.BufferedIOBase) -> bytes:
 def records(text: bytes, size: int, most: int = 1 << 20) -> list[Record]:
     """Split and validate a text that arrives in blocks of this size."""
     splitter, found = Splitter(most), []
-    for at in range(0, len(text) + size, size):
-        for record in splitter.feed(text[at : at + size], last=at >= len(text)):
+    for block in [*text_of(SlowPipe(text, size)), b""]:
+        for record in splitter.feed(block, last=not block):
             fields_of(record)
             found.append(record)
     return found
 
 
-class SlowPipe:
+class SlowPipe(io.BytesIO):
     """A pipe that returns a few bytes at a time."""
 
     def __init__(self, text: bytes, size: int) -> None:
-        self._file = io.BytesIO(text)
+        super().__init__(text)
         self._size = size
 
     def read1(self, size: int = -1, /) -> bytes:
-        return self._file.read(self._size)
+        return super().read1(self._size)
+
+    def peek(self, size: int) -> bytes:
+        return self.getvalue()[:size]
 
 
 @given(
@@ -78,7 +81,7 @@ def test_records_know_their_lines(size):
     "line",
     [
         *(b'{"a":1', b'{"a":"x', b'{"a":', b'{"a":1},"b":2}', b'{"a":1},', b'{"a":1]', b"{'a':1}", b"a,b"),
-        *(b'{"a":NaN}', b'{"a":1,"a":1}', b'{"a":"\xe9"}', b"[{},]", b"[{} {}]", b"[1]", b"]"),
+        *(b'{"a":NaN}', b'{"a":1,"a":1}', b"[{},]", b"[{} {}]", b"[1]", b"]"),
     ],
 )
 def test_a_syntax_error_names_its_line(line, size):
@@ -103,11 +106,25 @@ PACKERS = [gzip.compress, zstandard.ZstdCompressor(write_checksum=True).compress
 
 @pytest.mark.parametrize("size", [1, 1000])
 @pytest.mark.parametrize("pack", [*PACKERS, bytes])
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-16", "utf-16-be", "utf-16-le", "utf-32"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-be", "utf-16-le"])
 def test_compression_and_encoding_are_detected_from_the_first_bytes(encoding, pack, size):
     text = '{"a":"\u00e9\U0001f600"}\n'
-    raw = text.encode(encoding)
+    raw = f"\ufeff{text}".encode(encoding)
     assert read(SlowPipe(pack(raw[:7]) + pack(raw[7:]), size)) == text.encode()
+
+
+@pytest.mark.parametrize("size", [8, 1000])
+@pytest.mark.parametrize("encoding", ["utf-16-be", "utf-16-le", "utf-32", "cp1252"])
+def test_another_encoding_must_be_named(encoding, size):
+    text = '{"a":"\u00e9"}\n'
+    with pytest.raises(InvalidRequest, match="--encoding"):
+        read(SlowPipe(text.encode(encoding), size))
+    if encoding != "utf-32":  # its mark begins with that of UTF-16
+        assert b"".join(text_of(SlowPipe(text.encode(encoding), size), encoding)) == text.encode()
+
+
+def test_a_named_encoding_is_that_of_python():
+    assert b"".join(text_of(SlowPipe(b"\x80abc", 10), "latin-1")) == "\x80abc".encode()
 
 
 @pytest.mark.parametrize("pack", PACKERS)
@@ -127,7 +144,7 @@ def test_highly_compressed_input_is_expanded_in_bounded_blocks(pack):
     assert max(sizes) <= 17 << 20
 
 
-@pytest.mark.parametrize("start", [b"x", b" ", b"\n", b'{"a":"', b'[{"a":[', b"{}"])
+@pytest.mark.parametrize("start", [b" ", b"\n", b'{"a":"', b'[{"a":[', b"{}"])
 def test_endless_input_is_rejected(start):
     splitter = Splitter(100)
     list(splitter.feed(start))
