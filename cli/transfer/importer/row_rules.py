@@ -4,6 +4,7 @@ A row is identified by its id. If the stream has that id, the row is *present*, 
 missing row is new, unless one of these leaves a doubt, which only the user can settle:
 
 - The stream has an imported event that may be the row under another id.
+- The stream has an erased event, whose data cannot be compared with the row.
 - The stream has *lost* events, that is deleted ones, and one of them may be the row.
 
 Suppose that a stream has lost two events, and the input is A, B, C. If the store knows the ids of A and B,
@@ -14,7 +15,7 @@ from __future__ import annotations
 
 import shlex
 from collections import Counter
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
@@ -41,6 +42,10 @@ _OTHER_ID = (
     "stream {stream!r} has events that were imported with another --id or --type, or without an id, and"
     " this row may be one of them. Repeat the options of the earlier import, or remove the rows that were"
     " imported before and pass --new-events"
+)
+_ERASED = (
+    "stream {stream!r} has erased events, and this row may be one of them under another id. Repeat the"
+    " options of the earlier import, or remove the rows that were imported before and pass --new-events"
 )
 _IN_DOUBT = (
     "stream {stream!r} has deleted events, and no id shows whether they include {count} of the input from"
@@ -86,6 +91,7 @@ class Held(NamedTuple):
     type: str
     data: int
     """A hash."""
+    is_erased: bool
     contents: tuple[int, ...]
     """The digests of the rows that equal this event. Empty if it is erased, or was not compared."""
 
@@ -106,52 +112,66 @@ class Loss:
 
 
 class StreamRules:
-    """The rules for one stream. `hold` receives its events from before the import. Each batch of rows then
-    goes through `match`, `deleted` if the stream has a `loss`, and `check_new`. These raise
-    `StreamMismatch` if the user must choose."""
+    """The rules for one stream. Each of its events from before the import goes to `check_present`, `hold`
+    or `count`. Each batch of rows then goes through `match`, `deleted` if the stream has a `loss`, and
+    `check_new`. These raise `StreamMismatch` if the user must choose."""
 
-    def __init__(self, stream: str, options: Options, id_field: str | None) -> None:
+    def __init__(self, stream: str, options: Options, id_field: str | None, types: Container[str]) -> None:
         self.stream, self.options, self._id_field = stream, options, id_field
+        self._types = types
+        """The event types of the input so far."""
         self.loss: Loss | None = None
         self.relies_on_field: Rejected | None = None
         """The error to raise unless the store shows, in any stream, that it knows this `--id`."""
         self._unmatched: dict[bytes, Held] = {}
-        """By id, the events that are none of the rows so far. The counters below cover only those."""
+        """By id, the held events that are none of the rows so far. No counter below includes a row."""
         self._copies: dict[bytes, bytes] = {}
         """The ids of the undeleted copies, by copy key."""
         self._imported = Counter[tuple[str, bool]]()
         """The events with computed ids, by type and by whether another `--id`, or none, has given them."""
         self._hashes = Counter[int]()
-        """The hashes of their ids and their data."""
+        """The hashes of the ids and the data of the held events."""
+        self._erased = Counter[tuple[str, bool]]()
+        """The erased events, by type and by whether their ids are computed."""
+        self._has_present_row = False
+        """Whether a row has shown that the input gives the ids that an earlier import gave."""
 
     def hold(self, event_id: bytes, held: Held) -> None:
+        """Remember an event that may be a row of the input, or may equal one."""
         self._unmatched[event_id] = held
-        if _is_copy(event_id):
+        if is_copy(event_id):
             self._copies[event_id[:COPY_KEY_BYTES]] = event_id
-        self._count(event_id, held, 1)
+        self._hashes.update((hash(event_id), held.data))
+        self.count(event_id, held)
 
-    def _count(self, event_id: bytes, held: Held, change: int) -> None:
+    def count(self, event_id: bytes, held: Held, change: int = 1) -> None:
+        """Only count an event, which takes no memory."""
         if is_derived(event_id):
             has_same_field = self._id_field is not None and is_from_field(event_id, self._id_field)
-            self._imported[held.type, not (has_same_field or _is_copy(event_id))] += change
-        self._hashes[hash(event_id)] += change
-        self._hashes[held.data] += change
+            self._imported[held.type, not (has_same_field or is_copy(event_id))] += change
+        if held.is_erased:
+            self._erased[held.type, is_derived(event_id)] += change
 
-    def match(self, rows: Sequence[Row]) -> dict[bytes, bool]:
+    def match(self, rows: Iterable[Row]) -> dict[bytes, bool]:
         """The ids of the present rows, each with whether the stream has only an undeleted copy of it."""
         present: dict[bytes, bool] = {}
-        for row in rows:
+        for row in rows if self._unmatched else ():
             event_id = row.id
             if self._copies and event_id not in self._unmatched:
                 event_id = self._copies.get(copy_key(self.stream, row.id), row.id)
-            if (held := self._unmatched.pop(event_id, None)) is None:
-                continue
-            self._count(event_id, held, -1)
-            present[row.id] = event_id != row.id
-            is_edited = held.contents and row.content and row.content not in held.contents
-            if is_edited and not self.options.skip_edited:
-                raise self._error(row, _EDITED)
+            if held := self._unmatched.pop(event_id, None):
+                self._hashes.subtract((hash(event_id), held.data))
+                self.count(event_id, held, -1)
+                self.check_present(row, held)
+                present[row.id] = event_id != row.id
         return present
+
+    def check_present(self, row: Row, held: Held) -> None:
+        """Check that a row has the content of the event with its id."""
+        self._has_present_row = True
+        is_edited = held.contents and row.content and row.content not in held.contents
+        if is_edited and not self.options.skip_edited:
+            raise self._error(row, _EDITED)
 
     def deleted(
         self,
@@ -176,9 +196,9 @@ class StreamRules:
             is_exported, is_chained = row.source == IdSource.EXPORT, row.source == IdSource.DERIVED
             rest_of_part, loss.rest_of_part = parts.get(row.id, loss.rest_of_part), 0
             if row.id in present:
-                is_copy = present[row.id]
-                loss.unexplained -= is_copy
-                loss.is_passed |= not is_copy and (is_exported or is_chained)
+                is_undeleted = present[row.id]
+                loss.unexplained -= is_undeleted
+                loss.is_passed |= not is_undeleted and (is_exported or is_chained)
             elif rest_of_part or row.line <= imported_lines or (is_chained and at < last_known):
                 deleted.add(row.id)
                 loss.unexplained -= 1
@@ -208,35 +228,41 @@ class StreamRules:
         if loss.has_erased and len(in_doubt) > loss.unexplained and IdSource.EXPORT not in sources:
             raise self._error(in_doubt[0], _MAY_BE_ERASED)
         lost = in_doubt[: loss.unexplained]
+        if self.options.undelete:  # they will be stored, and may have come back under other ids
+            self.check_new(lost)
         loss.unexplained -= len(lost)
         return lost
 
-    def check_new(self, rows: Sequence[Row], types: Container[str]) -> None:
-        """Check that none of these missing rows can be an unmatched event. `types` are the input's."""
-        if self.options.new_events or not (rows and self._unmatched):
+    def check_new(self, rows: Iterable[Row]) -> None:
+        """Check that none of these missing rows can be an unmatched event."""
+        if self.options.new_events or not (self._unmatched or self._imported or self._erased):
             return
+        types = self._types
         # Timers and commands also give their events ids of the derived form, so the type must fit too.
-        imported = {
-            is_other for (type_, is_other), count in self._imported.items() if count and type_ in types
-        }
-        has_other_ids = True in imported
+        imported = {is_other for type_, is_other in +self._imported if type_ in types}
+        # No data shows whether an erased event was the row with another type, or with an id of its own.
+        erased = () if self._has_present_row else +self._erased
+        has_erased_of_other_type = any(is_computed and type_ not in types for type_, is_computed in erased)
         for row in rows:
             is_stored = any(each and self._hashes[each] for each in (row.whole_row, row.other_id))
             if row.source == IdSource.DERIVED:
-                if imported or is_stored:
-                    raise self._error(row, _WITHOUT_ID)
+                if imported or is_stored or erased:
+                    raise self._error(row, _WITHOUT_ID if imported or is_stored else _ERASED)
             elif row.source != IdSource.EXPORT:
                 # If a row's own id has the derived form, such events may be earlier rows of its source.
                 is_distinct = row.source == IdSource.FIELD or not is_derived(row.id)
-                if is_stored or (has_other_ids and is_distinct):
+                if is_stored or (True in imported and is_distinct):
                     raise self._error(row, _OTHER_ID)
+                if has_erased_of_other_type and row.source == IdSource.FIELD:
+                    raise self._error(row, _ERASED)
 
     def _error(self, row: Row, message: str, **values: str) -> Rejected:
         text = message.format(stream=self.stream, name=shlex.quote(self.stream), **values)
         return at_line(row.place, StreamMismatch(text))
 
 
-def _is_copy(event_id: bytes) -> bool:
+def is_copy(event_id: bytes) -> bool:
+    """Whether the id may be that of an undeleted event."""
     return is_derived(event_id) and int.from_bytes(event_id[COPY_KEY_BYTES:]) < _GENERATION_MAX
 
 

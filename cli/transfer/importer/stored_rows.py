@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import struct
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Container, Iterable, Iterator
 from contextlib import aclosing, suppress
 from typing import NamedTuple
 
@@ -21,7 +21,7 @@ from allsource.cli.event_text.records import Place
 from allsource.cli.transfer.destination import Destination, Head
 from allsource.cli.transfer.export_format.lines import Stored
 from allsource.cli.transfer.importer.options import Options
-from allsource.cli.transfer.importer.row_rules import Held, Loss, Row, StreamRules
+from allsource.cli.transfer.importer.row_rules import Held, Loss, Row, StreamRules, is_copy
 from allsource.cli.transfer.inputs.events import EventReader, IdSource, content_digest
 from allsource.cli.transfer.inputs.id_field import is_from_field
 from allsource.client import AccessDenied, Event
@@ -31,7 +31,7 @@ from allsource.storage.model.partition import partition_of
 from allsource.storage.model.stream_names.snapshots import is_snapshot_stream
 
 _ROW = struct.Struct("<16sB6q")
-"""A `Row`, packed to save memory."""
+"""A `Row`, packed to save memory. It begins with the id."""
 
 
 class LateRow(NamedTuple):
@@ -55,6 +55,8 @@ class StoredRows:
         self._options, self._id_field = options, id_field
         self._rows: defaultdict[str, bytearray] = defaultdict(bytearray)
         self._types: set[str] = set()
+        self._has_contents = False
+        """Whether any row has a digest to compare."""
         self._rules: dict[str, StreamRules] = {}
         """The streams of earlier batches."""
         self._deleted: dict[str, set[bytes]] = {}
@@ -72,6 +74,7 @@ class StoredRows:
         if reader.id_source != IdSource.DERIVED and event.data:  # an erased line equals any event
             # A CloudEvent that is delivered again may have other attributes, such as `traceparent`.
             content = content_digest(event, item.labels, with_metadata="specversion" not in fields)
+            self._has_contents = True
         whole_row, other_id = hash(event.data) if reader.wraps else 0, hash(reader.other_id(item, fields))
         time_us = item.timestamp_us if is_old else 0
         self._rows[item.stream] += _ROW.pack(
@@ -101,7 +104,7 @@ class StoredRows:
         errors = []
 
         async def compare_stream(stream: str) -> None:
-            rows = self._take(stream)
+            rows = self._rows.pop(stream)
             with suppress(AccessDenied):
                 if rules := self._rules.get(stream) or await self._read(destination, stream, rows, is_last):
                     await self._apply(destination, rules, rows, imported_lines)
@@ -117,28 +120,25 @@ class StoredRows:
         later, so here a missing event counts as deleted unless it follows a present one."""
 
         async def find(stream: str) -> None:
-            rows = self._take(stream)
+            rows = self._rows.pop(stream)
             with suppress(AccessDenied):
                 if rules := await self._read(destination, stream, rows, is_last=True):
-                    present = rules.match(rows)
+                    present = rules.match(_unpacked(rows))
                     if rules.loss is not None:
-                        last = max((at for at, row in enumerate(rows) if row.id in present), default=None)
-                        rows = [] if last is None else rows[last:]
-                    self._note_late(destination, stream, [row for row in rows if row.id not in present])
+                        found = (at for at, row in enumerate(_unpacked(rows)) if row.id in present)
+                        rows = rows[max(found) * _ROW.size :] if present else bytearray()
+                    self._note_late(destination, stream, _unpacked(rows, without=present))
 
         await for_each(list(self._rows), find)
 
-    def _take(self, stream: str) -> list[Row]:
-        return list(map(Row._make, _ROW.iter_unpack(self._rows.pop(stream))))
-
     async def _apply(
-        self, destination: Destination, rules: StreamRules, rows: list[Row], imported_lines: int
+        self, destination: Destination, rules: StreamRules, rows: bytearray, imported_lines: int
     ) -> None:
-        stream, present = rules.stream, rules.match(rows)
-        missing = [row for row in rows if row.id not in present]
+        stream, present = rules.stream, rules.match(_unpacked(rows))
+        known: Container[bytes] = present
         if rules.loss is not None and not is_snapshot_stream(stream):
             first_version = self._first_versions[stream]
-            found = await destination.parts_from(stream, (row.id for row in missing))
+            found = await destination.parts_from(stream, (row.id for row in _unpacked(rows, present)))
             parts = {
                 id_: min(part.last + 1, first_version) - part.first
                 for id_, part in found.items()
@@ -147,14 +147,15 @@ class StoredRows:
             self._is_field_known |= any(map(self._is_from_field, parts))
             keeps_ids = stream in destination.with_kept_ids
             deleted = rules.deleted(
-                rows, present, parts, keeps_ids=keeps_ids, imported_lines=imported_lines
+                list(_unpacked(rows)), present, parts, keeps_ids=keeps_ids, imported_lines=imported_lines
             )
             self._deleted.setdefault(stream, set()).update(deleted)
-            missing = [row for row in missing if row.id not in deleted]
-        rules.check_new(missing, self._types)
-        self._note_late(destination, stream, missing)
+            known = deleted.union(present)
+        rules.check_new(_unpacked(rows, without=known))
+        if self._options.keep_times:
+            self._note_late(destination, stream, _unpacked(rows, without=known))
 
-    def _note_late(self, destination: Destination, stream: str, missing: Sequence[Row]) -> None:
+    def _note_late(self, destination: Destination, stream: str, missing: Iterable[Row]) -> None:
         if old := [row for row in missing if row.time_us]:
             partition = partition_of(stream, destination.partitions)
             self.late.append(LateRow(old[0].place, old[0].time_us, partition, min(r.time_us for r in old)))
@@ -163,25 +164,37 @@ class StoredRows:
         return self._id_field is not None and is_from_field(event_id, self._id_field)
 
     async def _read(
-        self, destination: Destination, stream: str, rows: Sequence[Row], is_last: bool
+        self, destination: Destination, stream: str, rows: bytearray, is_last: bool
     ) -> StreamRules | None:
-        """Read a stream before the import writes to it. None if it is deleted forever."""
+        """Read a stream before the import writes to it. None if it is deleted forever.
+
+        A repeated import finds its first rows stored in their order. Those are removed from `rows` at once,
+        so that their events take no memory.
+        """
         if (head := await destination.head(stream)) is None:
             return None
-        rules = StreamRules(stream, self._options, self._id_field)
+        rules = StreamRules(stream, self._options, self._id_field, self._types)
         if head.first_version > 1:
             rules.loss = await self._loss_of(destination, stream, head)
             self._first_versions[stream] = head.first_version
-        unseen, has_contents = {row.id for row in rows}, any(row.content for row in rows)
+        hashes: set[int] = set()
         async with aclosing(destination.events(stream, head.first_version, head.version)) as events:
             async for event in events:
-                # After a deletion, any event may be an undeleted copy of a row.
-                may_be_row = event.id in unseen or not is_last or rules.loss is not None
-                rules.hold(event.id, _held(event, is_compared=has_contents and may_be_row))
                 self._is_field_known = self._is_field_known or self._is_from_field(event.id)
-                unseen.discard(event.id)
-                if is_last and not unseen:
-                    break
+                if rules.loss is None and rows.startswith(event.id):
+                    row = Row._make(_ROW.unpack_from(rows))
+                    rules.check_present(row, _held(event, is_compared=bool(row.content)))
+                    del rows[: _ROW.size]
+                    if is_last and not rows:
+                        break
+                elif not is_last or is_copy(event.id):
+                    rules.hold(event.id, _held(event, is_compared=self._has_contents))
+                else:
+                    hashes = hashes or _hashes_in(rows)
+                    if hashes.isdisjoint((hash(event.id), hash(event.data))):
+                        rules.count(event.id, _held(event, is_compared=False))
+                    else:
+                        rules.hold(event.id, _held(event, is_compared=self._has_contents))
         if not is_last:
             self._rules[stream] = rules
         return rules
@@ -193,6 +206,16 @@ class StoredRows:
                 self._losses[partition] = await _losses_in(destination, partition)
         until_us, first_erased = self._losses[partition].get(stream, (NUMBER_MAX, 0))
         return Loss(lost, has_erased=0 < first_erased <= lost, until_us=until_us)
+
+
+def _unpacked(rows: bytearray, without: Container[bytes] = ()) -> Iterator[Row]:
+    """The rows, except those with these ids."""
+    return (Row._make(values) for values in _ROW.iter_unpack(rows) if values[0] not in without)
+
+
+def _hashes_in(rows: bytearray) -> set[int]:
+    """The hashes of the ids and the data by which an event can be related to one of the rows."""
+    return {each for row in _unpacked(rows) for each in (hash(row.id), row.whole_row, row.other_id) if each}
 
 
 async def _losses_in(destination: Destination, partition: int) -> dict[str, tuple[int, int]]:
@@ -211,4 +234,4 @@ def _held(event: Event, *, is_compared: bool) -> Held:
         contents = (content_digest(event, event.labels),)
         if event.metadata:  # a row without metadata loses nothing if the event has some
             contents += (content_digest(event, event.labels, with_metadata=False),)
-    return Held(event.type, hash(event.data), contents)
+    return Held(event.type, hash(event.data), event.erased, contents)

@@ -47,21 +47,6 @@ class Erasures:
         self._deleted_counts: dict[int, dict[str, int]] = {}
         """The results of `missed_by_label`, by partition and stream."""
         self._counting = asyncio.Lock()
-        self._erased_streams: dict[int, set[str]] = {}
-        """By partition, the streams with an erasure in their deletion records."""
-
-    async def may_concern(self, stream: str) -> bool:
-        """Whether any erasure may cover an event of the stream. True if the user may not find out."""
-        partition = partition_of(stream, self._destination.partitions)
-        with suppress(AccessDenied):
-            if partition not in self._erased_streams:
-                records = (await self._destination.records(partition)).records
-                self._erased_streams[partition] = {
-                    each.stream for each in records if each.state.erased or each.erased_deleted
-                }
-            is_recorded = stream in self._erased_streams[partition]
-            return bool(is_recorded or await self.last_by_label_us() or await self._mark(stream))
-        return True
 
     async def is_imported(self, stream: str, version: int) -> bool:
         """Whether an imported erasure may concern the deleted event that had this version in the source.

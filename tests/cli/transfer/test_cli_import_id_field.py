@@ -272,8 +272,7 @@ def test_one_erased_row_among_many_shows_that_the_option_has_changed(cli, option
 def test_undelete_gives_a_new_row_with_a_uuid_no_other_id(cli):
     load(cli, with_uuids([1, 2, 3]), *NAMES)
     expire(cli, 3)
-    assert "--assume-new" in refused(cli, with_uuids([9, 3]), *NAMES, "--undelete")
-    load(cli, with_uuids([9, 3]), *NAMES, "--undelete", "--assume-new=s")
+    load(cli, with_uuids([9, 3]), *NAMES, "--undelete")
     assert cli.events()[-1].id == UUID(int=9).bytes
 
 

@@ -316,3 +316,44 @@ def test_a_timestamp_needs_a_choice(cli, choice):
     assert (status, choice in printed, cli.events()) == (1, True, [])
     assert cli("import", cli.file, choice) == (0, "1 event imported\n")
     assert (cli.events()[0].timestamp.year == 2024) == (choice == "--keep-times")
+
+
+ROW = {"who": "s", "what": "T", "state": "U", "no": 1, "code": "a", "at": "2024-03-01"}
+BY_NUMBER = (*NAMED, "--id", "no")
+READINGS = {
+    "derived": (ROW, NAMED),
+    "other type": (ROW, (*NAMED, "--type", "state")),
+    "dated": (ROW, (*NAMED, "--time", "at", "--new-times")),
+    "edited": (ROW | {"note": ""}, NAMED),
+    "field": (ROW, BY_NUMBER),
+    "field and other type": (ROW, (*BY_NUMBER, "--type", "state")),
+    "other field": (ROW, (*NAMED, "--id", "code")),
+}
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+@pytest.mark.parametrize("first", READINGS)
+def test_an_erased_row_does_not_return_however_it_is_read(cli, first, is_deleted):
+    row, options = READINGS[first]
+    assert cli.load(lines(row), *options)[0] == 0
+    remove(cli, "erase")
+    if is_deleted:
+        remove(cli, "delete")
+    before = cli.events()
+    for name, (row, options) in READINGS.items():
+        status, printed = cli.load(lines(row), *options, "--skip-deleted")
+        assert (status, cli.events()) == (name != first, before), f"{name}: {printed}"
+
+
+def test_an_erased_row_does_not_return_without_its_id(cli):
+    assert cli.load(lines(event(1, id=str(uuid4()))))[0] == 0
+    remove(cli, "erase")
+    assert "--new-events" in refused(cli, undated([1]))
+    assert cli.load(undated([2]), "--new-events") == (0, "1 event imported\n")
+    assert cli.load(undated([2, 3])) == (0, "1 event imported, 1 was there already\n")
+
+
+def test_new_ids_of_the_same_field_follow_an_erased_row(cli):
+    assert cli.load(lines(ROW), *BY_NUMBER)[0] == 0
+    remove(cli, "erase")
+    assert cli.load(lines(ROW | {"no": 2}), *BY_NUMBER) == (0, "1 event imported\n")
