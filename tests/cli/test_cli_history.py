@@ -56,7 +56,7 @@ def test_unsorted_input_changes_nothing(cli):
 @pytest.mark.parametrize(("seconds", "says"), [(0, "never decrease"), (10**10, "future")])
 def test_a_time_that_the_partition_cannot_take_is_an_error(cli, seconds, says):
     assert cli.load(lines(event("now")))[0] == 0
-    status, printed = cli.load(lines(*dated(seconds)), "--keep-times")
+    status, printed = cli.load(lines(*dated(seconds)), "--keep-times", "--new-events")
     assert (status, "line 1" in printed, says in printed, cli.data()) == (1, True, True, ["now"])
 
 
@@ -111,12 +111,12 @@ def test_a_late_row_in_a_sorted_file_that_has_grown_is_imported_on_its_own(cli, 
     assert cli.load(rows(5, 1), *BY_FIELDS, "--sort")[0] == 0
     others = b"".join(rows(9, who=f"other-{number}") for number in range(20))
     status, printed = cli.load(rows(5, 1, 3) + others, *BY_FIELDS, "--sort", *options)
-    assert (status, "line 3" in printed, "a file of its own" in printed) == (1, True, True)
+    assert (status, "line 3" in printed, "--new-events" in printed) == (1, True, True)
     assert cli.load(rows(5, 1) + others, *BY_FIELDS, "--sort", *options) == (
         0,
         "20 events imported, 2 were there already\n",
     )
-    assert cli.load(rows(3), *BY_FIELDS, "--new-times")[0] == 0
+    assert cli.load(rows(3), *BY_FIELDS, "--new-times", "--new-events")[0] == 0
     assert len(cli.events()) == 3
 
 
@@ -144,9 +144,9 @@ def test_a_truncated_row_is_not_called_late(cli):
     with cli.node.blocking_client() as client:
         client.truncate("s", before=2)
     status, printed = cli.load(rows(1, 5, 6, 3), *BY_FIELDS, "--sort")
-    assert (status, "line 2" in printed, "--new-events" in printed) == (1, True, True)
+    assert (status, "line 4" in printed, "--new-events" in printed) == (1, True, True)
     assert cli.load(rows(1, 5, 6), *BY_FIELDS, "--sort", "--skip-deleted")[0] == 0
-    assert cli.load(rows(3), *BY_FIELDS, "--new-times")[0] == 0
+    assert cli.load(rows(3), *BY_FIELDS, "--new-times", "--new-events", "--assume-new=s")[0] == 0
     assert len(cli.events()) == 3
 
 
@@ -237,12 +237,8 @@ def test_the_other_keys_of_a_foreign_event_keep_their_meaning(cli):
 
 def test_a_missing_field_names_its_line_and_the_fields_that_exist(cli):
     status, printed = cli.load(lines({"who": "s", "type": "T"}), "--stream", "whom")
-    assert (status, "line 1" in printed, "'whom'" in printed, "who, type" in printed) == (
-        1,
-        True,
-        True,
-        True,
-    )
+    assert (status, "line 1" in printed, "'whom'" in printed) == (1, True, True)
+    assert {"who", "type"} <= {line.split()[0] for line in printed.splitlines()}
 
 
 @pytest.mark.parametrize(
@@ -362,9 +358,10 @@ def test_a_sorted_export_keeps_its_times_versions_and_deletions_in_fewer_partiti
         ({"stream": "s", "type": "T", "total": 5}, "--stream stream --type type"),
     ],
 )
-def test_foreign_json_gives_the_options_that_read_it(cli, foreign, options):
+def test_foreign_json_lists_the_fields_that_the_options_need(cli, foreign, options):
     status, printed = cli.load(lines(foreign))
-    assert (status, options in printed) == (1, True)
+    assert status == 1
+    assert set(options.split()[1::2]) <= {line.split()[0] for line in printed.splitlines()}
     assert cli.load(lines(foreign), *options.split())[0] == 0
     assert [one.type for one in cli.events()] == ["T"]
 

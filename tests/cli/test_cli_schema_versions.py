@@ -163,5 +163,6 @@ def test_a_column_named_version_is_not_read_in_both_ways(cli, step):
 
 
 def test_an_undated_event_with_labels_is_not_an_earlier_one_without(cli):
-    assert [cli.load(lines(row))[0] for row in (event(0), event(0, labels=["a:1"]))] == [0, 0]
+    for row in (event(0), event(0, labels=["a:1"])):
+        assert cli.load(lines(row), "--new-events") == (0, "1 event imported\n")
     assert len(cli.events()) == 2

@@ -337,7 +337,8 @@ def test_new_events_follow_deleted_ones(target, removal):
     target.add("s", 0)
     target.db.truncate("s", 2) if removal == "truncate" else target.db.delete("s")
     target.write(plain(1, 2))
-    assert target.load().splitlines()[0] == "2 events imported"
+    assert "--assume-new s" in target.load(status=1)
+    assert target.load("--assume-new=s") == "2 events imported"
     assert target.load() == "0 events imported, 2 were there already"
     assert target.data("s") == {2: 1, 3: 2}
 
