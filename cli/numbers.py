@@ -7,7 +7,7 @@ import re
 from collections.abc import Sequence
 from decimal import Decimal
 
-_PRINTED_SIZE = re.compile(r"([0-9]+(?:,[0-9]{3})?(?:\.[0-9]+)?) ?([KMGT])(?:iB)?")
+_PRINTED_SIZE = re.compile(r"([0-9]{1,20}(?:,[0-9]{3})?(?:\.[0-9]{1,20})?) ?([KMGT])(?:iB)?")
 
 
 def percentile(values: Sequence[float], percent: float) -> float:

@@ -42,7 +42,7 @@ SECRET_VARIABLE = "ALLSOURCE_SECRET"
 
 _NAMES_DATABASE = re.compile(r"^[\w+]+:|(?:^|\s)(?:host|hostaddr|dbname|service)\s*=")
 """Distinguishes a connection string from other text of the form `key=value`."""
-_WITH_UNIT = re.compile(r"([0-9]*\.?[0-9]+) ?(ms|s|secs?|seconds?|m|mins?|minutes?|h|hours?)")
+_WITH_UNIT = re.compile(r"([0-9]+|[0-9]*\.[0-9]+) ?(ms|s|secs?|seconds?|m|mins?|minutes?|h|hours?)")
 _SECONDS = {"s": 1, "m": 60, "h": 3600}
 _ADDRESSES_SHOWN = 3
 

@@ -59,8 +59,9 @@ _BOOLEANS = {
 }
 _SYNONYMS = {"warn": "warning", "postgresql": "postgres"}
 
-_AMOUNT = re.compile(r"(0|[1-9][0-9_]*)(\.[0-9]+)?[ \xa0\u202f]?([A-Za-z]*)", re.ASCII)
-_INTEGER = re.compile(r"0|[1-9][0-9_]*", re.ASCII)
+_INTEGER = re.compile(r"0|[1-9][0-9_]{0,39}")
+"""Bounded, because converting a number takes quadratic time."""
+_AMOUNT = re.compile(rf"({_INTEGER.pattern})(\.[0-9]{{1,40}})?[ \xa0\u202f]?([A-Za-z]*)")
 NAME_LENGTH_MAX = 64
 _NAME = re.compile(rf"[A-Za-z0-9][A-Za-z0-9_.-]{{0,{NAME_LENGTH_MAX - 1}}}", re.ASCII)
 _LABEL = r"[A-Za-z0-9_](?:[A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"

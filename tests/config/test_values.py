@@ -64,6 +64,14 @@ def test_durations(text: str, milliseconds: int) -> None:
     assert DURATION.parse(text) == milliseconds
 
 
+@pytest.mark.parametrize("digits", ["9" * 500_000, "1." + "0" * 500_000], ids=["whole", "fraction"])
+def test_an_endless_number_is_rejected_unconverted(digits: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr("allsource.config.values.Decimal")
+    for kind, unit in (DURATION, "s"), (SIZE, "B"):
+        with pytest.raises(ValueError, match=digits[:9]):
+            kind.parse(digits + unit)
+
+
 @pytest.mark.parametrize(
     ("kind", "text"),
     [
