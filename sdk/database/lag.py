@@ -9,14 +9,14 @@ from __future__ import annotations
 from typing import Any
 
 from allsource.cluster.protocol.requests import Lag, ReadLag
-from allsource.database.pages import IS_RECORD, IS_WANTED, SCANNED_MAX
+from allsource.database.pages import SCANNED_MAX
 from allsource.database.store import Store
 from allsource.storage.model.deletion.deletions import record_of
 from allsource.storage.model.partition import DELETIONS, SYSTEM_PREFIX
 from allsource.storage.model.stream_names.groups import is_bookkeeping
 from allsource.storage.model.stream_names.snapshots import SNAPSHOT
 from allsource.storage.model.times import as_microseconds
-from allsource.storage.postgres.searching import LAST_POSITION
+from allsource.storage.postgres.reading import IS_RECORD, IS_WANTED, LAST_POSITION
 
 COUNTED_MAX = 2000
 """Beyond this many events of a partition, a lag is an estimate."""
@@ -41,7 +41,7 @@ _COUNTS = f"""
                    CASE WHEN $8 AND {IS_RECORD} THEN data END AS command,
                    CASE WHEN $8 AND {IS_RECORD} THEN metadata_bytes END AS state
             FROM events
-            WHERE partition_id = $1 AND position > $2 AND position <= scanned AND ({IS_WANTED}) IS TRUE
+            WHERE partition_id = $1 AND position > $2 AND position <= scanned AND {IS_WANTED}
             ORDER BY position LIMIT $4) AS wanted
         GROUP BY stream, type, command, state) AS counts ON true
 """

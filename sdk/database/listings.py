@@ -22,7 +22,8 @@ from allsource.storage.model.partition import SYSTEM_PREFIX, partition_of, tag_o
 from allsource.storage.model.timer_state.past_timers import remembers_timers
 from allsource.storage.model.timer_state.timer_records import timers_in
 from allsource.storage.postgres.deleting import HAS_TYPES
-from allsource.storage.postgres.searching import LAST_POSITION, PAGE_BYTES
+from allsource.storage.postgres.reading import LAST_POSITION
+from allsource.storage.postgres.searching import PAGE_BYTES
 from allsource.storage.postgres.tables import EVENT_COLUMNS, labelled_events_of, labels_column
 from allsource.storage.postgres.timers import timers_set_with
 

@@ -16,6 +16,8 @@ Shared modules
 Modules of the repository
     repository     `PostgresEventStreamRepository`, which many processes can share
     appending      one append as one transaction
+    reading        the ranges and filters of reads, which the client shares
+    searching      reads by label
     group_commit   the small appends of many callers as one statement
     scavenging     applies retention, forgets the ids of deleted events, and purges
     leases         lets one process at a time fire timers, and scavenge

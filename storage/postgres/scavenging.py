@@ -45,7 +45,7 @@ from allsource.storage.postgres.leases import Lease, Turn
 from allsource.storage.postgres.lookups import last_until, prefix_end
 from allsource.storage.postgres.migrate import allow_deletions
 from allsource.storage.postgres.pool import Pool
-from allsource.storage.postgres.searching import LAST_POSITION
+from allsource.storage.postgres.reading import LAST_POSITION
 from allsource.storage.postgres.stored_errors import UNPURGED, StoredErrors
 from allsource.storage.postgres.target import Target
 from allsource.storage.snapshot_removal import PROGRESS_KEY

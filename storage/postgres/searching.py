@@ -19,8 +19,8 @@ from allsource.storage.model.labels import Match
 from allsource.storage.model.partition import PARTITION_COUNT, SYSTEM_PREFIX, partition_of_tag
 from allsource.storage.model.reads.finding import FindEvents, Found, Search, matching_events
 from allsource.storage.model.times import as_datetime
-from allsource.storage.postgres.deleting import TAG_MARKS
 from allsource.storage.postgres.lookups import last_until
+from allsource.storage.postgres.reading import SOURCES, Source
 from allsource.storage.postgres.tables import EVENT_COLUMNS, labelled_events_of, labels_column
 
 LOOKUPS_MAX = 8192
@@ -30,26 +30,6 @@ SCOPED_LOOKUPS_MAX = 1024
 partition without finding an event, and must still return a cursor in time."""
 PAGE_BYTES = 4 << 20
 """A page ends with the event whose data and metadata bring it to this size."""
-
-LAST_POSITION = "SELECT last_position FROM partitions WHERE partition_id = $1"
-LAST_NUMBER = f"""
-    SELECT greatest((SELECT tag_number FROM events WHERE tag = $2 ORDER BY tag_number DESC LIMIT 1),
-                    (SELECT position FROM marks WHERE partition_id = $1 AND name = '{TAG_MARKS}' || $2), 0)
-"""
-
-
-class _Sequence(NamedTuple):
-    """The events that a search goes through: their condition, their numbering, and the newest number."""
-
-    key: str
-    number: str
-    last: str
-
-
-_TAG = _Sequence(key="tag = $2", number="tag_number", last=LAST_NUMBER)
-_PARTITION = _Sequence(
-    key="partition_id = $1", number="position", last=f"{LAST_POSITION} AND $2::text = ''"
-)
 
 
 class _Direction(NamedTuple):
@@ -103,9 +83,9 @@ async def search(connection: Any, read: Search, *, has_label_tables: bool) -> Fo
         next_number = _NEXT_LABELLED_EVENT if has_label_tables else _NO_EVENT
     else:
         next_number = _NEXT_EVENT
-    sequence, direction = _TAG if read.tag else _PARTITION, _FORWARD if read.forward else _BACKWARD
+    source, direction = SOURCES["tag" if read.tag else "partition"], _FORWARD if read.forward else _BACKWARD
     rows = await connection.fetch(
-        _statement(sequence, direction, next_number, labels_column(has_label_tables), bool(scope)),
+        _statement(source, direction, next_number, labels_column(has_label_tables), bool(scope)),
         read.partition if isinstance(read, FindEvents) else partition_of_tag(read.tag, PARTITION_COUNT),
         read.tag,
         json.dumps([item._asdict() for item in query]),
@@ -138,20 +118,20 @@ def _following(read: Search, event: Event) -> int:
 
 @cache
 def _statement(
-    sequence: _Sequence, direction: _Direction, next_number: str, labels: str, is_scoped: bool
+    source: Source, direction: _Direction, next_number: str, labels: str, is_scoped: bool
 ) -> str:
     """The statement for the arguments that `search` passes. It returns the matching events, and the event
     of the last step if it has used all its steps."""
-    key, number, last = sequence
+    key, number, head = source
     low = f"CASE WHEN $6::timestamptz IS NULL THEN 0 ELSE {last_until(key, number, '< $6')} END + 1"
     high = f"CASE WHEN $7::timestamptz IS NULL THEN last ELSE {last_until(key, number, '<= $7')} END"
-    following = next_number.format(**sequence._asdict(), **direction._asdict())
+    following = next_number.format(**source._asdict(), **direction._asdict())
     size = "octet_length(data) + octet_length(metadata_bytes)"
     return f"""
         WITH RECURSIVE items (item_labels, item_types) AS MATERIALIZED (
             SELECT * FROM json_to_recordset($3::text::json) AS item (labels text[], types text[])
         ), bounds AS MATERIALIZED (
-            SELECT last, {low} AS low, {high} AS high FROM ({last}) AS newest (last)
+            SELECT last, {low} AS low, {high} AS high FROM ({head} OFFSET 0) AS head (last)
         ), leap (number, step) AS (
             SELECT {direction.start}, 0 FROM bounds
             UNION ALL

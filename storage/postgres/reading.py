@@ -1,0 +1,134 @@
+"""Reads of a stream, a tag or a partition in SQL: their ranges and filters, for repositories and clients.
+
+Every statement takes the arguments from `prepared`. `lookups` explains the form of the conditions.
+"""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import Any, NamedTuple
+
+from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.storage.model.partition import DELETIONS, GROUPS, POLICY_STREAM
+from allsource.storage.model.reads.pages import PageRead, ReadPartition, start_of
+from allsource.storage.model.reads.subscriptions import EventSource
+from allsource.storage.model.times import as_datetime
+from allsource.storage.postgres.deleting import STREAM_STATES, TAG_MARKS
+from allsource.storage.postgres.lookups import last_until
+from allsource.storage.postgres.tables import EVENT_COLUMNS, labels_column
+
+MERGED_TYPES_MAX = 16
+"""A read of up to this many event types merges a page of each type, instead of filtering the partition."""
+_LATEST_US = 1 << 57
+"""Later than any event."""
+
+LAST_POSITION = "SELECT last_position FROM partitions WHERE partition_id = $1"
+_LAST_NUMBER = f"""
+    SELECT greatest((SELECT tag_number FROM events WHERE tag = $2 ORDER BY tag_number DESC LIMIT 1),
+                    (SELECT position FROM marks WHERE partition_id = $1 AND name = '{TAG_MARKS}' || $2), 0)
+"""
+_NO_STREAM = "NULL::timestamptz, NULL::timestamptz, NULL::bytea"
+_ANY_HEAD = f"SELECT {NUMBER_MAX}, {_NO_STREAM}, $1::integer, $2::text"
+"""Costs no lookup. It names both arguments, because PostgreSQL needs the type of an unused one."""
+_STREAM_HEAD = f"""
+    SELECT coalesce(current_version, 0), created_at, updated_at, state
+    FROM (SELECT) AS one LEFT JOIN (
+        SELECT * FROM {STREAM_STATES} WHERE stream_id BETWEEN $2 AND $2 ORDER BY stream_id LIMIT 1
+    ) AS stream ON true
+"""
+
+
+class Source(NamedTuple):
+    """The SQL for one kind of `EventSource`, with its partition in $1 and its name in $2."""
+
+    key: str
+    """The condition for its events."""
+    number: str
+    """The column that numbers them."""
+    head: str
+    """The query for the newest number, and a stream's two times and deletion state."""
+
+
+SOURCES = {
+    "stream": Source("stream_id = $2", "version", _STREAM_HEAD),
+    "tag": Source("tag = $2", "tag_number", f"SELECT ({_LAST_NUMBER}), {_NO_STREAM}"),
+    "partition": Source(
+        "partition_id = $1", "position", f"SELECT ({LAST_POSITION} AND $2::text = ''), {_NO_STREAM}"
+    ),
+}
+
+IS_RECORD = f"starts_with(stream_id, '{DELETIONS}')"
+IS_LISTED = f"NOT {IS_RECORD} AND stream_id <> '{POLICY_STREAM}'"
+"""The opposite of `partition.is_unlisted`."""
+IS_WANTED = f"""(
+    stream_id ^@ ANY ($5::text[]) AND event_type <> ALL ($7::text[])
+        AND (cardinality($6::text[]) = 0 OR event_type = ANY ($6))
+    OR $8 AND {IS_RECORD} AND payload ->> 'stream' ^@ ANY ($5)
+        AND NOT payload ->> 'stream' ^@ ANY (ARRAY['{GROUPS}', '{DELETIONS}'])) IS TRUE"""
+"""`storage.reading.filters.Filter` in SQL."""
+
+
+class Range(NamedTuple):
+    """What determines the SQL for the numbers that a read covers."""
+
+    kind: str
+    forward: bool
+    has_period: bool
+
+    def bounds(self, head: str) -> str:
+        """A table `bounds` of one row: the columns of a `Source.head`, and the range `low` to `high`."""
+        key, number, _ = SOURCES[self.kind]
+        low, high = ("$3::bigint", "newest") if self.forward else ("1::bigint", "least($3::bigint, newest)")
+        if self.has_period:
+            low = f"greatest({low}, {last_until(key, number, '< $9')} + 1)"
+            high = f"least({high}, {last_until(key, number, '<= $10')})"
+        return f"""(
+            SELECT *, {low} AS low, {high} AS high
+            FROM ({head} OFFSET 0) AS head (newest, created_at, updated_at, state) OFFSET 0) AS bounds"""
+
+    @property
+    def events(self) -> str:
+        """The table and the condition for the events within `bounds`."""
+        key, number, _ = SOURCES[self.kind]
+        return f"events WHERE {key} AND {number} BETWEEN low AND high"
+
+    @property
+    def order(self) -> str:
+        """The order of those events."""
+        return f"{SOURCES[self.kind].number} {self.direction}"
+
+    @property
+    def direction(self) -> str:
+        """The keyword for that order."""
+        return "ASC" if self.forward else "DESC"
+
+
+def prefixes_of(read: PageRead) -> list[str]:
+    """One of these begins the name of each stream that the read selects."""
+    return list(read.prefixes or [read.prefix]) if isinstance(read, ReadPartition) else [""]
+
+
+def prepared(read: PageRead, source: EventSource) -> tuple[Range, list[Any]]:
+    """The range of a read, and the arguments $1 to $10 of its statement."""
+    since_us, until_us = getattr(read, "since_us", 0), getattr(read, "until_us", 0)
+    period = [as_datetime(since_us), as_datetime(until_us or _LATEST_US)] if since_us or until_us else []
+    start = start_of(read) or (1 if read.forward else NUMBER_MAX)
+    filters = prefixes_of(read), list(set(read.types)), read.not_types, getattr(read, "notices", False)
+    arguments = [source.partition, source.name, start, read.limit, *filters, *period]
+    return Range(source.kind, read.forward, bool(period)), arguments
+
+
+@cache
+def full_page(within: Range, *, by_type: bool, only_listed: bool, has_labels: bool) -> str:
+    """The statement that returns a read's events up to its limit, however many it must pass over. `by_type`
+    reads them from the index of a partition's types."""
+    wanted = f"{within.events} AND {IS_WANTED} AND {IS_LISTED if only_listed else 'true'}"
+    page = f"{within.order} LIMIT $4::bigint"
+    if by_type:
+        wanted = f"""unnest($6::text[]) AS one_type, LATERAL (
+            SELECT * FROM {wanted} AND event_type = ANY (ARRAY[one_type])
+            ORDER BY event_type {within.direction}, {page}) AS found"""
+    return f"""
+        SELECT page.* FROM {within.bounds(_ANY_HEAD)}, LATERAL (
+            SELECT {EVENT_COLUMNS}, {labels_column(has_labels)} FROM {wanted} ORDER BY {page}) AS page
+    """
