@@ -10,8 +10,8 @@ from typing import NamedTuple, TypeVar
 from allsource.cluster.membership.space import CopySpace
 from allsource.cluster.protocol.requests import OfferRows, ReadRows, RowsOffer, RowsPage
 from allsource.node.copying import jobs
-from allsource.node.copying.workers import CALL_S, Workers
 from allsource.node.requests.routing.forwarding import Peers
+from allsource.storage.concurrency.processes import CALL_S, Workers
 from allsource.storage.model.errors import AllsourceError, Corrupt, OutcomeUnknown, Unavailable
 from allsource.storage.rocksdb.copying.stream import Offer
 

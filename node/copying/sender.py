@@ -22,7 +22,7 @@ from allsource.cluster.consensus.multiraft import MultiRaft
 from allsource.cluster.membership.space import Space
 from allsource.cluster.protocol.requests import OfferRows, ReadRows, RowsOffer, RowsPage
 from allsource.node.copying import jobs
-from allsource.node.copying.workers import Workers
+from allsource.storage.concurrency.processes import Workers
 from allsource.storage.files.directory import UNFINISHED
 from allsource.storage.files.durable import DIRECTORY_MODE
 from allsource.storage.model.errors import (

@@ -361,7 +361,7 @@ def _build_copies(
     from allsource.node.copying.arrivals import Arrivals
     from allsource.node.copying.download import Downloader
     from allsource.node.copying.sender import Sender
-    from allsource.node.copying.workers import Workers
+    from allsource.storage.concurrency.processes import Workers
     from allsource.storage.rocksdb.storage import RocksStorage
 
     storage, settings, newest_map = context.storage, context.settings, context.map_store.map

@@ -7,7 +7,7 @@ Modules
     forwarding   derives the methods of a blocking class from the asynchronous ones
     event_loop   uvloop where it is installed, and restarts of background tasks
     tasks        runs many requests with a bounded number in flight
-    processes    runs a generator function in worker processes
+    processes    worker processes, for a node and for commands
     exiting      pauses the threads just before the interpreter finalizes
 
 Constraints

@@ -52,6 +52,7 @@ from tests.support.rocksdb import flip
 pytestmark = pytest.mark.process
 
 COPYING, INCOMING = "allsource.node.copying", incoming.__name__
+WORKER_CALL = "allsource.storage.concurrency.processes.Worker.call"
 
 
 @pytest.fixture(autouse=True)
@@ -218,8 +219,8 @@ async def run_until_killed(nodes, node_id, function, call):
     ("function", "call", "has_a_log"),
     [
         (f"{COPYING}.download.Downloader.offer", 1, False),
-        (f"{COPYING}.workers.Worker.call", 3, False),
-        (f"{COPYING}.workers.Worker.call", 5, True),
+        (WORKER_CALL, 3, False),
+        (WORKER_CALL, 5, True),
         (f"{INCOMING}.Installation.step", 1, True),
         (f"{INCOMING}.link_tables", 2, True),
         (f"{INCOMING}.discard", 1, True),
@@ -243,7 +244,7 @@ async def test_a_killed_receiver_continues(tmp_path, monkeypatch, function, call
 @pytest.mark.parametrize(
     ("function", "call"),
     [
-        (f"{COPYING}.workers.Worker.call", 2),
+        (WORKER_CALL, 2),
         (f"{COPYING}.sender.RowsOffer", 1),
         (f"{COPYING}.sender.RowsPage", 2),
         (f"{COPYING}.sender.RowsOffer", 2),
