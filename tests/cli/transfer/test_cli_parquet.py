@@ -291,17 +291,17 @@ def test_a_kill_at_any_moment_leaves_a_readable_export(cli, client, monkeypatch,
 
         return copying
 
-    def write_in_halves(table, file, **options):
+    def write_in_halves(file, schema, **options):
         file.write(b"PAR1")
         file.flush()
         file.seek(0)
-        after_a_copy(write_table)(table, file, **options)
+        return after_a_copy(writer)(file, schema, **options)
 
-    write_table = pq.write_table
+    writer = pq.ParquetWriter
     with monkeypatch.context() as patched:
         if not has_unnamed_files:
             patched.delattr(os, "O_TMPFILE", raising=False)
-        patched.setattr(pq, "write_table", write_in_halves)
+        patched.setattr(pq, "ParquetWriter", write_in_halves)
         patched.setattr(parquet, "fsync_directory", after_a_copy(parquet.fsync_directory))
         exported(cli)
     states = {
@@ -311,6 +311,17 @@ def test_a_kill_at_any_moment_leaves_a_readable_export(cli, client, monkeypatch,
     for copy in states.values():
         assert cli("export", "--format", "parquet", copy)[0] == 0
         assert numbers(copy) == [-1, 0, 1]
+
+
+@pytest.mark.parametrize("count", [20, 80])
+def test_few_events_are_converted_at_once_however_many_a_file_has(cli, client, monkeypatch, count):
+    client.append("s", [NewEvent.json("T", number, {"note": "x" * 2000}) for number in range(count)])
+    monkeypatch.setattr(parquet, "ROW_GROUP_BYTES", 10_000)
+    converted, table_of = [], parquet.table_of
+    monkeypatch.setattr(parquet, "table_of", lambda batch: converted.append(len(batch)) or table_of(batch))
+    exported(cli)
+    assert max(converted) <= 5
+    assert pq.read_table("events")["data"].to_pylist() == list(map(str, range(count)))
 
 
 def test_a_mount_point_without_unnamed_files_can_be_exported_into(cli, client, monkeypatch):
