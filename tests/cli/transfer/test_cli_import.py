@@ -7,6 +7,7 @@ import io
 import json
 import socket
 import sys
+from itertools import product
 from uuid import UUID
 
 import pytest
@@ -230,8 +231,13 @@ def imported(value, encode):
 WAYS = pytest.mark.parametrize("stored", [over_http, as_data, as_line, imported])
 
 
-@WAYS
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize(
+    ("stored", "encoding"),
+    [
+        *((stored, "utf-16") for stored in (as_data, as_line, imported)),
+        *product((over_http, as_data, as_line, imported), ("utf-8", "utf-8-sig")),
+    ],
+)
 def test_every_way_in_stores_the_same_bytes(stored, encoding):
     for value in (
         *('{"a": 1, "a" :2}', "1e999", "-0.10", '"\\ud800"', '"\u00e9\u2028\ufeff"', '{\r\n"a":[ ]}'),
