@@ -5,7 +5,8 @@ import sys
 
 import pytest
 
-from allsource.storage.concurrency.processes import in_processes
+from allsource.storage.concurrency.processes import Workers, in_processes
+from allsource.storage.model.errors import StorageFault
 
 pytestmark = pytest.mark.process
 
@@ -19,6 +20,35 @@ def test_each_item_gives_its_results_in_order():
 def test_a_worker_that_dies_is_an_error():
     with pytest.raises(OSError, match="status 3"):
         list(in_processes(os._exit, [3, 3], 2))
+
+
+def test_the_error_of_the_work_is_raised():
+    with pytest.raises(FileNotFoundError):
+        list(in_processes(os.listdir, ["/absent"] * 2, 2))
+
+
+def test_a_worker_that_has_finished_removes_its_temporary_files(tmp_path, monkeypatch):
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    keep = "(t := __import__('tempfile'), setattr(t, 'kept', t.TemporaryDirectory()), [t.kept.name])[2]"
+    made = list(in_processes(eval, [keep] * 2, 2))
+    assert [os.path.dirname(each) for each in made] == [str(tmp_path)] * 2
+    assert list(tmp_path.iterdir()) == []
+
+
+async def test_a_borrowed_worker_is_reused_until_it_fails():
+    workers = Workers()
+    try:
+        async with workers.borrow() as worker:
+            first = await worker.call(os.getpid)
+        async with workers.borrow() as worker:
+            assert await worker.call(os.getpid) == first
+        with pytest.raises(StorageFault, match="FileNotFoundError"):
+            async with workers.borrow() as worker:
+                await worker.call(os.listdir, "/absent")
+        with pytest.raises(ProcessLookupError):
+            os.kill(first, 0)
+    finally:
+        workers.stop()
 
 
 def test_closing_ends_the_workers():
