@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import ssl
-import stat
 from errno import EINVAL
 from pathlib import Path
 
@@ -59,10 +58,12 @@ def checked_pem(path: Path) -> Path:
 def read_pem(path: Path) -> bytes:
     """The file's content. Raises `OSError`, or `NotPem` where OpenSSL would skip a block in silence, or
     fail without naming the file."""
-    status = path.stat()
-    if not stat.S_ISREG(status.st_mode) or status.st_size > _BYTES_MAX:
-        raise NotPem(EINVAL, f"is not a regular file of at most {_BYTES_MAX} bytes", str(path))
-    content = path.read_bytes()
+    if path.is_fifo():
+        raise NotPem(EINVAL, "is a pipe, which can be read only once; use a regular file", str(path))
+    with path.open("rb") as file:
+        content = file.read(_BYTES_MAX + 1)
+    if len(content) > _BYTES_MAX:
+        raise NotPem(EINVAL, f"is too large; allowed: {_BYTES_MAX} bytes", str(path))
     blocks = 0 if b"\0" in content else len(_BEGIN.findall(content))
     if not 0 < blocks == content.count(b"-----BEGIN ") == content.count(b"\n-----END "):
         raise NotPem(EINVAL, _NOT_PEM, str(path))

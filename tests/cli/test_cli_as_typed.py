@@ -157,8 +157,15 @@ def test_a_client_reads_its_files_from_pipes(files):
     assert set(context.get_ca_certs(True)) == read_contexts(files).peers
 
 
+def test_a_node_rejects_a_certificate_from_a_pipe(files):
+    files.cert.unlink()
+    os.mkfifo(files.cert)
+    with pytest.raises(BadCertificates, match="is a pipe"):
+        read_contexts(files)
+
+
 def test_an_endless_certificate():
-    with pytest.raises(InvalidRequest, match="regular file"):
+    with pytest.raises(InvalidRequest, match="too large"):
         tls_context("/dev/zero")
 
 
