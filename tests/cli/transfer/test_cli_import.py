@@ -160,15 +160,15 @@ def test_an_error_names_its_line_and_the_corrected_file_adds_the_rest(cli, bad, 
     assert (cli.data(), cli.data("o0"), cli.data("o1")) == ([1, 2, 3], [4], [4])
 
 
-@pytest.mark.parametrize("key", ["timestamp", "tag", "tag_number", "partition"])
+@pytest.mark.parametrize("key", ["tag", "tag_number", "partition"])
 def test_a_key_that_is_not_stored_is_reported_once(cli, key):
     status, printed = cli.load(lines(event(1, **{key: 7}), event(2, **{key: 7})))
     assert (status, printed.count(f"line 1: {key!r}"), printed.count(repr(key))) == (0, 1, 1)
 
 
-def test_events_that_are_listed_newest_first_are_reported_once(cli):
+def test_events_that_are_listed_newest_first_are_refused(cli):
     status, printed = cli.load(lines(*[event(number, version=number) for number in (3, 2, 1)]))
-    assert (status, printed.count("line 2: version 2"), printed.count("line ")) == (0, 1, 1)
+    assert (status, printed.count("line 2: version 2"), cli.events()) == (1, 1, [])
     ascending = [event(number, stream, version=number) for stream in "ab" for number in (1, 2)]
     assert cli.load(lines(*ascending)) == (0, "4 events imported\n")
 

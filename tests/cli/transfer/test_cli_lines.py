@@ -35,7 +35,7 @@ def event_bytes(event: Event) -> bytes:
 
 def event_in(line: bytes) -> Stored:
     record = Record(line, Place(1))
-    found = EventReader().read(record, fields_of(record))
+    found = EventReader(new_times=True).read(record, fields_of(record))
     assert found is not None
     return found
 
