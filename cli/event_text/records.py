@@ -20,6 +20,7 @@ from allsource.storage.model.printable import printable
 
 _GAP = re.compile(rb"(?:[ \t\r\n]++|\xef\xbb\xbf)*+")
 """White space, and the byte order marks that remain when files are concatenated."""
+_UNFINISHED_GAP = (b"", b"\xef", b"\xef\xbb")
 _STRAY = re.compile(rb"[ \t]*+[^\r\n{\[\xef]")
 """Text after an object that begins no other, as after a surplus closing brace."""
 _EMPTY_ARRAYS_MAX = 50_000
@@ -72,7 +73,7 @@ class Splitter:
     ) -> None:
         self.line, self.is_blank = 1, True
         self._bytes_max, self._under, self._warn = bytes_max, under, warn
-        self._text, self._masked, self._at = b"", memoryview(b""), 0
+        self._text, self._view, self._at = b"", memoryview(b""), 0
         self._arrived: list[bytes] = []
         self._awaited = 0
         """How many bytes must arrive before an unfinished value is parsed again, unless a line ends."""
@@ -81,14 +82,12 @@ class Splitter:
         self._steps = self._documents()
 
     def feed(self, block: bytes, *, last: bool = False) -> Iterator[Record]:
-        """Yield the records that this block of whole characters completes. Raises `InvalidRequest` with the
-        line."""
+        """Yield the records that this block completes. Raises `InvalidRequest` with the line."""
         self._arrived.append(block)
         self._awaited -= len(block)
         if self._awaited <= 0 or last or b"\n" in block:
             self._text = b"".join([self._text[self._at :], *self._arrived])
-            # JSON allows unpaired surrogates, but msgspec does not, so it sees other escapes for them.
-            self._masked = memoryview(self._text.replace(b"\\ud", b"\\u0").replace(b"\\uD", b"\\u0"))
+            self._view = memoryview(self._text)
             self._arrived, self._at, self._awaited, self._has_ended = [], 0, 0, last
             yield from iter(self._steps.__next__, None)
 
@@ -129,7 +128,7 @@ class Splitter:
             nonlocal is_found
             if not self._text.startswith(b'"', self._at):
                 raise self._error(f"expected a key in quotation marks, not {self._excerpt()}")
-            key = json.loads((yield from self._value(Place(self.line))))
+            key = json.loads((yield from self._value(Place(self.line))).decode(errors="replace"))
             yield from self._punctuation(b":", "a colon")
             if key != path and not path.startswith(f"{key}."):
                 others[20:] = [repr(key[:40])]
@@ -184,7 +183,7 @@ class Splitter:
         while True:
             start, self._at = self._at, _GAP.match(self._text, self._at).end()  # type: ignore[union-attr]
             self.line += self._text.count(b"\n", start, self._at)
-            if self._at < len(self._text) or self._has_ended:
+            if self._has_ended or self._text[self._at : self._at + 3] not in _UNFINISHED_GAP:
                 return self._text[self._at : self._at + 1]
             if (size := size + self._at - start) > self._bytes_max:
                 raise self._too_large(f"line {self.line}: the white space", "")
@@ -208,7 +207,7 @@ class Splitter:
 
     def _size_of_value(self, place: Place) -> int:
         """The size of the next value with the white space after it; 0 if more text is needed."""
-        rest = self._masked[self._at :]
+        rest = self._view[self._at :]
         try:
             # What follows may continue a number, or be stray text.
             return len(rest) if len(_validate(rest)) < len(rest) or self._has_ended else 0
@@ -220,6 +219,11 @@ class Splitter:
         offset = int(byte[:-1]) if byte else len(rest)
         if reason == "trailing characters":
             return offset - 1
+        if self._view.obj is self._text:
+            # JSON allows unpaired surrogates, but msgspec does not, so it now sees other escapes for them.
+            masked = self._text[self._at :].replace(b"\\ud", b"\\u0").replace(b"\\uD", b"\\u0")
+            self._view = memoryview(bytearray(self._at) + masked)
+            return self._size_of_value(place)
         if offset >= len(rest):
             return 0
         at = self._at + offset

@@ -21,6 +21,7 @@ from typing import NamedTuple
 import msgspec
 
 from allsource.cli.transfer.inputs.foreign import KEYS, spelled
+from allsource.cli.transfer.inputs.source import NOT_UTF8
 from allsource.cli.transfer.inputs.times import NO_EVENT
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.json_text import check_json
@@ -98,7 +99,10 @@ class _Lines:
             rest = lines.pop() if block[-1:] not in b"\n" else b""
             for number, line in enumerate(lines, 1):
                 self.row_bytes, self.would_wait = self.row_bytes + len(line), number == len(lines)
-                yield line.decode().removeprefix("\ufeff")  # as in concatenated files
+                try:
+                    yield line.decode().removeprefix("\ufeff")  # also within concatenated files
+                except UnicodeDecodeError:
+                    raise InvalidRequest(NOT_UTF8) from None
             if self.row_bytes + len(rest) > self._bytes_max + _SEARCHED_MAX:  # the splitter is exact
                 raise InvalidRequest(
                     f"the row exceeds {self._bytes_max:,} bytes, or lacks a quotation mark"
@@ -120,9 +124,8 @@ def _find_header(lines: Iterator[str], wanted: Collection[str]) -> _Header:
     in another letter case. Without one, it is the first of the most common shape, for an error to list."""
     rows, size = list[_Header](), 0
     for number, line in enumerate(lines, 1):
-        if (size := size + len(line)) > _SEARCHED_MAX or (
-            line.strip() and _JSON_START.match(line.encode())
-        ):
+        size, start = size + len(line), line.encode().strip(_BLANK)
+        if size > _SEARCHED_MAX or (start and _JSON_START.match(start)):
             break
         for mark in filter(line.__contains__, ",;\t|"):
             cells = [

@@ -33,30 +33,30 @@ _OPENERS: dict[bytes, Callable[[BufferedReader], BufferedIOBase]] = {
     b"\x28\xb5\x2f\xfd": zstd.open,
     b"\x50\x2a\x4d\x18": zstd.open,  # the skippable frame with which `pzstd` begins
 }
-_NO_TEXT = (
-    "the input is not UTF-8 text: it has the byte 0x{:02X} after {!r}. Name its encoding, such as"
-    " --encoding windows-1252. Save a workbook as CSV, and decompress anything but gzip and zstd"
+NOT_UTF8 = (
+    "the input is not UTF-8 text. Name its encoding, such as --encoding windows-1252 or utf-16-le. Save a"
+    " workbook as CSV, and decompress anything but gzip and zstd"
 )
 
 
 def text_of(file: BufferedReader, encoding: str | None = None) -> Iterator[bytes]:
-    """Yield the file's text in blocks of whole characters. `encoding` applies unless the text has a byte
-    order mark. Raises `InvalidRequest` after the text before a fault."""
-    start, codec = file.peek(4), codecs.lookup(encoding or "utf-8")
-    plain = next((opener(file) for magic, opener in _OPENERS.items() if start.startswith(magic)), file)
-    # Python's codec, because the web's labels differ: its "latin-1" is windows-1252.
-    decoder = webencodings.IncrementalDecoder(webencodings.Encoding(codec.name, codec), "surrogateescape")
+    """Yield the file's text in UTF-8. `encoding` applies unless the text has a byte order mark. Raises
+    `InvalidRequest`. Text that needs no conversion is left to its parser to validate, which is faster."""
+    magic, codec = file.peek(4), codecs.lookup(encoding or "utf-8")
+    plain = next((opener(file) for start, opener in _OPENERS.items() if magic.startswith(start)), file)
+    named = webencodings.Encoding(codec.name, codec)  # not by its label: the web's latin-1 is windows-1252
     try:
-        blocks = chain(iter(lambda: plain.read1(_BLOCK), b""), [b""])
-        for number, text in enumerate(filter(None, (decoder.decode(one, not one) for one in blocks))):
-            if not number and "\0" in text[:8]:  # UTF-32, UTF-16 without its mark, or no text at all
-                raise InvalidRequest(_NO_TEXT.format(0, text[: text.index("\0")]))
-            yield text.encode()
-    except UnicodeEncodeError as error:  # at the surrogate that stands for an undecodable byte
-        yield (before := text[: error.start]).encode()
-        raise InvalidRequest(_NO_TEXT.format(ord(text[error.start]) & 0xFF, before[-20:])) from None
+        start, rest = plain.read(4), iter(lambda: plain.read1(_BLOCK), b"")
+        text, found = webencodings.decode(start, named)
+        if "\0" in text:  # UTF-32, UTF-16 without its mark, or no text at all
+            raise InvalidRequest(NOT_UTF8)
+        blocks = chain([start + next(rest, b"")], rest)
+        if found.name == "utf-8":
+            yield from blocks
+        else:
+            yield from map(str.encode, webencodings.iter_decode(blocks, named, "strict")[0])
     except UnicodeError as error:
-        raise InvalidRequest(f"the input is cut off, or in another encoding: {error}") from None
+        raise InvalidRequest(f"the input is cut off, or needs another --encoding: {error}") from None
     except (EOFError, gzip.BadGzipFile, zlib.error, zstd.ZstdError) as error:
         raise InvalidRequest(f"the compressed input is cut off or corrupt: {error}") from None
 

@@ -20,6 +20,7 @@ PLAIN = 'order,event,note,total\n007,Paid,"a ""b"", c; d","1,50"\n8,Sent,"Zoë\n
 SAVED = {
     "plain": PLAIN,
     "byte order mark": "\ufeff" + PLAIN,
+    "two marks and an empty line": "\ufeff\ufeff\n" + PLAIN,
     "no last line break": PLAIN.rstrip("\n"),
     "windows": PLAIN.replace("\n0", "\r\n0").replace("\n8", "\r\n8"),
     "classic mac": PLAIN.replace("\n0", "\r0").replace("\n8", "\r8"),
