@@ -13,7 +13,7 @@ import click
 from allsource.cli.event_text.show import event_json, stream_line
 from allsource.cli.loop import run_loop
 from allsource.cli.options import LABEL, NOTHING_CHANGED, TAG, confirm, json_option, time_of
-from allsource.cli.output import echo, note, say
+from allsource.cli.output import echo_buffered, note, say
 from allsource.cli.targets import Target, target_options
 from allsource.client import Event, LabelErasure, NotFound
 from allsource.client.client import record_label_erasure, search_id, store_timer_barriers
@@ -78,7 +78,7 @@ def find(  # noqa: PLR0917
         if labels or tag or types or not_types or since or until or limit or backward:
             raise click.UsageError("--id cannot be combined with --label or with a filter")
         for event in run_loop(_with_id(target, id_, local=local)):
-            echo(show(event))
+            echo_buffered(show(event))
         return 0
     if not labels:
         raise click.UsageError("specify --label or --id")
@@ -98,7 +98,7 @@ def find(  # noqa: PLR0917
             )
             async with aclosing(events):
                 async for event in events:
-                    echo(show(event))
+                    echo_buffered(show(event))
 
     run_loop(print_events())
     return 0

@@ -7,7 +7,7 @@ import click
 from allsource.cli.event_text.show import timer_json, timer_line
 from allsource.cli.loop import run_loop
 from allsource.cli.options import PREFIX, json_option
-from allsource.cli.output import echo, note
+from allsource.cli.output import echo_buffered, note
 from allsource.cli.targets import Target, target_options
 
 
@@ -31,11 +31,11 @@ def timers(target: Target, stream: str | None, prefix: str | None, as_json: bool
         async with target.connect() as client:
             if stream is not None:
                 for timer in await client.timers(stream):
-                    echo(show(timer))
+                    echo_buffered(show(timer))
                     count += 1
             else:
                 async for timer in client.scan_timers(prefix=prefix or ""):
-                    echo(show(timer))
+                    echo_buffered(show(timer))
                     count += 1
         return count
 

@@ -17,10 +17,20 @@ def test_one_line_and_ascii_forms_keep_the_value(
     value: object, indent: int | str | None, ascii: bool
 ) -> None:
     text = json.dumps(value, indent=indent, ensure_ascii=ascii)
-    if is_json(text.encode("utf-8", "replace")):
-        assert "\n" not in one_line(text)
-        assert in_ascii(text).isascii()
-        assert json.loads(in_ascii(one_line(text))) == value
+    line = one_line(text.encode())
+    assert "\n" not in line
+    assert in_ascii(line).isascii()
+    assert in_ascii(line).isprintable()
+    assert json.loads(in_ascii(line)) == value
+
+
+def test_the_ascii_form_keeps_the_escapes_that_the_text_has() -> None:
+    assert in_ascii('["é\\\\\\"\\u00E9\\n\x7f🙂"]') == r'["\u00e9\\\"\u00E9\n\u007f\ud83d\ude42"]'
+
+
+@pytest.mark.parametrize("raw", [b"", b"{", b"NaN", b'"\xff"', b"1 2", b'"\n"'])
+def test_other_bytes_have_no_line(raw: bytes) -> None:
+    assert one_line(raw) is None
 
 
 @pytest.mark.parametrize(
@@ -31,11 +41,12 @@ def test_one_line_and_ascii_forms_keep_the_value(
             '{"a b":123456789012345678901234567890.1234,"c":[]}',
         ),
         ('" \\" \\\\ "', '" \\" \\\\ "'),
-        ('"\\ud800 "', '"\\ud800 "'),
+        ('[ "\\ud800 " ]', '["\\ud800 "]'),
+        ('[-0, 1E+999, 1.50, "\\u00E9\\/"]', '[-0,1E+999,1.50,"\\u00E9\\/"]'),
     ],
 )
 def test_on_one_line(text: str, line: str) -> None:
-    assert one_line(text) == line
+    assert one_line(text.encode()) == line
 
 
 @pytest.mark.parametrize(
