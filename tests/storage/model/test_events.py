@@ -171,6 +171,14 @@ def test_an_event_has_its_time_and_metadata_as_values() -> None:
     assert event._replace(metadata=b"").metadata_json() is None
 
 
+@pytest.mark.parametrize(
+    "raw",
+    [b"-0", b"-0.0", b"1E5", b"1e400", b"9" * 40, b"-%d" % (2**63 + 1), b'{"a":1,"a":2}', b'"\\ud800"'],
+)
+def test_data_is_parsed_as_the_standard_library_does(raw: bytes) -> None:
+    assert repr(stored(foreign_event("t", raw, b"")).json()) == repr(json.loads(raw))
+
+
 def test_the_error_for_non_json_data_points_to_its_bytes() -> None:
     event = stored(foreign_event("t", b"no json", b"\xff"))
     with pytest.raises(ValueError, match=r"event 5 of stream 's' holds data that is not JSON .*`data` has"):
