@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Annotated, NotRequired, TypedDict
 
@@ -19,7 +19,7 @@ from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.operations import NEEDS_LEADER, Operation, Parameter, Returns
 from allsource.node.http.queries import DIRECTION, LIMIT, NOT_TYPES, PREFIXES, TIMEOUTS, TIMES, TYPES, Query
 from allsource.node.http.submission import ServiceRoutes
-from allsource.node.http.subscriptions.feed import FeedService, ServiceFeed
+from allsource.node.http.subscriptions.feed import FeedService, ServiceFeed, ordered_bytes
 from allsource.storage.model.errors import HistoryChanged, Unavailable
 from allsource.storage.model.events import Event
 from allsource.storage.model.reads.notices import only_notices, without_records
@@ -63,6 +63,8 @@ class LogRoutes(ServiceRoutes):
     """The handler."""
 
     service: FeedService
+    _feeds: set[ServiceFeed] = field(default_factory=set, init=False)
+    """Those of the forward reads in progress."""
 
     @Operation(
         "GET /v1/log",
@@ -121,17 +123,19 @@ class LogRoutes(ServiceRoutes):
         caller, selection = caller_of(request), selection._replace(ordered=True)
         self.admission.check(caller.user, read_of(selection.sources(self.partitions)[0], 1, selection, 1))
         admission = admission_of(request, self.admission, self.service)
-        feed = ServiceFeed(
-            self.service, self.partitions, connection_context_of(request), admission, selection
-        )
+        context = connection_context_of(request)
+        feed = ServiceFeed(self.service, self.partitions, context, admission, selection)
+        held_bytes = ordered_bytes(context.budget.bytes_max, self.partitions, len(self._feeds))
         reader = OrderedSubscription(
-            feed, selection, after=after, page=self._share_of(limit), prefetch_bytes=feed.prefetch_bytes
+            feed, selection, after=after, page=self._share_of(limit), prefetch_bytes=held_bytes
         )
+        reader.reads_ahead = False  # the page usually ends before a partition's second read is needed
         reader.separates_deleted = True  # so that a page counts only those that it passes
         reader.counts_all_deleted = True  # as every other read does
         reader.on_waiting = lambda partitions: None
         events: list[Event] = []
         size, is_last = 0, False
+        self._feeds.add(feed)
         try:
             async with reader:
                 began = reader.cursor
@@ -154,6 +158,7 @@ class LogRoutes(ServiceRoutes):
                 caller.check_again()
                 return events, reader.cursor, is_last, reader.deleted
         finally:
+            self._feeds.discard(feed)
             feed.close()
 
     async def _backward(

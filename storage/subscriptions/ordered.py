@@ -182,6 +182,8 @@ class OrderedSubscription(Subscription):
     _reported_late: tuple[int, ...] = ()
     _follows = True
     """Whether it waits for new events."""
+    reads_ahead = True
+    """Clear it before opening to read a partition only when none of its events are buffered."""
 
     def resume(self) -> None:
         if not self.is_closed:
@@ -189,7 +191,9 @@ class OrderedSubscription(Subscription):
             self._start_at({source.partition: first for source, first in self._cursor.items()})
 
     def _start_at(self, firsts: dict[int, int]) -> None:
-        merge = OrderedMerge(firsts, page=self._page, bytes_max=self.held_bytes_max)
+        merge = OrderedMerge(
+            firsts, page=self._page, bytes_max=self.held_bytes_max, reads_ahead=self.reads_ahead
+        )
         self._reader = OrderedReader(merge, self._read, self._poll if self._follows else None, self._report)
         self._unread = set(firsts)
         self._changed.set()

@@ -18,7 +18,7 @@ from allsource.node.http.connection_context import ConnectionContext, connection
 from allsource.node.http.errors import error_body
 from allsource.node.http.operations import NEEDS_LEADER, Operation, Parameter, Returns
 from allsource.node.http.queries import NOT_TYPES, PARTITION, PREFIXES, TYPES, Query
-from allsource.node.http.subscriptions.feed import FeedService, ServiceFeed
+from allsource.node.http.subscriptions.feed import FeedService, ServiceFeed, ordered_bytes
 from allsource.node.http.subscriptions.heartbeat import Heartbeat
 from allsource.node.http.subscriptions.transports import (
     EVENT_STREAM,
@@ -138,6 +138,7 @@ class Subscriptions:
         feed = ServiceFeed(
             self._service, self._partitions, context, user_admission, selection, least_page=PAGE_EVENTS
         )
+        held_bytes = ordered_bytes(context.budget.bytes_max, self._partitions, len(self._open))
         events = subscription_of(
             feed,
             selection,
@@ -145,7 +146,7 @@ class Subscriptions:
             start="beginning" if after else start_of(query.text("from") or "start", "query parameter"),
             page=PAGE_EVENTS if selection.ordered else PAGE_EVENTS_MAX,
             on_deleted="skip" if query.choice("on_deleted", "skip", "raise") else "raise",
-            prefetch_bytes=feed.prefetch_bytes,
+            prefetch_bytes=held_bytes if selection.ordered else None,
         )
         events.separates_deleted = True  # so that each `deleted` message has a cursor of its own
         transport = _transport_for(request, query)

@@ -147,14 +147,18 @@ class OrderedMerge:
     """Merges the partitions in `firsts`, each from its position there.
 
     A read asks for at most `page` events. The merge holds about `bytes_max` bytes at most, in two pages for
-    each partition, but a page has at least one event.
+    each partition, but a page has at least one event. Without `reads_ahead`, it holds one page for each.
     """
 
-    def __init__(self, firsts: Mapping[int, int], *, page: int, bytes_max: int) -> None:
+    def __init__(
+        self, firsts: Mapping[int, int], *, page: int, bytes_max: int, reads_ahead: bool = True
+    ) -> None:
         self._partitions = {number: _Partition(number, firsts[number]) for number in sorted(firsts)}
         self._all = list(self._partitions.values())
         self._page_events = page
         self._page_bytes = max(1, bytes_max // (2 * max(1, len(firsts))))
+        self._refill_bytes = self._page_bytes if reads_ahead else 0
+        """A partition is read again once it holds no more than this."""
         self._round = 0
 
     def discard(self) -> None:
@@ -181,7 +185,7 @@ class OrderedMerge:
             each
             for each in partitions
             if not each.reading_in
-            and each.size <= self._page_bytes
+            and each.size <= self._refill_bytes
             and (each.has_more or (not is_rereading and each.drained_in < needed_round))
         ]
         if due:

@@ -17,6 +17,7 @@ from allsource.node.http import log
 from allsource.node.http.connection import HttpConnection
 from allsource.node.http.submission import ServiceRoutes
 from allsource.node.http.subscriptions import heartbeat, subscribe
+from allsource.node.http.subscriptions.feed import ordered_bytes
 from allsource.storage.model.times import as_microseconds, read_time
 from allsource.testing.node import MemoryNode
 from tests.support.followers import Follower, messages
@@ -223,3 +224,11 @@ async def test_a_page_ends_after_a_round_that_took_most_of_its_timeout(
 async def test_an_empty_selector_is_rejected(http: aiohttp.ClientSession, target: str) -> None:
     async with http.get(f"/v1/{target}") as answer:
         assert answer.status == 400
+
+
+@pytest.mark.parametrize("budget", [32 << 20, 256 << 20, 1 << 40])
+def test_a_crowd_of_ordered_readers_gets_little_more_memory_than_the_least(budget: int) -> None:
+    shares = [ordered_bytes(budget, 32, others) for others in range(100)]
+    assert shares[0] > shares[-1] == 1 << 20
+    assert shares[0] <= 8 << 20
+    assert sum(shares) <= 100 * shares[-1] + budget // 8

@@ -41,8 +41,10 @@ def span_in(log: list[Event], fetch: Fetch) -> Span:
     )
 
 
-def merge_of(count: int, page: int = 4, bytes_max: int = 1 << 30) -> OrderedMerge:
-    return OrderedMerge(dict.fromkeys(range(count), 1), page=page, bytes_max=bytes_max)
+def merge_of(count: int, page: int = 4, bytes_max: int = 1 << 30, reads_ahead: bool = True) -> OrderedMerge:
+    return OrderedMerge(
+        dict.fromkeys(range(count), 1), page=page, bytes_max=bytes_max, reads_ahead=reads_ahead
+    )
 
 
 def run_round(merge: OrderedMerge, logs: list[list[Event]]) -> list[Event]:
@@ -85,7 +87,9 @@ class World:
         for _ in range(rnd.choice([0, 300])):
             self.write()
         self.stored = [event for log in self.logs for event in log]
-        self.merge = merge_of(count, rnd.choice([1, 3, 50]), rnd.choice([1, 20_000, 1 << 30]))
+        self.merge = merge_of(
+            count, rnd.choice([1, 3, 50]), rnd.choice([1, 20_000, 1 << 30]), bool(self.seed % 3)
+        )
         self.cursor = dict.fromkeys(range(count), 1)
 
     def write(self) -> None:
@@ -265,3 +269,10 @@ def test_the_held_events_stay_within_the_limit_when_their_size_jumps() -> None:
             assert size_of(delivery.events) <= 120_000 + EVENT_BYTES
             delivered += delivery.events
     assert len(delivered) == sum(map(len, logs))
+
+
+def test_without_reading_ahead_only_a_partition_that_holds_nothing_is_read() -> None:
+    logs = [log_of(0, *range(1, 20)), log_of(1, *range(100, 120))]
+    merge = merge_of(2, reads_ahead=False)
+    assert run_round(merge, logs) == logs[0][:4]
+    assert [fetch.partition for fetch in merge.begin_round()] == [0]
