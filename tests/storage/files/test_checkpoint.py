@@ -240,11 +240,11 @@ def test_a_failure_leaves_no_files_and_the_store_keeps_working(
 def test_lack_of_space_is_reported_before_any_work(
     storage: RocksStorage, writing: Writing, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    storage._disk_free_bytes_min = 256 << 20
+    storage.reserve_bytes = 256 << 20
     monkeypatch.setattr(rocksdb_checkpoint, "free_bytes", lambda path: 200 << 20)
     with pytest.raises(DiskFull, match="nearly full: 200 MiB free, 256 MiB must stay free"):
         storage.checkpoint(tmp_path / "copy")
-    storage._disk_free_bytes_min = 0
+    storage.reserve_bytes = 0
     room = {storage.path / "db": 1 << 40}
     monkeypatch.setattr(rocksdb_checkpoint, "free_bytes", lambda path: room.get(path, 1000))
     monkeypatch.setattr(rocksdb_checkpoint, "can_link", lambda file, directory: False)
