@@ -24,7 +24,7 @@ from allsource.storage.model.errors import DiskFull, Overloaded
 from allsource.storage.rocksdb.database import Database
 from allsource.storage.rocksdb.keys import COLUMN_FAMILIES
 from allsource.storage.rocksdb.options import MEMTABLES_MAX
-from allsource.storage.rocksdb.working_space import UsableSpace
+from allsource.storage.rocksdb.working_space import Usable, UsableSpace
 
 _LOOK_EVERY_S = 0.02
 _DISK_EVERY_S = 0.1
@@ -115,7 +115,7 @@ class Pressure:
     def _usable(self) -> int:
         return self._free - self._set_aside
 
-    def usable_bytes(self, free: int) -> int:
+    def usable_bytes(self, free: int) -> Usable:
         """The usable space, given the free space that was measured just now."""
         return self._usable_space.of(free, self._claim.size)
 
@@ -208,7 +208,7 @@ class Pressure:
             except OSError:
                 # Keep the last measurement. If the disk has failed, the next write or sync reports it.
                 return
-            self._set_aside = max(0, self._free - self.usable_bytes(self._free))
+            self._set_aside = max(0, self._free - self.usable_bytes(self._free).now)
 
     def _low_space(self) -> Refusal | None:
         if self._inodes < _INODES_MIN:

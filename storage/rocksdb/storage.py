@@ -591,7 +591,8 @@ class RocksStorage(RocksReader):
 
     def disk_space(self) -> tuple[int, int]:
         """See `OnLocalDisk`."""
-        return max(0, self._pressure.usable_bytes(free_bytes(self.path))), unflushed_bytes(self._database)
+        usable = self._pressure.usable_bytes(free_bytes(self.path))
+        return max(0, usable.lasting), unflushed_bytes(self._database)
 
     def replica_bytes(self) -> Mapping[int, int]:
         """See `OnLocalDisk`."""

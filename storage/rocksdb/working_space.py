@@ -31,16 +31,17 @@ def compaction_bytes(database: Database, family: Rdict) -> int:
     merges all of level 0 with the base level, and continues with a few tables at a time."""
     tables, flushed = (property_of(family, n) for n in ("live-sst-files-size", "cur-size-all-mem-tables"))
     # The flushed table is written twice. It is small if all tables are, because blob files get the rest.
-    return flushed + min(flushed, tables) + min(tables, _largest_job(database, family))
+    return flushed + min(flushed, tables) + min(tables, max(_next_jobs(database, family)))
 
 
-def _largest_job(database: Database, family: Rdict) -> int:
+def _next_jobs(database: Database, family: Rdict) -> tuple[int, int]:
+    """The sizes of a compaction of level 0, and of one further down."""
     stats = _LEVEL.findall(family.property_value("rocksdb.levelstats") or "")
     levels = [(int(files), int(mib) << 20) for files, mib in stats]
     first_job = levels[0][1] + levels[property_of(family, "base-level")][1] + (2 << 20)  # they are rounded
     # Tables from a restore, or from a time with larger write buffers, exceed the size of new ones.
     table = max(table_bytes(database.write_buffer_bytes), *(size // max(1, n) for n, size in levels))
-    return max(first_job, (TABLES_PER_JOB + 1) * table)
+    return first_job, (TABLES_PER_JOB + 1) * table
 
 
 def table_and_blob_bytes(database: Database) -> int:
@@ -51,15 +52,21 @@ def table_and_blob_bytes(database: Database) -> int:
 
 def working_bytes(database: Database) -> int:
     """The working space: a compaction in each family of each store, and the copy of one blob file."""
+    return _working_bytes(database)[1]
+
+
+def _working_bytes(database: Database) -> tuple[int, int]:
+    """The usual working space, and the present one. That is larger while compactions lag."""
     blobs, files = (property_of(database.events, n) for n in ("live-blob-file-size", "num-blob-files"))
-    total = min(blobs, max(database.write_buffer_bytes, blobs // max(1, files)))
+    usual = present = min(blobs, max(database.write_buffer_bytes, blobs // max(1, files)))
     for role in keys.BY_PARTITION:
         family = database.families[role]
         if tables := property_of(family, "live-sst-files-size"):
-            # The usual peak keeps the sum steady. The next job exceeds it only if compactions lag.
-            usual = _BUFFERS_PER_FAMILY * buffer_bytes(database.write_buffer_bytes, role)
-            total += min(tables, max(usual, _largest_job(database, family)))
-    return total * database.stores_on_disk
+            first_job, later_job = _next_jobs(database, family)
+            peak = max(later_job, _BUFFERS_PER_FAMILY * buffer_bytes(database.write_buffer_bytes, role))
+            usual += min(tables, peak)
+            present += min(tables, max(peak, first_job))
+    return usual * database.stores_on_disk, present * database.stores_on_disk
 
 
 def _has_held_tables(family: Rdict) -> bool:
@@ -67,6 +74,14 @@ def _has_held_tables(family: Rdict) -> bool:
     if property_of(family, "num-live-versions") == 1:  # the total costs a set of all tables
         return False
     return property_of(family, "total-sst-files-size") > property_of(family, "live-sst-files-size")
+
+
+class Usable(NamedTuple):
+    """The usable space, which may be negative."""
+
+    lasting: int
+    now: int
+    """Less while compactions lag, because their next job is then larger."""
 
 
 class _Reading(NamedTuple):
@@ -83,8 +98,8 @@ class UsableSpace:
         self._database = database
         self._last = _Reading()
 
-    def of(self, free: int, claimed: int = 0) -> int:
-        """The usable space, which may be negative. `free` was measured just now, and `claimed` is the most
+    def of(self, free: int, claimed: int = 0) -> Usable:
+        """`free` was measured just now, and `claimed` is the most
         that a running step of `reclaim` or of a purge may write."""
         database, last = self._database, self._last
         live = table_and_blob_bytes(database)
@@ -93,8 +108,8 @@ class UsableSpace:
             or any(property_of(database.db, name) for name in _SIGNS_OF_BORROWING)
             or any(_has_held_tables(database.families[role]) for role in keys.BY_PARTITION)
         )
-        working, borrowed = working_bytes(database), 0
+        (usual, working), borrowed = _working_bytes(database), 0
         if is_borrowing or last.is_borrowing:  # a job may have ended since `free` was measured
             borrowed = max(0, min(last.capacity - free - live, working + claimed))
         self._last = _Reading(free + live + borrowed, is_borrowing)
-        return free + borrowed - working
+        return Usable(free + borrowed - usual, free + borrowed - working)

@@ -140,14 +140,25 @@ def test_11_what_a_compaction_has_borrowed_counts_as_usable(tmp_path, monkeypatc
             "property_of",
             lambda family, name: running[0] if name == "num-running-compactions" else real(family, name),
         )
-        usable = space.of(100 * MIB)
+        usable = space.of(100 * MIB).now
         assert usable < 93 * MIB
         running[0] = 1
-        assert [space.of(mib * MIB) for mib in (98, 94, 100)] == [usable] * 3
-        assert space.of(50 * MIB) == 50 * MIB, "no job borrows more than the working space"
+        assert [space.of(mib * MIB).now for mib in (98, 94, 100)] == [usable] * 3
+        assert space.of(50 * MIB).now == 50 * MIB, "no job borrows more than the working space"
         running[0] = 0
         space.of(94 * MIB)
-        assert space.of(94 * MIB) == usable - 6 * MIB, "another program has taken it"
+        assert space.of(94 * MIB).now == usable - 6 * MIB, "another program has taken it"
+
+
+def test_11_compactions_that_lag_do_not_lower_the_space_that_lasts(tmp_path):
+    with opened(tmp_path, TINY) as storage:
+        storage.database.events.set_options({"disable_auto_compactions": "true"})
+        load = Load(storage)
+        while table_and_blob_bytes(storage.database) < 20 * MIB:
+            load.step()
+        usable = UsableSpace(storage.database).of(100 * MIB)
+        assert usable.now <= 80 * MIB
+        assert usable.lasting > 85 * MIB
 
 
 @pytest.mark.parametrize("size", [IN_TABLES, IN_BLOB_FILES])
