@@ -283,12 +283,12 @@ def test_a_later_import_ends_the_timers_of_streams_that_the_source_has_removed(s
         export_anew(source) if is_new_file else source.export()
         target.load(*options)
         assert pending(target) == pending(source)
-    newer = source.lines()
+    newer = source.file.read_bytes()  # with the padding of erased lines, which the mark counts
     source.write(older)
     target.load("--again", "--skip-deleted", *options)
     assert pending(target) == pending(source), "an older export changes nothing"
 
-    source.write(newer)
+    source.file.write_bytes(newer)
     for stream in {each[0] for each in pending(source)}:
         source.db.erase(stream)
     export_anew(source) if is_new_file else source.export()
