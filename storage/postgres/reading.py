@@ -28,8 +28,6 @@ _LAST_NUMBER = f"""
                     (SELECT position FROM marks WHERE partition_id = $1 AND name = '{TAG_MARKS}' || $2), 0)
 """
 _NO_STREAM = "NULL::timestamptz, NULL::timestamptz, NULL::bytea"
-_ANY_HEAD = f"SELECT {NUMBER_MAX}, {_NO_STREAM}, $1::integer, $2::text"
-"""Costs no lookup. It names both arguments, because PostgreSQL needs the type of an unused one."""
 _STREAM_HEAD = f"""
     SELECT coalesce(current_version, 0), created_at, updated_at, state
     FROM (SELECT) AS one LEFT JOIN (
@@ -75,22 +73,21 @@ class Range(NamedTuple):
     forward: bool
     has_period: bool
 
-    def bounds(self, head: str) -> str:
-        """A table `bounds` of one row: the columns of a `Source.head`, and the range `low` to `high`."""
+    def ends(self, newest: str) -> tuple[str, str]:
+        """The lowest and the highest number, given the source's newest one."""
         key, number, _ = SOURCES[self.kind]
-        low, high = ("$3::bigint", "newest") if self.forward else ("1::bigint", "least($3::bigint, newest)")
+        low, high = (
+            ("$3::bigint", newest) if self.forward else ("1::bigint", f"least($3::bigint, {newest})")
+        )
         if self.has_period:
             low = f"greatest({low}, {last_until(key, number, '< $9')} + 1)"
             high = f"least({high}, {last_until(key, number, '<= $10')})"
-        return f"""(
-            SELECT *, {low} AS low, {high} AS high
-            FROM ({head} OFFSET 0) AS head (newest, created_at, updated_at, state) OFFSET 0) AS bounds"""
+        return low, high
 
-    @property
-    def events(self) -> str:
-        """The table and the condition for the events within `bounds`."""
+    def events(self, low: str, high: str) -> str:
+        """The table and the condition for the source's events between two numbers."""
         key, number, _ = SOURCES[self.kind]
-        return f"events WHERE {key} AND {number} BETWEEN low AND high"
+        return f"events WHERE {key} AND {number} BETWEEN {low} AND {high}"
 
     @property
     def order(self) -> str:
@@ -119,16 +116,16 @@ def prepared(read: PageRead, source: EventSource) -> tuple[Range, list[Any]]:
 
 
 @cache
-def full_page(within: Range, *, by_type: bool, only_listed: bool, has_labels: bool) -> str:
+def full_page(within: Range, *, takes_all: bool, by_type: bool, only_listed: bool, has_labels: bool) -> str:
     """The statement that returns a read's events up to its limit, however many it must pass over. `by_type`
     reads them from the index of a partition's types."""
-    wanted = f"{within.events} AND {IS_WANTED} AND {IS_LISTED if only_listed else 'true'}"
+    # PostgreSQL needs the type of every argument. The planner drops what follows `true OR`.
+    wanted = f"""{within.events(*within.ends(str(NUMBER_MAX)))}
+        AND (true OR $1::integer = 0 OR $2::text = '')
+        AND ({takes_all} OR {IS_WANTED}) AND ({not only_listed} OR {IS_LISTED})"""
     page = f"{within.order} LIMIT $4::bigint"
     if by_type:
         wanted = f"""unnest($6::text[]) AS one_type, LATERAL (
             SELECT * FROM {wanted} AND event_type = ANY (ARRAY[one_type])
             ORDER BY event_type {within.direction}, {page}) AS found"""
-    return f"""
-        SELECT page.* FROM {within.bounds(_ANY_HEAD)}, LATERAL (
-            SELECT {EVENT_COLUMNS}, {labels_column(has_labels)} FROM {wanted} ORDER BY {page}) AS page
-    """
+    return f"SELECT {EVENT_COLUMNS}, {labels_column(has_labels)} FROM {wanted} ORDER BY {page}"
