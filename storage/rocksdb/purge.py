@@ -195,6 +195,7 @@ class Purge:
         if self._complete and is_cheaper_to_move(files, _table_bytes(database.events), self._spare_bytes()):
             self._empty([file for file in files if file.garbage])
         oldest = None
+        self._returned.is_proven = False  # the merge may have deleted only files that are new
         while True:
             files = database.blob_files()
             needed = max((count for count, file in enumerate(files, 1) if file.path in wanted), default=0)

@@ -197,7 +197,6 @@ class Reclaimer:
 
     def _reclaim(self, partitions: Sequence[int]) -> None:
         if partitions:
-            self.returned.is_proven = False
             self._unflushed, self._retry_s = list(keys.COLUMN_FAMILIES), _FIRST_RETRY_S
             for left in self._uncompacted.values():
                 left.update(partitions)
@@ -236,6 +235,7 @@ class Reclaimer:
 
     def _collect_blobs(self) -> None:
         database, oldest = self._database, None
+        self.returned.is_proven = False  # the earlier rounds may have deleted only files that are new
         while not self._is_closing and (files := self._worth_collecting(stored := database.blob_files())):
             tables = self._compaction_bytes(keys.EVENTS)
             spare = self.pressure.spare_bytes(free_bytes(database.path)) - tables
