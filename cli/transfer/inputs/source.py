@@ -28,7 +28,8 @@ else:
 AHEAD_BYTES_MAX = 8 << 20
 """The limit for text that was read but not yet taken."""
 _BLOCK = 1 << 20
-_OPENERS: dict[bytes, Callable[[BufferedReader], BufferedIOBase]] = {
+_FIELD_BYTES_MAX = 16
+_OPENERS: dict[bytes, Callable[[BufferedIOBase], BufferedIOBase]] = {
     b"\x1f\x8b": gzip.open,
     b"\x28\xb5\x2f\xfd": zstd.open,
     b"\x50\x2a\x4d\x18": zstd.open,  # the skippable frame with which `pzstd` begins
@@ -39,11 +40,23 @@ NOT_UTF8 = (
 )
 
 
+class _Arrived(BufferedIOBase):
+    """A file for a decompressor, which would otherwise wait until a pipe has filled its buffer."""
+
+    def __init__(self, file: BufferedReader) -> None:
+        self._file = file
+
+    def read(self, size: int | None = -1, /) -> bytes:
+        """What has arrived, except that a short field, such as gzip's magic number, is read whole."""
+        return self._file.read1(size) if size and size > _FIELD_BYTES_MAX else self._file.read(size)
+
+
 def text_of(file: BufferedReader, encoding: str | None = None) -> Iterator[bytes]:
     """Yield the file's text in UTF-8. `encoding` applies unless the text has a byte order mark. Raises
     `InvalidRequest`. Text that needs no conversion is left to its parser to validate, which is faster."""
     magic, codec = file.peek(4), codecs.lookup(encoding or "utf-8")
-    plain = next((opener(file) for start, opener in _OPENERS.items() if magic.startswith(start)), file)
+    openers = (opener for start, opener in _OPENERS.items() if magic.startswith(start))
+    plain = next((opener(_Arrived(file)) for opener in openers), file)
     named = webencodings.Encoding(codec.name, codec)  # not by its label: the web's latin-1 is windows-1252
     try:
         start, rest = plain.read(4), iter(lambda: plain.read1(_BLOCK), b"")
