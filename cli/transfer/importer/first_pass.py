@@ -126,7 +126,7 @@ class FirstPass:
                 await asyncio.sleep(0)  # for signals and the client's connections
         except InvalidRequest:
             if not check.records:  # the skipped text may explain why the first record fails
-                for warning in self._skipped_text:
+                for warning in dict.fromkeys(self._skipped_text):
                     warn(warning)
             raise
         finally:

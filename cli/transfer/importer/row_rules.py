@@ -23,7 +23,7 @@ from allsource.cli.event_text.records import Place
 from allsource.cli.transfer.destination import StreamMismatch, at_line
 from allsource.cli.transfer.importer.options import Options
 from allsource.cli.transfer.inputs.events import IdSource, is_derived
-from allsource.cli.transfer.inputs.id_field import is_from_field
+from allsource.cli.transfer.inputs.id_field import field_id, is_from_field, plain
 from allsource.cli.transfer.stream_state.deleted_copies import COPY_KEY_BYTES
 from allsource.cli.transfer.stream_state.deletions import copy_key
 from allsource.storage.model.errors import Rejected
@@ -34,23 +34,28 @@ _EDITED = (
     " change. Pass --skip-edited to keep the stored events, or give the row a new id to store it too"
 )
 _WITHOUT_ID = (
-    "this row has no id, and stream {stream!r} has imported events that this input lacks. The row may be"
+    "this row has no id, and stream {stream!r} has events that may come from another input. The row may be"
     " one of them: inputs can overlap, and an edit or another option changes a row's derived id. Repeat the"
-    " options of the earlier import, or remove the rows that were imported before and pass --new-events"
+    " options of any earlier import, or remove the rows that were imported before and pass --new-events"
 )
 _OTHER_ID = (
-    "stream {stream!r} has events that were imported with another --id or --type, or without an id, and"
-    " this row may be one of them. Repeat the options of the earlier import, or remove the rows that were"
-    " imported before and pass --new-events"
+    "stream {stream!r} has events that may have been imported with another --id or --type, or without an"
+    " id, or with 007 or 7.0 for the id 7. This row may be one of them. Repeat the options and ids of any"
+    " earlier import, or remove the rows that were imported before and pass --new-events"
 )
 _ERASED = (
-    "stream {stream!r} has erased events, and this row may be one of them under another id. Repeat the"
-    " options of the earlier import, or remove the rows that were imported before and pass --new-events"
+    "stream {stream!r} has erased events, and this row may be one of them with another type or id. Remove"
+    " the row if so, and otherwise pass --new-events"
+)
+_SAME_BEGINNING = (
+    "up to here, the rows of stream {stream!r} equal the beginning of an earlier input, so they cannot be"
+    " stored as new events. Remove them if they were imported before, or give the rows ids with --id"
 )
 _IN_DOUBT = (
     "stream {stream!r} has deleted events, and no id shows whether they include {count} of the input from"
-    " here on. Pass --assume-new {name} if none was imported before, or --assume-deleted {name} to skip as"
-    " many as the stream has lost. A name that ends in * is a prefix"
+    " here on. Pass --assume-new {name} to store each row with an unknown id, which is right if all imports"
+    " have kept ids from the same --id. --assume-deleted {name} skips as many rows as the stream has lost,"
+    " even new ones. A name that ends in * is a prefix"
 )
 _MAY_BE_ERASED = (
     "stream {stream!r} has lost erased events, and no id shows which rows of the input they are. Remove the"
@@ -58,8 +63,10 @@ _MAY_BE_ERASED = (
 )
 _UNKNOWN_FIELD = (
     "stream {stream!r} has deleted events, and no stored id shows that earlier imports have used this --id."
-    " Repeat their --id, or pass --assume-new {name} if none of its rows was imported before"
+    " Pass --assume-new {name} if they have, or if none of its rows was imported before"
 )
+VALUE_END = b"\xff"
+"""No UTF-8 text has this byte."""
 _GENERATION_MAX = 1 << 32
 """The id of an undeleted copy ends in a version, which is below this. Other ids end in a hash."""
 
@@ -73,9 +80,11 @@ class Row(NamedTuple):
     content: int
     """The `content_digest`. A derived id needs none, because it covers the content."""
     whole_row: int
-    """The hash of the data, if that is the whole row."""
+    """The hash of the data if that is the whole row, or else of the type and data if it has no id."""
     other_id: int
-    """The hash of the id that the row would get with more or fewer fields."""
+    """The hash of `EventReader.other_id`."""
+    value_at: int
+    """Where the value of `--id` begins in the values of the batch."""
     time_us: int
     line: int
     item: int
@@ -84,14 +93,21 @@ class Row(NamedTuple):
     def place(self) -> Place:
         return Place(self.line, self.item)
 
+    @property
+    def hashes(self) -> tuple[int, ...]:
+        """What relates the row to an event that has one of them too."""
+        return hash(self.id), self.whole_row, self.other_id
+
 
 class Held(NamedTuple):
     """What the rules need of an event that the stream has."""
 
     type: str
-    data: int
-    """A hash."""
+    hashes: tuple[int, ...]
+    """Of its id, its data, its type and data, and another id that its row would get now."""
     is_erased: bool
+    may_be_imported: bool
+    """Whether an import of such rows may have computed its id. Timers and commands also compute ids."""
     contents: tuple[int, ...]
     """The digests of the rows that equal this event. Empty if it is erased, or was not compared."""
 
@@ -116,10 +132,14 @@ class StreamRules:
     or `count`. Each batch of rows then goes through `match`, `deleted` if the stream has a `loss`, and
     `check_new`. These raise `StreamMismatch` if the user must choose."""
 
-    def __init__(self, stream: str, options: Options, id_field: str | None, types: Container[str]) -> None:
+    def __init__(
+        self, stream: str, options: Options, id_field: str | None, types: Container[str], values: bytearray
+    ) -> None:
         self.stream, self.options, self._id_field = stream, options, id_field
         self._types = types
         """The event types of the input so far."""
+        self._values = values
+        """The values of `--id` in the batch, each ended by `VALUE_END`."""
         self.loss: Loss | None = None
         self.relies_on_field: Rejected | None = None
         """The error to raise unless the store shows, in any stream, that it knows this `--id`."""
@@ -131,26 +151,30 @@ class StreamRules:
         """The events with computed ids, by type and by whether another `--id`, or none, has given them."""
         self._hashes = Counter[int]()
         """The hashes of the ids and the data of the held events."""
-        self._erased = Counter[tuple[str, bool]]()
-        """The erased events, by type and by whether their ids are computed."""
-        self._has_present_row = False
-        """Whether a row has shown that the input gives the ids that an earlier import gave."""
+        self._erased = Counter[tuple[str, bool, bool]]()
+        """The erased events, by type, by whether their ids are computed, and by whether from this field."""
+        self._has_same_ids = False
+        """Whether an event has shown that an earlier import computed its ids like this one."""
+        self._last_present: Row | None = None
+        self.continued: set[bytes] = set()
+        """With `--new-events`, the ids after which an earlier input had another row."""
 
     def hold(self, event_id: bytes, held: Held) -> None:
         """Remember an event that may be a row of the input, or may equal one."""
         self._unmatched[event_id] = held
         if is_copy(event_id):
             self._copies[event_id[:COPY_KEY_BYTES]] = event_id
-        self._hashes.update((hash(event_id), held.data))
+        self._hashes.update(held.hashes)
         self.count(event_id, held)
 
     def count(self, event_id: bytes, held: Held, change: int = 1) -> None:
         """Only count an event, which takes no memory."""
-        if is_derived(event_id):
-            has_same_field = self._id_field is not None and is_from_field(event_id, self._id_field)
+        has_same_field = self._id_field is not None and is_from_field(event_id, self._id_field)
+        self._has_same_ids |= has_same_field
+        if held.may_be_imported:
             self._imported[held.type, not (has_same_field or is_copy(event_id))] += change
         if held.is_erased:
-            self._erased[held.type, is_derived(event_id)] += change
+            self._erased[held.type, is_derived(event_id), has_same_field] += change
 
     def match(self, rows: Iterable[Row]) -> dict[bytes, bool]:
         """The ids of the present rows, each with whether the stream has only an undeleted copy of it."""
@@ -160,7 +184,7 @@ class StreamRules:
             if self._copies and event_id not in self._unmatched:
                 event_id = self._copies.get(copy_key(self.stream, row.id), row.id)
             if held := self._unmatched.pop(event_id, None):
-                self._hashes.subtract((hash(event_id), held.data))
+                self._hashes.subtract(held.hashes)
                 self.count(event_id, held, -1)
                 self.check_present(row, held)
                 present[row.id] = event_id != row.id
@@ -168,7 +192,7 @@ class StreamRules:
 
     def check_present(self, row: Row, held: Held) -> None:
         """Check that a row has the content of the event with its id."""
-        self._has_present_row = True
+        self._has_same_ids, self._last_present = True, row
         is_edited = held.contents and row.content and row.content not in held.contents
         if is_edited and not self.options.skip_edited:
             raise self._error(row, _EDITED)
@@ -233,28 +257,36 @@ class StreamRules:
         loss.unexplained -= len(lost)
         return lost
 
-    def check_new(self, rows: Iterable[Row]) -> None:
+    def check_new(self, rows: Iterable[Row], *, is_last: bool = False) -> None:
         """Check that none of these missing rows can be an unmatched event."""
+        if (last := self._last_present) and last.id in self.continued and (is_last or any(rows)):
+            raise self._error(last, _SAME_BEGINNING)
         if self.options.new_events or not (self._unmatched or self._imported or self._erased):
             return
-        types = self._types
-        # Timers and commands also give their events ids of the derived form, so the type must fit too.
-        imported = {is_other for type_, is_other in +self._imported if type_ in types}
-        # No data shows whether an erased event was the row with another type, or with an id of its own.
-        erased = () if self._has_present_row else +self._erased
-        has_erased_of_other_type = any(is_computed and type_ not in types for type_, is_computed in erased)
+        imported, erased = +self._imported, +self._erased
+        has_other_ids = any(is_other and type_ in self._types for type_, is_other in imported)
+        # An erased event has no data. Only an id from the same field shows which row it was.
+        erased_types = [type_ for type_, _, has_same_field in erased if has_same_field]
+        unknown = [] if self._has_same_ids else [is_computed for _, is_computed, _ in erased]
         for row in rows:
-            is_stored = any(each and self._hashes[each] for each in (row.whole_row, row.other_id))
+            is_stored = any(each and self._hashes[each] for each in row.hashes)
             if row.source == IdSource.DERIVED:
-                if imported or is_stored or erased:
+                if imported or is_stored or unknown:
                     raise self._error(row, _WITHOUT_ID if imported or is_stored else _ERASED)
             elif row.source != IdSource.EXPORT:
                 # If a row's own id has the derived form, such events may be earlier rows of its source.
                 is_distinct = row.source == IdSource.FIELD or not is_derived(row.id)
-                if is_stored or (True in imported and is_distinct):
+                if is_stored or (has_other_ids and is_distinct):
                     raise self._error(row, _OTHER_ID)
-                if has_erased_of_other_type and row.source == IdSource.FIELD:
+                if row.source == IdSource.FIELD and (any(unknown) or self._had_type(row, erased_types)):
                     raise self._error(row, _ERASED)
+
+    def _had_type(self, row: Row, types: Iterable[str]) -> bool:
+        """Whether an unmatched event has the id that the row would get with one of these types."""
+        field, start = self._id_field or "", row.value_at
+        value = self._values[start : self._values.index(VALUE_END, start)].decode(errors="surrogatepass")
+        ids = (field_id(self.stream, type_, field, one) for type_ in types for one in {value, plain(value)})
+        return any(id_ in self._unmatched for id_ in ids)
 
     def _error(self, row: Row, message: str, **values: str) -> Rejected:
         text = message.format(stream=self.stream, name=shlex.quote(self.stream), **values)

@@ -16,21 +16,32 @@ from collections.abc import Container, Iterable, Iterator
 from contextlib import aclosing, suppress
 from typing import NamedTuple
 
-from allsource.cli.event_text.event_fields import Fields
+import msgspec
+
+from allsource.cli.event_text.event_fields import Fields, text_of_value
 from allsource.cli.event_text.records import Place
 from allsource.cli.transfer.destination import Destination, Head
 from allsource.cli.transfer.export_format.lines import Stored
 from allsource.cli.transfer.importer.options import Options
-from allsource.cli.transfer.importer.row_rules import Held, Loss, Row, StreamRules, is_copy
-from allsource.cli.transfer.inputs.events import EventReader, IdSource, content_digest
-from allsource.cli.transfer.inputs.id_field import is_from_field
-from allsource.client import AccessDenied, Event
+from allsource.cli.transfer.importer.row_rules import VALUE_END, Held, Loss, Row, StreamRules, is_copy
+from allsource.cli.transfer.inputs.events import (
+    EventReader,
+    IdSource,
+    comparable,
+    content_digest,
+    follows,
+    is_derived,
+)
+from allsource.cli.transfer.inputs.foreign import value_at
+from allsource.cli.transfer.inputs.id_field import field_id, id_value, is_from_field, plain
+from allsource.client import AccessDenied, Event, InvalidRequest
+from allsource.node.http import rawjson
 from allsource.storage.concurrency.tasks import for_each
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.stream_names.snapshots import is_snapshot_stream
 
-_ROW = struct.Struct("<16sB6q")
+_ROW = struct.Struct("<16sB7q")
 """A `Row`, packed to save memory. It begins with the id."""
 
 
@@ -55,6 +66,10 @@ class StoredRows:
         self._options, self._id_field = options, id_field
         self._rows: defaultdict[str, bytearray] = defaultdict(bytearray)
         self._types: set[str] = set()
+        self._values = bytearray()
+        self._type_field: str | None = None
+        self._has_data = False
+        """Whether a row has a field `data`. Without one, any import has stored the whole row."""
         self._has_contents = False
         """Whether any row has a digest to compare."""
         self._rules: dict[str, StreamRules] = {}
@@ -75,17 +90,24 @@ class StoredRows:
             # A CloudEvent that is delivered again may have other attributes, such as `traceparent`.
             content = content_digest(event, item.labels, with_metadata="specversion" not in fields)
             self._has_contents = True
-        whole_row, other_id = hash(event.data) if reader.wraps else 0, hash(reader.other_id(item, fields))
+        self._type_field, start = reader.type_field, len(self._values)
+        if reader.id_source == IdSource.FIELD:
+            self._values += reader.id_value.encode(errors="surrogatepass") + VALUE_END
+        self._has_data |= not self._type_field or "data" in fields
+        whole_row = hash(event.data) if self._type_field else 0
+        if not whole_row and reader.id_source == IdSource.DERIVED:
+            whole_row = hash((event.type, event.data))
+        other_id = hash(reader.other_id(item, fields))
         time_us = item.timestamp_us if is_old else 0
         self._rows[item.stream] += _ROW.pack(
-            event.id, reader.id_source, content, whole_row, other_id, time_us, *item.place
+            event.id, reader.id_source, content, whole_row, other_id, start, time_us, *item.place
         )
         self._types.add(event.type)
         self.last_place = item.place
 
     def add_exported(self, item: Stored) -> None:
         """Remember an event of an export, with its original time if that was read."""
-        packed = _ROW.pack(item.event.id, IdSource.EXPORT, 0, 0, 0, item.timestamp_us, *item.place)
+        packed = _ROW.pack(item.event.id, IdSource.EXPORT, 0, 0, 0, 0, item.timestamp_us, *item.place)
         self._rows[item.stream] += packed
 
     def is_deleted(self, item: Stored, first_version: int) -> bool | None:
@@ -107,11 +129,13 @@ class StoredRows:
             rows = self._rows.pop(stream)
             with suppress(AccessDenied):
                 if rules := self._rules.get(stream) or await self._read(destination, stream, rows, is_last):
-                    await self._apply(destination, rules, rows, imported_lines)
+                    await self._apply(destination, rules, rows, imported_lines, is_last)
                     if rules.relies_on_field:
                         errors.append(rules.relies_on_field)
 
         await for_each(list(self._rows), compare_stream)
+        if not self._rows:
+            self._values.clear()
         if errors and not self._is_field_known:
             raise errors[0]
 
@@ -132,7 +156,12 @@ class StoredRows:
         await for_each(list(self._rows), find)
 
     async def _apply(
-        self, destination: Destination, rules: StreamRules, rows: bytearray, imported_lines: int
+        self,
+        destination: Destination,
+        rules: StreamRules,
+        rows: bytearray,
+        imported_lines: int,
+        is_last: bool,
     ) -> None:
         stream, present = rules.stream, rules.match(_unpacked(rows))
         known: Container[bytes] = present
@@ -151,7 +180,7 @@ class StoredRows:
             )
             self._deleted.setdefault(stream, set()).update(deleted)
             known = deleted.union(present)
-        rules.check_new(_unpacked(rows, without=known))
+        rules.check_new(_unpacked(rows, without=known), is_last=is_last)
         if self._options.keep_times:
             self._note_late(destination, stream, _unpacked(rows, without=known))
 
@@ -173,31 +202,56 @@ class StoredRows:
         """
         if (head := await destination.head(stream)) is None:
             return None
-        rules = StreamRules(stream, self._options, self._id_field, self._types)
+        rules = StreamRules(stream, self._options, self._id_field, self._types, self._values)
         if head.first_version > 1:
             rules.loss = await self._loss_of(destination, stream, head)
             self._first_versions[stream] = head.first_version
-        hashes: set[int] = set()
+        hashes, previous, is_new = set[int](), b"", self._options.new_events
         async with aclosing(destination.events(stream, head.first_version, head.version)) as events:
             async for event in events:
                 self._is_field_known = self._is_field_known or self._is_from_field(event.id)
                 if rules.loss is None and rows.startswith(event.id):
-                    row = Row._make(_ROW.unpack_from(rows))
-                    rules.check_present(row, _held(event, is_compared=bool(row.content)))
+                    row, previous = Row._make(_ROW.unpack_from(rows)), event.id
+                    rules.check_present(row, self._held(event, (), is_compared=bool(row.content)))
                     del rows[: _ROW.size]
-                    if is_last and not rows:
+                    if is_last and not rows and not is_new:
                         break
-                elif not is_last or is_copy(event.id):
-                    rules.hold(event.id, _held(event, is_compared=self._has_contents))
+                    continue
+                if is_new and previous and not self._id_field and follows(event, previous):
+                    rules.continued.add(previous)
+                related = (
+                    *map(hash, (event.id, event.data, (event.type, event.data), self._id_now(event))),
+                )
+                hashes = hashes or {each for row in _unpacked(rows) for each in row.hashes if each}
+                if not is_last or is_copy(event.id) or not hashes.isdisjoint(related) or event.erased:
+                    rules.hold(event.id, self._held(event, related, is_compared=self._has_contents))
+                    previous = event.id if not is_last or related[0] in hashes else previous
                 else:
-                    hashes = hashes or _hashes_in(rows)
-                    if hashes.isdisjoint((hash(event.id), hash(event.data))):
-                        rules.count(event.id, _held(event, is_compared=False))
-                    else:
-                        rules.hold(event.id, _held(event, is_compared=self._has_contents))
+                    rules.count(event.id, self._held(event, related, is_compared=False))
         if not is_last:
             self._rules[stream] = rules
         return rules
+
+    def _held(self, event: Event, hashes: tuple[int, ...], *, is_compared: bool) -> Held:
+        contents: tuple[int, ...] = ()
+        if is_compared and event.data:
+            contents = (content_digest(event, event.labels),)
+            if event.metadata:  # a row without metadata loses nothing if the event has some
+                contents += (content_digest(event, event.labels, with_metadata=False),)
+        # A whole row includes its type, unlike most events of applications.
+        text = comparable(event.data) if b"\\u" in event.data or b"\\/" in event.data else event.data
+        is_row = self._has_data or event.erased or msgspec.json.encode(event.type)[1:-1] in text
+        return Held(event.type, hashes, event.erased, is_row and is_derived(event.id), contents)
+
+    def _id_now(self, event: Event) -> bytes:
+        """The id that the event's row would get with a plain number, and with the input's `--type`."""
+        if self._id_field and self._type_field and self._is_from_field(event.id):
+            with suppress(InvalidRequest):
+                row = rawjson.members(event.data)
+                type_, value = text_of_value(value_at(row, self._type_field)), id_value(row, self._id_field)
+                if (type_, plain(value)) != (event.type, value):
+                    return field_id(event.stream, type_, self._id_field, plain(value))
+        return event.id
 
     async def _loss_of(self, destination: Destination, stream: str, head: Head) -> Loss:
         partition, lost = partition_of(stream, destination.partitions), head.first_version - 1
@@ -213,11 +267,6 @@ def _unpacked(rows: bytearray, without: Container[bytes] = ()) -> Iterator[Row]:
     return (Row._make(values) for values in _ROW.iter_unpack(rows) if values[0] not in without)
 
 
-def _hashes_in(rows: bytearray) -> set[int]:
-    """The hashes of the ids and the data by which an event can be related to one of the rows."""
-    return {each for row in _unpacked(rows) for each in (hash(row.id), row.whole_row, row.other_id) if each}
-
-
 async def _losses_in(destination: Destination, partition: int) -> dict[str, tuple[int, int]]:
     """By stream, the time of its last deletion record, and its lowest erased version or 0."""
     losses: dict[str, tuple[int, int]] = {}
@@ -226,12 +275,3 @@ async def _losses_in(destination: Destination, partition: int) -> dict[str, tupl
         lowest = [low for low, _ in record.state.erased[:1] + record.erased_deleted[:1]]
         losses[record.stream] = record.timestamp_us, min(filter(None, [earlier, *lowest]), default=0)
     return losses
-
-
-def _held(event: Event, *, is_compared: bool) -> Held:
-    contents: tuple[int, ...] = ()
-    if is_compared and event.data:
-        contents = (content_digest(event, event.labels),)
-        if event.metadata:  # a row without metadata loses nothing if the event has some
-            contents += (content_digest(event, event.labels, with_metadata=False),)
-    return Held(event.type, hash(event.data), event.erased, contents)

@@ -62,6 +62,8 @@ def as_json(
     lines, searched = tee(source)
     header = _find_header(searched, columns.wanted)
     del searched  # or `tee` would keep every line for it
+    if header.is_cut:
+        raise InvalidRequest("a name in the header has a line break or an open quotation mark: remove it")
     *above, _ = islice(lines, header.line)
     if any(re.search(r"\w", line) and not re.match(r"\W*sep=", line) for line in above):  # sep= is Excel's
         warn(f"the header is line {header.line}; the text above it is not imported")
@@ -114,6 +116,8 @@ class _Header(NamedTuple):
     delimiter: str
     is_padded: bool
     """Whether a space follows each delimiter."""
+    is_cut: bool
+    """Whether the line ends within quotation marks."""
     cells: list[str]
     names: list[str]
     """The cells, with the names that pandas gives the first columns if they have none."""
@@ -128,12 +132,12 @@ def _find_header(lines: Iterator[str], wanted: Collection[str]) -> _Header:
         if size > _SEARCHED_MAX or (start and _JSON_START.match(start)):
             break
         for mark in filter(line.__contains__, ",;\t|"):
-            cells = [
-                cell.strip() for cell in next(csv.reader([line], delimiter=mark, skipinitialspace=True))
-            ]
+            cells = next(csv.reader([line], delimiter=mark, skipinitialspace=True))
+            is_cut, cells = cells[-1].endswith(("\r", "\n")), [cell.strip() for cell in cells]
             names = [f"Unnamed: {at}" for at, _ in enumerate(takewhile(not_, cells))]
             names += cells[len(names) :]
-            rows.append(_Header(number, mark, line.count(f"{mark} ") >= len(cells) - 1, cells, names))
+            is_padded = line.count(f"{mark} ") >= len(cells) - 1
+            rows.append(_Header(number, mark, is_padded, is_cut, cells, names))
             if {*wanted} <= {*names}:
                 return rows[-1]
     for row in rows:
@@ -145,6 +149,8 @@ def _find_header(lines: Iterator[str], wanted: Collection[str]) -> _Header:
             }
             return row._replace(names=lower) if is_event else row
     rows = [row for row in rows if sum(map(bool, row.cells)) > 1]
+    if rows and rows[0].is_cut:
+        return rows[0]
     shapes = Counter((row.delimiter, len(row.cells)) for row in rows)
     if max(shapes.values(), default=0) < 2:
         raise InvalidRequest(

@@ -33,7 +33,7 @@ from allsource.cli.transfer.export_format.lines import (
 )
 from allsource.cli.transfer.inputs.field_list import field_list
 from allsource.cli.transfer.inputs.foreign import KEYS, FieldMissing, FieldNames
-from allsource.cli.transfer.inputs.id_field import field_id
+from allsource.cli.transfer.inputs.id_field import field_id, id_value, plain
 from allsource.cli.transfer.inputs.row_versions import RowVersions
 from allsource.cli.transfer.inputs.seen_rows import SeenRows
 from allsource.cli.transfer.inputs.times import time_in
@@ -96,6 +96,17 @@ def derived_id(previous: bytes, text: bytes) -> bytes:
     return bytes(raw)
 
 
+def follows(event: Event, previous: bytes) -> bool:
+    """Whether an input has had this event, without a time or a version, directly after that id."""
+    names = {"stream": event.stream, "type": event.type, "labels": event.labels}
+    fields = {key: msgspec.json.encode(value) for key, value in names.items()} | {"data": event.data}
+    with suppress(ValueError):  # it is not JSON
+        # The id does not cover metadata that `--schema-version` has added.
+        texts = (text_for_id(fields | {"metadata": each or b"null"}) for each in {event.metadata, b""})
+        return any(derived_id(previous, text) == event.id for text in texts)
+    return False
+
+
 def is_derived(event_id: bytes) -> bool:
     """Whether the id may be a derived one: it is a UUID of version 8."""
     return event_id[6] >> 4 == 8
@@ -135,6 +146,8 @@ class EventReader:
         """A larger row is rejected before its id is derived, which takes 30 times its size in memory."""
         self.id_source = IdSource.OWN
         """That of the last event."""
+        self.id_value = ""
+        """The value of `id_field` in the last event that has its id from there."""
         self._warn = warn
         self._names = names
         self._under = under
@@ -150,9 +163,9 @@ class EventReader:
         self._seen = SeenRows()
 
     @property
-    def wraps(self) -> bool:
-        """Whether each whole row is the data of its event."""
-        return self._names is not None and self._names.wraps
+    def type_field(self) -> str | None:
+        """The field that has the type, if each whole row is the data of its event."""
+        return self._names.paths["type"] if self._names is not None and self._names.wraps else None
 
     def read(self, record: Record, fields: Fields, *, in_export: bool = False) -> Stored | None:
         """Convert an object to an event; None if it repeats an earlier one with the same id. Raises
@@ -233,18 +246,21 @@ class EventReader:
             self._warn_once(place, _ID_NOT_STORED)
         if self.id_field is None:
             return None
-        self.id_source = IdSource.FIELD
-        return field_id(stream, string_in(fields, "type"), original, self.id_field)
+        self.id_source, self.id_value = IdSource.FIELD, id_value(original, self.id_field)
+        return field_id(stream, string_in(fields, "type"), self.id_field, self.id_value)
 
     def other_id(self, row: Stored, fields: Fields) -> bytes:
-        """The id that the last row would get if it had more or fewer fields; empty if there is none. A UUID
-        in `id` counts only while all fields are those of an event."""
+        """The id that the last row would get with a plain number, or if it had more or fewer fields; empty
+        if there is none. A UUID in `id` counts only while all fields are those of an event."""
+        field = self.id_field
+        if field and self.id_source == IdSource.FIELD and (value := plain(self.id_value)) != self.id_value:
+            return field_id(row.stream, row.event.type, field, value)
         if "id" in fields and self._names is not None:
             with suppress(InvalidRequest):
-                if self.wraps:
+                if self._names.wraps:
                     return id_in(fields) or b""
-                if self.id_source == IdSource.OWN and self.id_field is not None:
-                    return field_id(row.stream, row.event.type, fields, self.id_field)
+                if self.id_source == IdSource.OWN and field is not None:
+                    return field_id(row.stream, row.event.type, field, id_value(fields, field))
         return b""
 
     def time_of(self, record: Record, fields: Fields, *, in_export: bool) -> int:

@@ -9,8 +9,10 @@ events.
 from __future__ import annotations
 
 import json
+import re
 from functools import lru_cache
 from hashlib import blake2b
+from json.encoder import encode_basestring_ascii as quoted
 
 from allsource.cli.event_text.event_fields import Fields, shown_json, text_of_value
 from allsource.cli.transfer.inputs.foreign import spelled, value_at
@@ -18,11 +20,11 @@ from allsource.cli.transfer.inputs.times import ROUNDED
 from allsource.storage.model.errors import InvalidRequest
 
 _SUFFIX_BYTES = 4
+_WHOLE_NUMBER = re.compile(r"([0-9]++)(?:\.0++)?")
 
 
-def field_id(stream: str, type_: str, row: Fields, field: str) -> bytes:
-    """The id that `--id field` gives the row. Raises `InvalidRequest` if the field's value cannot identify
-    the row."""
+def id_value(row: Fields, field: str) -> str:
+    """The text of the row's `--id` field. Raises `InvalidRequest` if it cannot identify the row."""
     if not (raw := value_at(row, spelled(field, row))):
         raise InvalidRequest(
             f"the field {field!r} of --id is missing. If it was renamed since an import, rename it back:"
@@ -34,7 +36,17 @@ def field_id(stream: str, type_: str, row: Fields, field: str) -> bytes:
         )
     if ROUNDED.fullmatch(value):  # such as a spreadsheet's 1.23E+15
         raise InvalidRequest(f"the id {value} is rounded: write it with all its digits")
-    text = json.dumps([stream, type_, field.lower(), value]).encode()
+    return value
+
+
+def plain(value: str) -> str:
+    """A whole number without the zeros that spreadsheets drop or add: `7` for `007` and `7.0`."""
+    return (number[1].lstrip("0") or "0") if (number := _WHOLE_NUMBER.fullmatch(value)) else value
+
+
+def field_id(stream: str, type_: str, field: str, value: str) -> bytes:
+    """The id that `--id field` gives a row with this value."""
+    text = f"[{quoted(stream)}, {quoted(type_)}, {quoted(field.lower())}, {quoted(value)}]".encode()
     start = bytearray(blake2b(text, digest_size=16 - _SUFFIX_BYTES).digest())
     start[6], start[8] = start[6] & 0x0F | 0x80, start[8] & 0x3F | 0x80  # the UUID's version and variant
     return bytes(start) + _suffix(field)

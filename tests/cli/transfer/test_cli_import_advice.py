@@ -85,9 +85,9 @@ def test_the_progress_counts_stored_rows_and_names_the_phase(cli, monkeypatch, o
 
 @pytest.mark.parametrize("has_space", [True, False])
 def test_each_row_of_a_file_is_parsed_once_if_there_is_temporary_space(cli, monkeypatch, has_space):
-    def counted(stream, type_, row, field):
-        parsed.append(row)
-        return field_id(stream, type_, row, field)
+    def counted(stream, type_, field, value):
+        parsed.append(value)
+        return field_id(stream, type_, field, value)
 
     parsed = []
     monkeypatch.setattr("allsource.cli.transfer.inputs.events.field_id", counted)

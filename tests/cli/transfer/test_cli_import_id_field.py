@@ -9,7 +9,7 @@ import pytest
 
 from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.importer.stored_rows import StoredRows
-from allsource.cli.transfer.inputs.id_field import field_id
+from allsource.cli.transfer.inputs.id_field import field_id, id_value
 from allsource.client import NewEvent
 from tests.foreign import in_one_part
 from tests.support.imports import Commands, event, lines, refused, remove
@@ -50,7 +50,8 @@ def expire(cli, before):
 
 
 def test_the_id_never_changes():
-    ids = {field_id("a", "T", {name: raw}, name).hex() for name, raw in [("no", b"7"), ("No", b'" 7"')]}
+    rows = [("no", b"7"), ("No", b'" 7"')]
+    ids = {field_id("a", "T", name, id_value({name: raw}, name)).hex() for name, raw in rows}
     assert ids == {"ea8f817cc7dd8f0fad11e2ac48bef6ee"}
 
 

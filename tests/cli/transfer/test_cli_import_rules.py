@@ -9,6 +9,7 @@ import pytest
 from allsource import NewEvent
 from allsource.cli.transfer.importer import piped
 from allsource.cli.transfer.inputs.source import ReadAhead
+from allsource.typed.commands import id_of_key
 from tests.support.imports import NAMED, cli, event, lines, refused, remove
 from tests.waiting import DEADLINE_S
 
@@ -253,10 +254,9 @@ def test_a_doubt_in_one_stream_keeps_the_rows_of_all_streams_out(cli):
     assert "line 3001" in refused(cli, lines(*(event(n, f"t{n % 7}") for n in range(3000)), event(2)))
 
 
-def test_the_events_of_applications_and_of_other_types_are_no_overlap(cli):
+def test_the_events_of_applications_are_no_overlap(cli):
     with cli.node.blocking_client() as client:
-        client.append("s", NewEvent.json("T", 1))
-    assert cli.load(lines(event(1, type="U"))) == (0, "1 event imported\n")
+        client.append("s", NewEvent.json("T", 0))
     assert cli.load(lines(event(1))) == (0, "1 event imported\n")
 
 
@@ -357,3 +357,72 @@ def test_new_ids_of_the_same_field_follow_an_erased_row(cli):
     assert cli.load(lines(ROW), *BY_NUMBER)[0] == 0
     remove(cli, "erase")
     assert cli.load(lines(ROW | {"no": 2}), *BY_NUMBER) == (0, "1 event imported\n")
+
+
+@pytest.mark.parametrize("load", ["load", "pipe"])
+def test_new_ids_of_any_type_follow_an_erased_row(cli, load):
+    assert cli.load(lines(ROW), *BY_NUMBER)[0] == 0
+    remove(cli, "append", NewEvent.json("Command", 0, id=id_of_key("s", "key")))
+    remove(cli, "erase")
+    for number, type_ in enumerate("UV", 2):
+        text = lines(ROW | {"no": number, "what": type_})
+        assert getattr(cli, load)(text, *BY_NUMBER) == (0, "1 event imported\n")
+
+
+@pytest.mark.parametrize("options", [NAMED, BY_NUMBER], ids=["derived", "field"])
+@pytest.mark.parametrize("change", [{"what": "U"}, {"what": "U", "no": "1.0"}, {"no": "01"}], ids=str)
+def test_an_erased_row_does_not_return_edited_beside_a_stored_one(cli, options, change):
+    other = ROW | {"no": 2, "what": "V"}
+    assert cli.load(lines(other, ROW), *options)[0] == 0
+    remove(cli, "erase", [2])
+    assert "line 2" in refused(cli, lines(other, ROW | change), *options)
+
+
+@pytest.mark.parametrize(("first", "second"), [("007", "7"), ("7", "7.0"), ("7.0", "7"), ("07", "7.00")])
+def test_a_number_that_is_spelled_differently_is_no_new_id(cli, first, second):
+    assert cli.load(lines(ROW | {"no": first}), *BY_NUMBER)[0] == 0
+    assert "line 2" in refused(cli, lines(ROW | {"no": "70"}, ROW | {"no": second}), *BY_NUMBER)
+    text = lines(ROW | {"no": first}, ROW | {"no": second})
+    assert cli.load(text, *BY_NUMBER) == (0, "1 event imported, 1 was there already\n")
+
+
+def test_another_type_field_is_noticed_beside_a_new_field(cli):
+    assert cli.load(lines(ROW), *BY_NUMBER)[0] == 0
+    assert "--type" in refused(cli, lines(ROW | {"note": ""}), *BY_NUMBER, "--type", "state")
+
+
+@pytest.mark.parametrize(("rows", "options"), [(undated, ()), (objects, NAMED)], ids=["events", "objects"])
+def test_a_row_without_an_id_cannot_change_its_type(cli, rows, options):
+    assert cli.load(rows("a"), *options)[0] == 0
+    assert "--new-events" in refused(cli, rows("a").replace(b'"T"', b'"U"'), *options)
+
+
+@pytest.mark.parametrize("more", [{}, {"metadata": {"b": 1.0, "a": "é"}, "labels": ["x", "a"]}])
+@pytest.mark.parametrize("later", ["a", "ac"])
+def test_new_events_cannot_begin_like_an_earlier_input(cli, more, later):
+    assert cli.load(undated("a", **more) + undated("b", type="Ü", **more))[0] == 0
+    assert "give the rows ids" in refused(cli, undated(later, **more), "--new-events")
+    assert cli.pipe(undated(later, **more), "--new-events")[0] == 1
+
+
+def test_two_files_without_ids_can_grow_in_one_stream(cli):
+    for text in ("a", "x", "ab", "xy", "ab", "abc"):
+        assert cli.load(undated(text), "--new-events")[0] == 0
+    assert cli.data() == list("axbyc")
+
+
+@pytest.mark.parametrize("header", ['who,what,"sum\n(EUR)"', 'who,"sum\r\n(EUR)",what'])
+def test_a_line_break_in_the_header_is_named(cli, header):
+    assert "header has a line break" in refused(cli, f"{header}\ns,T,5\ns,T,6\n".encode(), *NAMED)
+
+
+@pytest.mark.parametrize("options", [NAMED, BY_NUMBER], ids=["derived", "field"])
+def test_a_hashed_id_of_an_application_is_no_earlier_import(cli, options):
+    remove(cli, "append", NewEvent.json("T", {"no": 1}, id=id_of_key("s", "key")))
+    assert cli.load(lines(ROW), *options) == (0, "1 event imported\n")
+
+
+def test_rows_cannot_lose_their_ids_or_gain_a_field_for_them_unnoticed(cli):
+    assert cli.load(lines(event(1, id=str(uuid4())), event(1, "t")))[0] == 0
+    assert "--new-events" in refused(cli, lines(event(1)))
+    assert "--new-events" in refused(cli, lines(event(1, "t", no=1)), "--type=type", "--id=no")
