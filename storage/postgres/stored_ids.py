@@ -48,6 +48,16 @@ _WITH_DELETIONS = _PARTS.format(
     appends=f"{_KEPT_APPEND}, {_DELETED_APPEND}",
     parts=f"{_KEPT_PARTS} UNION ALL {_DELETED_PARTS}",
 )
+_BEGAN_KEPT = f"""
+    SELECT FROM (
+        SELECT append_position, event_count FROM deleted_parts
+        WHERE partition_id = $1 AND stream_id = $2 AND first_version = 1
+          AND EXISTS (SELECT FROM event_streams WHERE stream_id = $2)
+          AND NOT EXISTS (SELECT FROM events WHERE stream_id = $2 AND version = 1)
+        ORDER BY position LIMIT 1) AS first
+    WHERE event_count = 1 AND {kept_ids.is_kept("$1", "first.append_position")}
+"""
+"""Has a row if `IdsPage.began_kept`. Only a stream that has lost events causes a scan of the parts."""
 
 
 async def ids_page(
@@ -66,7 +76,8 @@ async def ids_page(
     page = IdsPageBuilder(request, partition)
     for event_id in request.ids:
         page.add(by_id.get(event_id))
-    return page.page()
+    may_be_kept = request.keeps_ids and has_deletions
+    return page.page(may_be_kept and bool(await fetch(_BEGAN_KEPT, partition, request.stream)))
 
 
 def _append_of(

@@ -82,3 +82,17 @@ def test_undeleting_leaves_events_erased_after_the_window(postgres_url, tmp_path
         assert [(each.stream, each.data) for each in client.scan() if each.type == "T" and each.data] == [
             ("b", b"3")
         ]
+
+
+@pytest.mark.parametrize("removal", [("truncate", "s", "--before", 3), ("delete", "s")], ids=str)
+@pytest.mark.parametrize("first", ["--keep-ids", "--forget-ids"])
+def test_a_row_is_new_if_its_stream_began_with_kept_ids(postgres_url, nightly, tmp_path, removal, first):
+    nightly(postgres_url, [1, 2, 3], first)
+    command(postgres_url, *removal, "--yes")
+    end_the_window(postgres_url)
+    command(postgres_url, "scavenge")
+    (file := tmp_path / "later").write_bytes(lines(*[event(n, id=str(UUID(int=n))) for n in (3, 4)]))
+    status = run(["import", str(file), "--skip-deleted", "--node", postgres_url, "--timeout", "60"])
+    with BlockingClient(postgres_url, timeout_s=60) as client:
+        is_stored = any(each.data == b"4" for each in client.scan())
+    assert (status, is_stored) == ((0, True) if first == "--keep-ids" else (1, False))
