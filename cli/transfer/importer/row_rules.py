@@ -66,7 +66,7 @@ _UNKNOWN_FIELD = (
     " Pass --assume-new {name} if they have, or if none of its rows was imported before"
 )
 VALUE_END = b"\xff"
-"""No UTF-8 text has this byte."""
+"""Ends each value of `--id`. No UTF-8 text has this byte."""
 _GENERATION_MAX = 1 << 32
 """The id of an undeleted copy ends in a version, which is below this. Other ids end in a hash."""
 
@@ -135,11 +135,9 @@ class StreamRules:
     def __init__(
         self, stream: str, options: Options, id_field: str | None, types: Container[str], values: bytearray
     ) -> None:
+        """`types` has the input's event types so far, and `values` the batch's values of `--id`."""
         self.stream, self.options, self._id_field = stream, options, id_field
-        self._types = types
-        """The event types of the input so far."""
-        self._values = values
-        """The values of `--id` in the batch, each ended by `VALUE_END`."""
+        self._types, self._values = types, values
         self.loss: Loss | None = None
         self.relies_on_field: Rejected | None = None
         """The error to raise unless the store shows, in any stream, that it knows this `--id`."""
@@ -149,8 +147,7 @@ class StreamRules:
         """The ids of the undeleted copies, by copy key."""
         self._imported = Counter[tuple[str, bool]]()
         """The events with computed ids, by type and by whether another `--id`, or none, has given them."""
-        self._hashes = Counter[int]()
-        """The hashes of the ids and the data of the held events."""
+        self._held_hashes = Counter[int]()
         self._erased = Counter[tuple[str, bool, bool]]()
         """The erased events, by type, by whether their ids are computed, and by whether from this field."""
         self._has_same_ids = False
@@ -164,7 +161,7 @@ class StreamRules:
         self._unmatched[event_id] = held
         if is_copy(event_id):
             self._copies[event_id[:COPY_KEY_BYTES]] = event_id
-        self._hashes.update(held.hashes)
+        self._held_hashes.update(held.hashes)
         self.count(event_id, held)
 
     def count(self, event_id: bytes, held: Held, change: int = 1) -> None:
@@ -184,7 +181,7 @@ class StreamRules:
             if self._copies and event_id not in self._unmatched:
                 event_id = self._copies.get(copy_key(self.stream, row.id), row.id)
             if held := self._unmatched.pop(event_id, None):
-                self._hashes.subtract(held.hashes)
+                self._held_hashes.subtract(held.hashes)
                 self.count(event_id, held, -1)
                 self.check_present(row, held)
                 present[row.id] = event_id != row.id
@@ -213,9 +210,7 @@ class StreamRules:
         assert loss is not None
         # A derived id is a hash of the one before it, so the store has had all rows before a known one.
         derived = (at for at, row in enumerate(rows) if row.source == IdSource.DERIVED)
-        last_known = max(
-            (at for at in derived if rows[at].id in present or rows[at].id in parts), default=0
-        )
+        last_known = max([0, *(at for at in derived if rows[at].id in present or rows[at].id in parts)])
         for at, row in enumerate(rows):
             is_exported, is_chained = row.source == IdSource.EXPORT, row.source == IdSource.DERIVED
             rest_of_part, loss.rest_of_part = parts.get(row.id, loss.rest_of_part), 0
@@ -269,7 +264,7 @@ class StreamRules:
         erased_types = [type_ for type_, _, has_same_field in erased if has_same_field]
         unknown = [] if self._has_same_ids else [is_computed for _, is_computed, _ in erased]
         for row in rows:
-            is_stored = any(each and self._hashes[each] for each in row.hashes)
+            is_stored = any(each and self._held_hashes[each] for each in row.hashes)
             if row.source == IdSource.DERIVED:
                 if imported or is_stored or unknown:
                     raise self._error(row, _WITHOUT_ID if imported or is_stored else _ERASED)
@@ -301,15 +296,11 @@ def is_copy(event_id: bytes) -> bool:
 def _assumption(options: Options, stream: str) -> Literal["deleted", "new"] | None:
     """The user's choice for a stream. Its exact name wins, and then the longest prefix."""
     deleted, new = _precision(options.assume_deleted, stream), _precision(options.assume_new, stream)
-    if deleted == new:
-        return None
-    return "deleted" if deleted > new else "new"
+    return None if deleted == new else "deleted" if deleted > new else "new"
 
 
 def _precision(patterns: Sequence[str], stream: str) -> int:
     """How specifically the best pattern matches the stream; 0 if none does."""
     if stream in patterns:
         return len(stream) + 2  # more than the longest prefix with its `*`
-    return max(
-        (len(each) for each in patterns if each[-1:] == "*" and stream.startswith(each[:-1])), default=0
-    )
+    return max([0, *(len(each) for each in patterns if each[-1:] == "*" and stream.startswith(each[:-1]))])

@@ -219,9 +219,8 @@ class StoredRows:
                     continue
                 if is_new and previous and not self._id_field and follows(event, previous):
                     rules.continued.add(previous)
-                related = (
-                    *map(hash, (event.id, event.data, (event.type, event.data), self._id_now(event))),
-                )
+                keys = event.id, event.data, (event.type, event.data), self._id_now(event)
+                related = tuple(map(hash, keys))
                 hashes = hashes or {each for row in _unpacked(rows) for each in row.hashes if each}
                 if not is_last or is_copy(event.id) or not hashes.isdisjoint(related) or event.erased:
                     rules.hold(event.id, self._held(event, related, is_compared=self._has_contents))

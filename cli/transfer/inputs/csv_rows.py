@@ -142,11 +142,8 @@ def _find_header(lines: Iterator[str], wanted: Collection[str]) -> _Header:
                 return rows[-1]
     for row in rows:
         if {*map(str.lower, wanted)} <= {*(lower := [name.lower() for name in row.names])}:
-            is_event = "data" in lower and {*map(str.lower, row.cells)} <= {
-                "",
-                *KEYS,
-                *map(str.lower, wanted),
-            }
+            known = {"", *KEYS, *map(str.lower, wanted)}
+            is_event = "data" in lower and {*map(str.lower, row.cells)} <= known
             return row._replace(names=lower) if is_event else row
     rows = [row for row in rows if sum(map(bool, row.cells)) > 1]
     if rows and rows[0].is_cut:
