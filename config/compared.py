@@ -13,7 +13,7 @@ NOT_COMPARED = frozenset(
         # These describe a machine, or are divided among its processes.
         *("listen", "http_listen", "log.format", "log.level", "limits.held_bytes_max"),
         *("storage.write_buffer_bytes", "storage.block_cache_bytes", "storage.background_jobs"),
-        "storage.scrub_bytes_per_s",
+        *("storage.scrub_bytes_per_s", "limits.disk_free_bytes_min"),
         # The cluster map has the value in use, and changes it without a restart.
         "replication_factor",
     )

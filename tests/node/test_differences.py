@@ -11,6 +11,7 @@ from allsource.cli.members.report import Degraded, check_health
 from allsource.cli.nodes.status import _show_status
 from allsource.cluster.consensus.messages import Append
 from allsource.config.compared import CHARACTERS_MAX, compared_settings
+from allsource.config.load import load_settings
 from allsource.config.schema import AuthSettings, HttpSettings, StorageSettings, TlsSettings
 from allsource.config.version import VERSION
 from allsource.node import assembly
@@ -20,6 +21,7 @@ from allsource.node.differences import differences
 from allsource.node.status import own_profile
 from tests.node.appends import append, events
 from tests.node.members import Cluster, Link, settings_for, streams_in, until, with_limits
+from tests.releases.builds import PREVIOUS, build_of
 from tests.support.nodes import Nodes, settings_in
 
 
@@ -54,6 +56,22 @@ def test_two_spellings_of_a_value_are_equal():
     one = settings_for(3, tls=TlsSettings("c", mode="require"), http=HttpSettings(("a", "b")))
     other = settings_for(3, tls=TlsSettings("c"), http=HttpSettings(("b", "a")))
     assert compared_settings(one) == compared_settings(other)
+
+
+@pytest.mark.tooling
+def test_the_defaults_of_the_previous_release_cause_no_warning(tmp_path):
+    file = tmp_path / "allsource.yaml"
+    node = "{id: n1, host: 127.0.0.1, port: 7101, http_port: 8101, data_dir: d}"
+    file.write_text(f"cluster_name: c\nsecret: {'s' * 32}\nnodes: [{node}]\n")
+    script = """
+import json, pathlib, sys
+from allsource.config.compared import compared_settings
+from allsource.config.load import load_settings
+print(json.dumps(compared_settings(load_settings(pathlib.Path(sys.argv[1])))))
+"""
+    own = own_profile(load_settings(file))
+    previous = own._replace(settings=json.loads(build_of(PREVIOUS).run("-c", script, str(file))))
+    assert list(differences({"n1": own, "n2": previous})) == []
 
 
 def test_long_values_are_shortened_and_still_differ():
