@@ -17,6 +17,7 @@ import msgspec
 
 from allsource.storage.groups.partition_reads import PartitionReads
 from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.storage.model.deletion.stored_errors import HELD_UP, NOT_TRIED
 from allsource.storage.model.errors import AccessDenied, NotFound
 from allsource.storage.model.events import Event, NewEvent
 from allsource.storage.model.partition import DELETIONS, partition_of
@@ -286,7 +287,10 @@ async def links_that_count(store: GroupReader, links: str) -> AsyncGenerator[Eve
 def parked_event(link: Event) -> ParkedEvent | None:
     """The event that a link parks; None for any other link."""
     record = _record(link, _ParkedLink) if link.type == PARKED else None
-    return None if record is None else ParkedEvent(link.partition, *msgspec.structs.astuple(record))
+    if record is None:
+        return None
+    event = ParkedEvent(link.partition, *msgspec.structs.astuple(record))
+    return event._replace(error=NOT_TRIED) if event.error == HELD_UP else event
 
 
 def apply_link(parked: dict[int, _T], link: Event, value: _T) -> None:

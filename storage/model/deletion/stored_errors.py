@@ -24,6 +24,8 @@ from allsource.storage.model.stream_names.groups import FAILED, PARKED
 CRASHED = "members crashed while they handled it"
 """The text that marks an event as parked because members crashed. It is stored as part of the error."""
 HELD_UP = "an earlier event of its stream is parked"
+"""It stays stored after that event is discarded or replayed, so users get `NOT_TRIED` instead."""
+NOT_TRIED = "not tried yet: it was parked behind an earlier event of its stream"
 WHOLE_BATCH = "its whole batch was parked; only the error of a single event is stored"
 LOST = "parked before a restore, which lost the error"
 REMOVED = "the error was removed, because its event was erased or deleted"
@@ -34,7 +36,7 @@ UNHANDLED_ERASURE = (
 _REMOVED_CRASH = f"{CRASHED}; {REMOVED}"
 HIDDEN = "the error is shown only to users who may read its stream"
 _WITHOUT_QUOTATIONS = frozenset(
-    ("", CRASHED, HELD_UP, WHOLE_BATCH, LOST, REMOVED, UNHANDLED_ERASURE, _REMOVED_CRASH)
+    ("", CRASHED, HELD_UP, NOT_TRIED, WHOLE_BATCH, LOST, REMOVED, UNHANDLED_ERASURE, _REMOVED_CRASH)
 )
 """The library's own error texts. They quote no event, so they are never removed."""
 

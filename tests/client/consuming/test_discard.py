@@ -9,6 +9,7 @@ import pytest
 from allsource.client import Backoff, InvalidRequest, NewEvent, NotFound, SqliteTable
 from allsource.client.consuming import consumer, parking
 from allsource.storage.groups import group_control
+from allsource.storage.model.deletion.stored_errors import NOT_TRIED
 from allsource.storage.model.stream_names.groups import mark_of_group
 from tests.support.consumers import Running, until_parked
 from tests.waiting import until
@@ -60,6 +61,15 @@ def handler(request, client):
 
 async def discarded(client):
     return [event.version for event in await client.group("g").discarded()]
+
+
+async def test_the_reason_of_an_untried_event_stays_true_after_a_discard(client, handler):
+    group, handler.broken = client.group("g"), {1}
+    async with Running() as running:
+        running.start(handler.member)
+        await until_parked(client, 1, 2, 3)
+    await group.discard("a", 1)
+    assert [(event.attempts, event.error) for event in await group.parked()] == [(0, NOT_TRIED)] * 2
 
 
 async def test_the_stream_goes_on_and_the_next_failure_has_its_own_error(client, handler):
