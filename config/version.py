@@ -13,10 +13,14 @@ PREVIOUS_RELEASE = (0, 12)
 """The oldest release whose nodes this version works with."""
 
 
+def release_of(version: str | None) -> tuple[int, ...]:
+    """The first two numbers of a version."""
+    return tuple(int(number) for number in re.findall(r"[0-9]{1,9}", version or "")[:2])
+
+
 def is_too_old(version: str | None) -> bool:
     """Whether a node that reports this version, or none, is older than the previous release."""
-    numbers = [int(number) for number in re.findall(r"[0-9]{1,9}", version or "")]
-    return tuple(numbers[:2]) < PREVIOUS_RELEASE
+    return release_of(version) < PREVIOUS_RELEASE
 
 
 def too_old(node: str, version: str | None) -> str:

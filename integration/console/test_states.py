@@ -244,6 +244,8 @@ def test_the_states_hold_beside_nodes_of_the_previous_release(page: Page, three_
     expect(banner).to_contain_text(re.compile(f"n3: {REPLACED}"))
     old_command = release.allsource("status", "--config", config)
     assert re.search(f"^n3 +{REPLACED}", old_command, re.M)
+    removal = allsource("cluster", "remove", "n3", "--dead", "--yes", "--no-wait", "--config", config)
+    assert (removal.returncode, "Stop n3" in removal.stderr) == (1, True), removal.stderr
 
     cluster.kill("n1")
     expect(banner).to_contain_text(re.compile("Unknown.*via n[23]"))

@@ -25,6 +25,7 @@ DECODERS = {
 """The files that may name an old release, each with the stored data that it reads. It may only shrink."""
 COMPARING = {
     "cli/deletion/receipt.py": "fails with a message that does not deny the erasure",
+    "cli/members/command.py": "refuses a removal that would not last",
     "cluster/protocol/codec.py": "rejects a request of a later release",
     "config/version.py": "says which releases are refused",
     "sdk/client/calls.py": "repeats the same request, whose earlier attempt may have been stored",
