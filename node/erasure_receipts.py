@@ -16,6 +16,7 @@ import aiohttp
 import msgspec
 
 from allsource.cluster.membership.cluster_map import ClusterMap
+from allsource.cluster.membership.health import why_silent
 from allsource.cluster.protocol.group_reads import GroupReads
 from allsource.cluster.protocol.requests import (
     AppendResult,
@@ -71,7 +72,8 @@ class _NoReport(Exception):
 
 
 class ErasureReceipts:
-    """Serves `ReadReceipt`. `member` returns None until the node has joined its cluster."""
+    """Serves `ReadReceipt`. `member` returns None until the node has joined its cluster. `describe`
+    returns its status."""
 
     def __init__(
         self,
@@ -80,6 +82,7 @@ class ErasureReceipts:
         scavenging: ScavengeControl,
         peers: PeerRequests,
         on_fault: OnFault,
+        describe: Callable[[], dict[str, Any]],
         *,
         uses_postgresql: bool,
     ) -> None:
@@ -88,6 +91,7 @@ class ErasureReceipts:
         self._scavenging = scavenging
         self._peers = peers
         self._on_fault = on_fault
+        self._describe = describe
         self._unseen = UNSEEN_IN_POSTGRESQL if uses_postgresql else ()
         self._tasks: set[asyncio.Task[None]] = set()
         self._starting: asyncio.Task[None] | None = None
@@ -208,13 +212,20 @@ class ErasureReceipts:
         try:
             sending = self._peers.send(node, method, _PATH, content, {"Content-Type": "application/json"})
             if (sent := await while_alive(sending, is_up)) is None:
-                raise _NoReport("it is down or unreachable", _start_or_remove(node))
+                raise self._silence_of(node)
             report = msgspec.json.decode(sent[1], type=Report)
         except (aiohttp.ClientError, OSError, msgspec.DecodeError) as error:
             raise _NoReport(why_no_response(error), _start_or_remove(node)) from None
         if not sent[0].ok:
             raise _NoReport(str(report.get("message", sent[0].reason)), _solve(node))
         return report
+
+    def _silence_of(self, node: str) -> _NoReport:
+        """A node that is down for its peers may run, and then starting it is no remedy."""
+        for each in self._describe()["nodes"]:
+            if each["id"] == node and (each["empty_disk"] or each["disk_hangs"]):
+                return _NoReport(why_silent(each), _solve(node))
+        return _NoReport("it is down or unreachable", _start_or_remove(node))
 
     # -- removed and replaced data directories
 

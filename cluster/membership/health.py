@@ -9,9 +9,10 @@ if the last heartbeat of n3 claimed it. Both nodes are needed, so their state ad
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
@@ -141,6 +142,16 @@ def _lacks_space(node: NodeView) -> bool:
 
 
 # -- nodes
+
+
+def why_silent(node: Mapping[str, Any]) -> str:
+    """Why a member gives no response, as in `it is down`. `node` is from the JSON of an assessed status."""
+    if node["disk_hangs"]:
+        return "its disk hangs"
+    first = node["conditions"][0]
+    if first["kind"] == UP:
+        return "its HTTP port is unreachable"
+    return re.sub(f"^{re.escape(node['id'])} ", "it ", first["reason"])
 
 
 def _node(node: NodeView, view: ClusterView) -> NodeView:

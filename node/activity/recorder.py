@@ -69,7 +69,7 @@ class ActivityRecorder:
         self._node_id = core.node_id
         self._instruments = instruments
         self._properties = properties
-        self._empty_nodes = empty_nodes
+        self.empty_nodes = empty_nodes
         self._cluster_clock = cluster_clock
         self._steady_us = steady_us
         self._wall_us = wall_us
@@ -127,7 +127,7 @@ class ActivityRecorder:
     def poll(self) -> None:
         """Record the changes of leaders and node states since the last call."""
         try:
-            for node in self._failovers.poll(self._steady_us(), self._full_nodes(), self._empty_nodes()):
+            for node in self._failovers.poll(self._steady_us(), self._full_nodes(), self.empty_nodes()):
                 self._traffic.forget(node)
                 self._lag.forget(node)
         except Exception:

@@ -12,7 +12,7 @@ import aiohttp
 import msgspec
 from aiohttp import web
 
-from allsource.cluster.membership.liveness import UP
+from allsource.cluster.membership.health import why_silent
 from allsource.cluster.sockets.http import why_no_response
 from allsource.config.schema import Limits
 from allsource.node.admission.authorization import MissingGrant, denied
@@ -101,11 +101,11 @@ class TopRoutes:
                     await self.peers.send(node["id"], "GET", _OF_ONE_NODE, b"", {}) if self.peers else None
                 )
             if sent is None:
-                why = "its HTTP port is unreachable" if node["state"] == UP else f"it is {node['state']}"
+                why = why_silent(node)
             elif (status := sent[0].status) == HTTPStatus.OK:
                 return msgspec.json.decode(sent[1], type=ClusterLoad)
             else:
                 why = f"it refused the request with HTTP status {status}"
         except (aiohttp.ClientError, OSError, msgspec.DecodeError) as error:  # including `TimeoutError`
             why = why_no_response(error)
-        return ClusterLoad.missing(node["id"], "its disk hangs" if node["disk_hangs"] else why)
+        return ClusterLoad.missing(node["id"], why_silent(node) if node["disk_hangs"] else why)

@@ -116,7 +116,8 @@ class MoveWatch:
             elif is_awaited(member):
                 reasons[member.id] = NOT_STARTED
             elif not is_own and core.detector.state(member.id) == DOWN:
-                reasons[member.id] = "is down"
+                is_empty = member.id in self._activity.empty_nodes()
+                reasons[member.id] = "has an empty disk" if is_empty else "is down"
             elif member.id in cut_off:
                 reasons[member.id] = "cannot be reached"
         return reasons

@@ -190,6 +190,23 @@ async def test_a_wiped_node_that_is_removed_stays_out_until_it_is_added_again(tm
         await nodes.ready("n3")
 
 
+async def test_no_report_calls_a_wiped_node_down(tmp_path):
+    async with three_nodes(tmp_path) as nodes, nodes.client("n1") as client:
+        await swap(nodes, "n3", away="old")
+        await nodes.start("n3")
+        await nodes.shows("n1", warns("will be replaced"))
+        _, load = await nodes.http("n1", "/v1/cluster/top")
+        assert load["nodes"][2]["error"] == "it has an empty disk"
+        await append_to_all(nodes)
+        await client.erase(STREAMS[0])
+        receipt = str(await client.erasure_receipt())
+        assert "it has an empty disk" in receipt
+        assert "start it" not in receipt
+        member = nodes.running["n1"].parts.participation.member
+        reasons = member.monitors.moves._unavailable(controller_of(nodes, "n1").map)
+        assert reasons == {"n3": "has an empty disk"}
+
+
 @pytest.mark.parametrize("is_up", [True, False])
 async def test_3_a_replacement_that_is_no_longer_due_changes_nothing(tmp_path, is_up):
     async with three_nodes(tmp_path) as nodes:
