@@ -511,10 +511,17 @@ def _build_activity(base: _Base) -> ActivityRecorder:
         members = map(base.reconciler.map.member, context.empty_disks())
         return [member.id for member in members if member is not None and not is_awaited(member)]
 
+    def properties() -> dict[str, int]:
+        """With the free space that the status shows, which is less than that of the file system."""
+        storage, found = context.storage, dict(context.storage.properties())
+        if isinstance(storage, OnLocalDisk) and "disk_free_bytes" in found:
+            found["disk_free_bytes"] = storage.disk_space()[0]
+        return found
+
     return ActivityRecorder(
         base.driver.replica,
         context.instruments,
-        context.storage.properties,
+        properties,
         base.cluster_clock,
         steady_us=context.clocks.steady,
         wall_us=context.clocks.wall,

@@ -161,7 +161,7 @@ class DiskWatch:
             if not yields:
                 self._yield_leadership(True)
                 self._log.warning(
-                    "the disk is nearly full; transferring leadership to other nodes until space is freed",
+                    "the disk is full; transferring leadership to other nodes until space is freed",
                     reason=refusal.reason,
                 )
         elif refusal is not None and refusal.error is Unavailable:

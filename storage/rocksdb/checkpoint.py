@@ -98,7 +98,7 @@ def _check_free_space(database: Database, place: Path, disk_free_bytes_min: int,
     free = free_bytes(database.path)
     if free < memtables + disk_free_bytes_min:
         raise DiskFull(
-            f"the disk is nearly full: {free >> 20} MiB free, {disk_free_bytes_min >> 20} MiB must"
+            f"too little disk space: {free >> 20} MiB free, {disk_free_bytes_min >> 20} MiB must"
             " stay free (a checkpoint retains files that compaction would remove); nothing was"
             f" created. Free some space in {database.path.parent}, or take a backup to another disk"
         )

@@ -214,13 +214,15 @@ class Pressure:
         if self._inodes < _INODES_MIN:
             left = f"{self._inodes} inodes free (files it can hold)"
         elif self._usable < self.disk_free_bytes_min:
-            free, reserve = max(self._free, 0) >> 20, self.disk_free_bytes_min >> 20
-            left = f"{free} MiB free, {reserve} MiB must stay free{self._kept_text()}"
+            free, reserve = max(self._usable, 0) >> 20, self.disk_free_bytes_min >> 20
+            left = f"{free} MiB free, {reserve} MiB must stay free"
+            if working := self._set_aside >> 20:
+                left += f" (compactions need another {working} MiB)"
             if self._withheld:
                 left += f" ({KEEP_FREE_VARIABLE} withholds another {self._withheld >> 20} MiB)"
         else:
             return None
-        return Refusal(DiskFull, f"the disk is nearly full: {left}", self._refused_priority())
+        return Refusal(DiskFull, f"the disk is full: {left}", self._refused_priority())
 
     def _refused_priority(self) -> Priority:
         """The highest priority that a nearly full disk rejects. Every priority stops before `refuses` or

@@ -33,7 +33,7 @@ from allsource.storage.model.errors import (
 from allsource.storage.model.times import time_of_append
 from allsource.storage.reading.log_view import LogView
 
-_FULL_FOLLOWERS = Refusal(DiskFull, "the disks of too many replicas are nearly full", Priority.BOOKKEEPING)
+_FULL_FOLLOWERS = Refusal(DiskFull, "the disks of too many replicas are full", Priority.BOOKKEEPING)
 """Such appends would make a quorum stuck, which ends reads and changes of the cluster map too."""
 
 

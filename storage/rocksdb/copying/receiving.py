@@ -152,7 +152,7 @@ class Receiver:
         with translating_errors(self._folder):
             if free_bytes(self._folder) - len(encoded) < self._disk_free_bytes_min:
                 raise DiskFull(
-                    f"the disk of {self._folder} is nearly full, so the copy ends; free some space",
+                    f"the disk of {self._folder} has too little space, so the copy ends; free some space",
                     path=str(self._folder),
                 )
             if not batch.values:

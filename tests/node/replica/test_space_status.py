@@ -16,6 +16,7 @@ from allsource.node.activity import growth
 from allsource.node.replica.space_status import space_samples, space_view
 from allsource.storage.files.site import file_system_id
 from allsource.storage.model.events import BINARY, NewEvent
+from allsource.storage.rocksdb.storage import RocksStorage
 from tests.support.nodes import running
 from tests.waiting import DEADLINE_S
 
@@ -101,6 +102,16 @@ async def test_appends_give_every_machine_a_time_left(tmp_path, monkeypatch):
                 await client.append("s", NewEvent("T", os.urandom(1000), encoding=BINARY))
         machines = (await client.cluster())["space"]["machines"]
         assert [each["file_system_id"] for each in machines] == [file_system_id(tmp_path)] * 2
+
+
+async def test_the_activity_and_the_status_have_the_same_free_space(tmp_path, monkeypatch):
+    monkeypatch.setattr(RocksStorage, "disk_space", lambda self: (777 * MIB, 0))
+    async with running(tmp_path, 1) as nodes, asyncio.timeout(DEADLINE_S):
+        await nodes.shows("n1", lambda view: view["space"] and view["space"]["machines"])
+        while not (samples := (await nodes.http("n1", "/v1/cluster/activity"))[1]["samples"]):  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
+        _, view = await nodes.http("n1", "/v1/cluster")
+        assert samples[-1]["nodes"]["n1"]["disk_free_bytes"] == view["space"]["machines"][0]["free_bytes"]
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux identifies its boot")

@@ -242,7 +242,7 @@ def test_lack_of_space_is_reported_before_any_work(
 ) -> None:
     storage.reserve_bytes = 256 << 20
     monkeypatch.setattr(rocksdb_checkpoint, "free_bytes", lambda path: 200 << 20)
-    with pytest.raises(DiskFull, match="nearly full: 200 MiB free, 256 MiB must stay free"):
+    with pytest.raises(DiskFull, match="200 MiB free, 256 MiB must stay free"):
         storage.checkpoint(tmp_path / "copy")
     storage.reserve_bytes = 0
     room = {storage.path / "db": 1 << 40}

@@ -371,7 +371,7 @@ def test_backpressure_comes_before_rejection(tmp_path: Path) -> None:
 
     now, free = 1.0, 255 << 20
     error, reason, *_ = storage.pressure() or (None, "")
-    assert (error, "nearly full" in reason) == (DiskFull, True)
+    assert (error, "disk is full" in reason) == (DiskFull, True)
     storage.write([log.write(log.noop())])  # entries from a remote leader are still written
 
     now, free = 2.0, 63 << 20

@@ -11,7 +11,8 @@ const YEAR_S = 365 * 86_400;
 /** A row for each machine that is up and measures its disk; nothing if there is none. */
 export function disksCard({ space }) {
   const columns = ["Machine", "Level", "Used", "Lasts", ...["Free", "Stored", "Size"].map((label) => ({ label, numeric: true }))];
-  const hint = "A tight machine gives replicas to roomy ones. “Lasts” is the time until only the reserve is free, at the recent growth.";
+  const hint = "A tight machine gives replicas to roomy ones. “Free” is without the space kept for compactions."
+    + " “Lasts” is the time until only the reserve is free, at the recent growth.";
   return space?.machines.length > 0 && card({ title: "Disks", hint }, table(columns, space.machines.map(row)));
 }
 

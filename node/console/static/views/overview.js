@@ -57,7 +57,7 @@ const CHARTS = [
   },
   {
     title: "Disk free",
-    hint: "Of the nodes that report",
+    hint: "Without the space kept for compactions",
     format: bytes,
     base: 1024,
     minStep: 1,
