@@ -9,16 +9,19 @@ import errno
 import os
 import shutil
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from allsource.cli.targets import Target
 from allsource.config.disk import reserve_on, working_bytes_on
-from allsource.config.resources import withheld_bytes
+from allsource.config.resources import KEEP_FREE_VARIABLE, withheld_bytes
+from allsource.config.schema import StorageSettings
+from allsource.config.values import AUTO
 from allsource.storage.files.checkpoint import size_of
 from allsource.storage.files.disk_full import means_full
+from allsource.storage.files.site import file_system_id
 from allsource.storage.model.errors import DiskFull
 
 MARGIN_BYTES_MAX = 256 << 20
@@ -36,37 +39,32 @@ class OutputDisk(NamedTuple):
     node: str = ""
     """A node that uses the disk; empty if none is known."""
     kept_bytes: int = 0
-    """What must stay free for the nodes on the disk."""
+    """What must stay free for the nodes on the disk, and for an orchestrator (`withheld_bytes`)."""
 
     @classmethod
-    def of(cls, path: Path, target: Target) -> OutputDisk:
-        """Look for the nodes of `target` on the disk of `path`."""
-        place, nodes = _nearest_existing(path), dict[Path, str]()
-        for node, data_dir in target.data_dirs:
-            with suppress(OSError):  # the node runs on another machine
-                if data_dir.stat().st_dev == place.stat().st_dev:
-                    nodes.setdefault(data_dir, node)
-        if not nodes:
-            return cls(path)
-        size = shutil.disk_usage(place).total
+    def of(cls, path: Path, target: Target, view: Mapping[str, Any] = {}) -> OutputDisk:
+        """Look for nodes on the disk of `path`: in the config file of `target`, and else in `view`, the
+        status of its cluster."""
+        place = _nearest_existing(path)
+        size, withheld = shutil.disk_usage(place).total, withheld_bytes(place)
+        stores = _configured(place, target) or _running(place, view)
+        if not stores:
+            return cls(path, "", withheld and withheld + reserve_on(size, AUTO))
+        reserve = max(store.reserve_bytes for store in stores)
+        margin = min(reserve_on(size, reserve), MARGIN_BYTES_MAX)
+        most = working_bytes_on(size, target.buffer_bytes or StorageSettings().write_buffer_bytes)
+        working = sum(min(most, store.stored_bytes) for store in stores)  # it is at most a store's size
         # A node sizes its reserve at its start, and a file system in a pool may have shrunk since.
-        reserve = reserve_on(sys.maxsize, target.reserve_bytes)
-        margin = min(reserve_on(size, target.reserve_bytes), MARGIN_BYTES_MAX)
-        most = working_bytes_on(size, target.buffer_bytes)
-        # A store's working space is at most its size.
-        working = sum(min(most, size_of(each)) if os.access(each, os.R_OK) else most for each in nodes)
-        return cls(path, next(iter(nodes.values())), withheld_bytes(place) + working + reserve + margin)
+        return cls(path, stores[0].node, withheld + working + reserve_on(sys.maxsize, reserve) + margin)
 
     def check(self, size: int) -> None:
-        """Raise `NodeNeedsSpace` unless the node can spare `size` more bytes."""
+        """Raise `NodeNeedsSpace` unless the disk can spare `size` more bytes."""
         if (
             self.kept_bytes
             and shutil.disk_usage(_nearest_existing(self.path)).free - size < self.kept_bytes
         ):
-            reason = (
-                f"node {self.node} uses the same disk, and needs {self.kept_bytes >> 20:,} MiB to stay free"
-            )
-            raise NodeNeedsSpace(errno.ENOSPC, reason)
+            who = f"node {self.node} uses the same disk, and" if self.node else KEEP_FREE_VARIABLE
+            raise NodeNeedsSpace(errno.ENOSPC, f"{who} needs {self.kept_bytes >> 20:,} MiB to stay free")
 
     def full(self, error: OSError, outcome: str) -> DiskFull:
         """The message for an error that `means_full`. `outcome` says what the command has left behind."""
@@ -84,6 +82,36 @@ class OutputDisk(NamedTuple):
             if not means_full(error):
                 raise
             raise self.full(error, outcome) from error
+
+
+class _Store(NamedTuple):
+    """A node's data directory."""
+
+    node: str
+    reserve_bytes: int
+    stored_bytes: int = sys.maxsize
+    """The default stands for an unknown size."""
+
+
+def _configured(place: Path, target: Target) -> list[_Store]:
+    stores = dict[Path, _Store]()
+    for node, data_dir in target.data_dirs:
+        with suppress(OSError):  # the node runs on another machine
+            if data_dir.stat().st_dev == place.stat().st_dev and data_dir not in stores:
+                stored = size_of(data_dir) if os.access(data_dir, os.R_OK) else sys.maxsize
+                stores[data_dir] = _Store(node, target.reserve_bytes, stored)
+    return list(stores.values())
+
+
+def _running(place: Path, view: Mapping[str, Any]) -> list[_Store]:
+    """These need no config file, and may run in another container. Only some users see their sizes."""
+    here, machines = file_system_id(place), (view.get("space") or {}).get("machines", ())
+    stored = {machine["machine"]: machine["stored_bytes"] for machine in machines}
+    return [
+        _Store(node["id"], node["reserve_bytes"], stored.get(node["machine"] or node["id"], sys.maxsize))
+        for node in view.get("nodes", ())
+        if here and node.get("file_system_id") == here
+    ]
 
 
 def _nearest_existing(path: Path) -> Path:

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import AsyncExitStack, contextmanager, suppress
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import aiohttp
 import msgspec
@@ -56,12 +56,14 @@ async def take_backup(
     `AllsourceError` or `OSError`; what was copied by then is kept for the next call, but see
     `_when_full`."""
     async with AsyncExitStack() as stack:
-        disk = OutputDisk.of(archive.directory, target) if archive.directory else None
+        with _beginning(full=full):
+            async with target.connect() as client:
+                described = await client.cluster()
+            nodes, empty = await _connect(target, described, stack)
+            earlier = await asyncio.to_thread(archive.ids)
+        disk = OutputDisk.of(archive.directory, target, described) if archive.directory else None
         if disk:
             stack.enter_context(_when_full(archive, disk))
-        with _beginning(full=full):
-            nodes, empty = await _connect(target, stack)
-            earlier = await asyncio.to_thread(archive.ids)
         if verifying and not full:  # once a lost file is recorded, a new chain begins
             await asyncio.to_thread(lambda: Verification(archive, earlier[-1:]).check_sizes())
         copy = partial(_copy, nodes, archive, disk, empty, progress, allow_archived=allow_archived)
@@ -94,7 +96,7 @@ def _when_full(archive: Archive, disk: OutputDisk) -> Iterator[None]:
         if not means_full(error):
             raise
         has_backups = bool(archive.ids())
-        if not (has_backups or disk.node):
+        if not (has_backups or disk.kept_bytes):
             raise disk.full(error, "The backup is unfinished, and the next one resumes it") from error
         archive.abandon()
         outcome = "The unfinished backup was removed"
@@ -163,10 +165,10 @@ def _found_by_verify(name: str) -> str:
     return f"`verify` has found {name} damaged"
 
 
-async def _connect(target: Target, stack: AsyncExitStack) -> tuple[Nodes, Manifest]:
-    """The nodes of the cluster, and an empty manifest that describes it."""
-    async with target.connect() as client:
-        described = await client.cluster()
+async def _connect(
+    target: Target, described: dict[str, Any], stack: AsyncExitStack
+) -> tuple[Nodes, Manifest]:
+    """The nodes of the cluster with this status, and an empty manifest that describes it."""
     status = ClusterStatus.read(described)
     timeout = aiohttp.ClientTimeout(connect=target.timeout_s, sock_read=target.timeout_s)
     admin = await stack.enter_async_context(AdminClient(target.web, timeout, status))

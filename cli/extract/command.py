@@ -194,7 +194,7 @@ class _Extraction:
                 raise InvalidRequest(
                     f"{self._archive.destination} holds no readable backup of this cluster"
                 )
-            disk = OutputDisk.of(directory, target)
+            disk = OutputDisk.of(directory, target, view)
             with (
                 disk.explained("Nothing was changed"),
                 new_files(directory, self._seen, count, disk.check) as files,

@@ -163,6 +163,14 @@ def test_a_node_leaves_the_kubelets_disk_its_threshold(values: tuple[str, ...], 
     assert {"name": KEEP_FREE_VARIABLE, "value": f"{percent}%:{kubelets_file}"} in main["env"]
 
 
+def test_a_backup_and_a_restore_leave_that_threshold_too() -> None:
+    objects = render(*INSECURE, "backup.destination=s3://b/new", "restore.source=s3://b/old")
+    backup = objects["CronJob", "allsource-backup"]["spec"]["jobTemplate"]
+    for job in (backup, objects["Job", "allsource-restore-0"]):
+        (main,) = job["spec"]["template"]["spec"]["containers"]
+        assert {"name": KEEP_FREE_VARIABLE, "value": "15%:/dev/termination-log"} in main["env"]
+
+
 def as_a_secret_volume(folder: Path) -> None:
     """Give the files the links, the owner and the mode that a kubelet gives them."""
     files = list(folder.iterdir())

@@ -6,6 +6,7 @@ import asyncio
 import errno
 import os
 import shutil
+import sys
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -25,6 +26,7 @@ from allsource.config.load import load_settings
 from allsource.config.resources import KEEP_FREE_VARIABLE
 from allsource.config.values import AUTO
 from allsource.node import backups
+from allsource.node.admission.redaction import _public_status
 from allsource.storage.files.checkpoint import size_of
 from allsource.storage.model.errors import DiskFull, OutcomeUnknown
 from tests.support.backups import Site, events_of
@@ -59,7 +61,7 @@ def own_volume(site, monkeypatch, size):
         write(self, name, content)
 
     monkeypatch.setattr(Directory, "write", limited)
-    monkeypatch.setattr(OutputDisk, "of", lambda path, _: OutputDisk(path))
+    monkeypatch.setattr(OutputDisk, "of", lambda path, *_: OutputDisk(path))
 
 
 def spare(site, monkeypatch, size):
@@ -67,7 +69,7 @@ def spare(site, monkeypatch, size):
     disk, usage = OutputDisk.of(site.dest, find_target(site.old, (), None, 5)), shutil.disk_usage
     kept = disk.kept_bytes
     assert kept > STORED_BYTES
-    monkeypatch.setattr(OutputDisk, "of", lambda path, _: disk._replace(path=path))  # the store may grow
+    monkeypatch.setattr(OutputDisk, "of", lambda path, *_: disk._replace(path=path))  # the store may grow
     lowest = [size]
 
     def measured(path):
@@ -136,6 +138,39 @@ async def test_an_export_leaves_a_node_its_space_and_resumes(site, monkeypatch, 
     spare(site, monkeypatch, 3 * STORED_BYTES)
     assert await command(site, *export) == 0
     assert size_of(site.dest) >= STORED_BYTES
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux identifies its file systems")
+@pytest.mark.parametrize("is_privileged", [True, False])
+async def test_an_export_finds_the_node_without_a_config_file(site, monkeypatch, capsys, is_privileged):
+    async with asyncio.timeout(60):
+        while not (await site.client.cluster())["nodes"][0]["file_system_id"]:  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+    site.dest.mkdir()
+    settings, usage, cluster = load_settings(site.old), shutil.disk_usage, Client.cluster
+    free = reserve_on(usage(site.dest).total, settings.limits.disk_free_bytes_min)
+
+    async def redacted(client):
+        return _public_status(await cluster(client))
+
+    if not is_privileged:
+        monkeypatch.setattr(Client, "cluster", redacted)
+    monkeypatch.setenv("ALLSOURCE_SECRET", find_target(site.old, (), None, 5).secret)
+    export = ["export", str(site.dest / "events"), "--node", f"127.0.0.1:{settings.nodes[0].port}"]
+    with monkeypatch.context() as patch:
+        patch.setattr(shutil, "disk_usage", lambda path: usage(path)._replace(free=free + STORED_BYTES))
+        assert await asyncio.to_thread(run, export) == 1
+    assert "node n1 uses the same disk" in capsys.readouterr().err
+    assert await asyncio.to_thread(run, export) == 0
+
+
+def test_the_withheld_share_stays_free_also_without_a_node(tmp_path, monkeypatch):
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=1 << 40, free=1 << 38))
+    monkeypatch.setenv(KEEP_FREE_VARIABLE, f"15%:{tmp_path}")
+    disk = OutputDisk.of(tmp_path / "dest", Target((), ""))
+    disk.check((1 << 40) // 20)
+    with pytest.raises(OSError, match=KEEP_FREE_VARIABLE):
+        disk.check((1 << 40) // 10)
 
 
 def test_each_store_on_the_disk_keeps_its_working_space(tmp_path, monkeypatch):

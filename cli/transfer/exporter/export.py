@@ -141,8 +141,8 @@ def export(
     selection = selection_of(None, tag, None, prefix or None, types, not_types)
     given = {"prefix": selection.prefix, "tag": tag, "type": types, "not_type": not_types, "from": from_}
     filters = {name: value for name, value in given.items() if value}
-    disk = OutputDisk.of(_STANDARD_OUTPUT if str(file) == "-" else file, target)
-    command = Export(selection, start_of(from_), filters, disk.check)
+    path = _STANDARD_OUTPUT if str(file) == "-" else file
+    command = Export(selection, start_of(from_), filters, partial(OutputDisk.of, path, target))
     output_name = "standard output" if str(file) == "-" else str(file)
     if str(file) == "-" and sys.stdout.isatty():
         raise click.UsageError(
@@ -150,7 +150,7 @@ def export(
         )
     outcome = "The export is incomplete" + ("" if str(file) == "-" else ", and the same command resumes it")
     try:
-        with disk.explained(outcome):
+        with OutputDisk(path).explained(outcome):
             run_loop(command.run_parquet(target, file) if form == "parquet" else command.run(target, file))
     except HistoryChanged as error:
         raise HistoryChanged(
@@ -239,16 +239,18 @@ class _SectionWriter:
 
 class Export:
     """One run of `export`. `filters` holds the selection options as the header stores them.
-    `check_space` raises `OSError` if the disk cannot spare a number of bytes."""
+    `find_disk` returns the disk of the output, given the status of the cluster."""
 
     def __init__(
         self,
         selection: Selection,
         start: Start,
         filters: dict[str, Any],
-        check_space: Callable[[int], None] = lambda size: None,
+        find_disk: Callable[[dict[str, Any]], OutputDisk] = lambda view: OutputDisk(Path()),
     ) -> None:
-        self._check_space = check_space
+        self._find_disk = find_disk
+        self._disk = OutputDisk(Path())
+        """It is found when the header is made."""
         self.progress = ProgressLine("exported")
         self.deleted = 0
         """An upper bound for the events that were deleted before the export reached them."""
@@ -295,7 +297,7 @@ class Export:
                     await self._resume(client, until, header, sink, existing.last_line)
                 if draft_of(path).exists():
                     snapshots = await erased_snapshots(client, header.partitions)
-                    self.blanked = await asyncio.to_thread(blank, path, snapshots, self._check_space)
+                    self.blanked = await asyncio.to_thread(blank, path, snapshots, self._disk.check)
 
     async def _resume(
         self, client: Client, until: EndPositions, header: Header, sink: Sink, saved: SectionEnd
@@ -340,7 +342,7 @@ class Export:
                         async with reporting_outages(events):
                             async for exported, _, cursor in self._batches(events, until):
                                 is_due = dataset.add(exported)
-                                self._check_space(dataset.unwritten_bytes)
+                                self._disk.check(dataset.unwritten_bytes)
                                 if is_due:
                                     self.written += await asyncio.to_thread(dataset.end_section, cursor)
                     finally:
@@ -410,6 +412,7 @@ class Export:
 
     async def _header(self, client: Client) -> Header:
         view = await client.cluster()
+        self._disk = self._find_disk(view)
         whole = self._start == "beginning" and not (self._selection.types or self._selection.not_types)
         return Header(
             export=new_export_id(view["founding_id"]),
@@ -532,7 +535,7 @@ class Export:
             async for exported, deleted, cursor in self._batches(events, until, deleted_ids):
                 output.cursor = cursor
                 text = b"".join(map(other_bytes, deleted)) + lines_of(StoredBatch.of_events(exported))
-                self._check_space(len(text))
+                self._disk.check(len(text))
                 self._deletions_in_file += len(deleted)
                 self._events_in_file += len(exported)
                 self.written += len(exported)

@@ -79,9 +79,6 @@ spec:
             resourceFieldRef: {resource: requests.{{ $resource }}, divisor: {{ ternary "1m" "1" (eq $resource "cpu") | quote }}}
         {{- end }}
         {{- end }}
-        {{- /* That file is on the kubelet's file system, so a volume with its own is used in full. */}}
-        - name: ALLSOURCE_KEEP_FREE
-          value: "{{ dig "thresholdPercent" 15 (.Values.eviction | default dict) | int }}%:/dev/termination-log"
         {{- include "allsource.env" . | nindent 8 }}
       ports:
         - {name: native, containerPort: 7101}

@@ -15,6 +15,9 @@ terminationMessagePolicy: FallbackToLogsOnError
 {{- define "allsource.env" -}}
 - name: ALLSOURCE_CONFIG
   value: /etc/allsource/config/allsource.yaml
+{{- /* That file is on the kubelet's file system, so a volume with its own is used in full. */}}
+- name: ALLSOURCE_KEEP_FREE
+  value: "{{ dig "thresholdPercent" 15 (.Values.eviction | default dict) | int }}%:/dev/termination-log"
 {{- range $variable, $key := dict "ALLSOURCE_CLUSTER_SECRET" "secret" "ALLSOURCE__CLIENT_SECRET" "client-secret" "ALLSOURCE__PREVIOUS_SECRET" "previous-secret" "ALLSOURCE__PREVIOUS_CLIENT_SECRET" "previous-client-secret" }}
 - name: {{ $variable }}
   valueFrom:
