@@ -3,7 +3,8 @@
 It works in rounds. A round runs `model.cleanup.scavenge` over each hosted partition, up to its stored
 commit index (rule 43), in short slices on the event loop. Then storage purges its files in a thread, as far
 as that pays. A *complete* purge, which leaves the data in no file, runs at most once in
-`scavenge.purge_interval`, and for every request of an operator.
+`scavenge.purge_interval`, and for every request of an operator. On a disk with little space, a round also
+stops for a purge whenever storage needs one.
 
 A request first asks each partition's leader for its newest deletion record. It is finished when every local
 replica has cleared that record and the files are purged, or when it can name what prevents that. If
@@ -35,7 +36,7 @@ from allsource.node.replica.driver import Driver
 from allsource.node.replica.last_backup import LastBackup
 from allsource.node.requests.background import Background
 from allsource.node.requests.internal import SubmitSystem, call
-from allsource.storage.interface import INDEX_MAX, Storage
+from allsource.storage.interface import INDEX_MAX, Storage, needs_purge
 from allsource.storage.model.appends.priority import Priority
 from allsource.storage.model.cleanup.scavenge import (
     Scavenge,
@@ -539,7 +540,12 @@ class Scavenger:
         """Do the steps of a run. Returns False if it had to be abandoned, which only repeats work."""
         groups, steps = self._replica.core.groups, run.steps()
         entries = size = 0
-        while groups.get(partition) is group and not self._obstacle():
+        while True:
+            if needs_purge(self._storage):
+                await self._purge(complete=False)
+                self._state, self._slice_began_us = "rewriting", self._steady_us()
+            if groups.get(partition) is not group or self._obstacle():
+                return False
             try:
                 next(steps)
             except StopIteration:
@@ -549,7 +555,6 @@ class Scavenger:
                 self._removed_bytes += max(0, run.removed_bytes - size)
                 entries, size = run.rewritten_entries, run.removed_bytes
             await self._pause()
-        return False
 
     async def _pause(self) -> None:
         """Pause once a slice is used up, for as long as the share of the loop requires."""

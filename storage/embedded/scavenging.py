@@ -23,7 +23,7 @@ import msgspec
 from allsource.storage.concurrency.event_loop import keep_running
 from allsource.storage.concurrency.tasks import has_ended_elsewhere
 from allsource.storage.concurrency.threads import in_thread
-from allsource.storage.interface import Storage
+from allsource.storage.interface import Storage, needs_purge
 from allsource.storage.model.answers import ScavengeResult as ScavengeResult
 from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.cleanup.followers import followers_in
@@ -224,8 +224,9 @@ class LogScavenging:
                 self._host.storage(), partition, bound, run.forget_until_us, is_thorough=run.is_thorough
             )
             steps = scavenge.steps()
+            await self._make_room()
             while await self._advance(steps, run):
-                pass
+                await self._make_room()
             removed += scavenge.removed_bytes
             cleared += cleared_of(self._host.storage(), partition)
         await self._purge(run, cleared)
@@ -279,17 +280,29 @@ class LogScavenging:
 
     async def _purge(self, run: Run, cleared: int) -> None:
         """`cleared` is the number of deletions whose data has left the log."""
-        if self._purging is not None and self._purging.get_loop() is asyncio.get_running_loop():
-            await asyncio.wait([self._purging])
+        await self._await_purge()
         storage, now_s = self._host.storage(), run.now_us // 1_000_000
         stored = storage.get_meta(_PURGED)
         purged_s, covered = map(int, stored.split()) if stored else (0, 0)
         complete = run.is_thorough or (cleared != covered and abs(now_s - purged_s) >= PURGE_INTERVAL_S)
-        self._purging = asyncio.ensure_future(in_thread(partial(storage.purge, complete=complete)))
-        self._purging.add_done_callback(lambda done: done.cancelled() or done.exception())
-        await asyncio.shield(self._purging)
+        await self._purge_files(complete=complete)
         if complete:
             self._host.storage().put_meta({_PURGED: b"%d %d" % (now_s, cleared)})
+
+    async def _make_room(self) -> None:
+        if needs_purge(self._host.storage()):
+            await self._await_purge()
+            await self._purge_files(complete=False)
+
+    async def _await_purge(self) -> None:
+        if self._purging is not None and self._purging.get_loop() is asyncio.get_running_loop():
+            await asyncio.wait([self._purging])
+
+    async def _purge_files(self, *, complete: bool) -> None:
+        purge = partial(self._host.storage().purge, complete=complete)
+        self._purging = asyncio.ensure_future(in_thread(purge))
+        self._purging.add_done_callback(lambda done: done.cancelled() or done.exception())
+        await asyncio.shield(self._purging)
 
 
 def _stored_progress(storage: Storage) -> Progress | None:

@@ -105,6 +105,14 @@ def open_database(directory: DataDirectory, options: RocksOptions, *, read_only:
     return opened
 
 
+def fits_any_compaction(path: Path, reserve_bytes: int) -> bool:
+    """Whether a closed database could write all its tables again, and those of its write-ahead log."""
+    with suppress(FileNotFoundError):  # it is new
+        sizes = (file.stat().st_size for file in path.iterdir() if file.suffix in (".sst", ".log"))
+        return free_bytes(path) - reserve_bytes >= 2 * sum(sizes)
+    return True
+
+
 def with_missing_bytes(full: DiskFull, path: Path) -> DiskFull:
     """Add to the error of an opening how much to free. Recovery turns the write-ahead log into tables."""
     with suppress(OSError):

@@ -66,7 +66,8 @@ class RocksOptions:
     stores_on_disk: int = 1
     """How many stores like this one share the disk. Each keeps the working space of all."""
     compacts: bool = True
-    """False after a corrupt block was found, because a compaction must not read it."""
+    """False after a corrupt block was found, because a compaction must not read it, and while the disk may
+    lack the space for one."""
     checks_tables: bool = True
     """False opens a database that has an unreadable table. RocksDB then also skips corrupt records of the
     write-ahead log, so call `database.opens_without_indexes` first."""

@@ -101,6 +101,7 @@ class Pressure:
         self._refused = 0
         """The size of the latest entries if they were refused, or 0."""
         self._is_reclaiming = False
+        self._awaits_floor: Callable[[], None] | None = None
         self._clock = clock
         self._measure = measure
         self._usable_space = UsableSpace(database)
@@ -176,6 +177,17 @@ class Pressure:
             return 0
         return max(needed, self._set_aside + self.disk_free_bytes_min) - self._free
 
+    def rewritable_bytes(self) -> int:
+        """The usable space above the limit at which deletions are rejected, and a node stops scavenging."""
+        self._poll_disk(self._clock())
+        return self._usable - int(_MEMBERSHIP_FLOORS * self.floor_bytes)
+
+    def once_above_floor(self, call: Callable[[], None]) -> None:
+        """Make the call as soon as the floor and the working space are free, which may be now."""
+        self._awaits_floor = call
+        self._poll_disk(self._clock())
+        self._disk_at = float("-inf")
+
     def spare_bytes(self, free: int) -> int:
         """How much of `free` can be used without rejecting a kind of write that is accepted now."""
         return free - (self.disk_free_bytes_min if free > self.disk_free_bytes_min else self.floor_bytes)
@@ -209,6 +221,9 @@ class Pressure:
                 # Keep the last measurement. If the disk has failed, the next write or sync reports it.
                 return
             self._set_aside = max(0, self._free - self.usable_bytes(self._free).now)
+            if self._awaits_floor is not None and self._usable >= self.floor_bytes:
+                call, self._awaits_floor = self._awaits_floor, None
+                call()
 
     def _low_space(self) -> Refusal | None:
         if self._inodes < _INODES_MIN:

@@ -13,7 +13,8 @@ recycled. So a purge:
 4. Waits until the obsolete files are deleted. An open iterator delays that.
 
 A *complete* purge does all of it. Otherwise a step runs only if it frees a quarter of what it may rewrite,
-which keeps its cost proportional to what was removed.
+which keeps its cost proportional to what was removed. But a purge that is *needed*, because rewriting has
+little space left, frees all old versions of entries.
 
 A compaction frees none of its input while a checkpoint or a snapshot of the file system keeps that. So on a
 disk with little space, it runs in slices, and the purge fails before it would leave less than the floor.
@@ -119,7 +120,13 @@ class Purge:
     """One purge. It must run in the `Reclaimer`'s thread, so that no other manual compaction runs."""
 
     def __init__(
-        self, database: Database, superseded: Superseded, reclaimer: Reclaimer, *, complete: bool
+        self,
+        database: Database,
+        superseded: Superseded,
+        reclaimer: Reclaimer,
+        *,
+        complete: bool,
+        is_needed: bool = False,
     ) -> None:
         self._database = database
         self._superseded = superseded
@@ -127,6 +134,7 @@ class Purge:
         self._returned = reclaimer.returned
         self._check = reclaimer.check
         self._complete = complete
+        self._frees_all = complete or is_needed
 
     def run(self, removed_bytes: int) -> bool:
         """Purge, given how much was removed from `events` since it was last purged. Returns whether it was
@@ -134,13 +142,13 @@ class Purge:
         self._check()
         database = self._database
         stored = _table_bytes(database.events) + property_of(database.events, "live-blob-file-size")
-        frees_space = self._complete or removed_bytes >= max(REMOVED_BYTES_MIN, WORTHWHILE * stored)
+        frees_space = self._frees_all or removed_bytes >= max(REMOVED_BYTES_MIN, WORTHWHILE * stored)
         due = [
             role
             for role in keys.BY_PARTITION
             if (role == keys.EVENTS and frees_space) or self._has_tombstones(role)
         ]
-        if not due or not (self._complete or self._returned.allows(0)):
+        if not due or not (self._frees_all or self._returned.allows(0)):
             return False
         logs = self._not_empty(self._names(".log"))
         self._merge(due)
@@ -189,10 +197,14 @@ class Purge:
     def _collect_blobs(self) -> None:
         database = self._database
         files = database.blob_files()
-        if not self._complete:
+        if not self._frees_all:
             files = files[: worthwhile_files(files[: unshared(files)], _table_bytes(database.events))]
+        elif not self._complete and any(file.garbage for file in files[unshared(files) :]):
+            raise self._kept_by("a checkpoint")
         wanted = {file.path for file in files if file.garbage}  # later garbage must not prolong the purge
-        if self._complete and is_cheaper_to_move(files, _table_bytes(database.events), self._spare_bytes()):
+        if self._frees_all and is_cheaper_to_move(
+            files, _table_bytes(database.events), self._spare_bytes()
+        ):
             self._empty([file for file in files if file.garbage])
         oldest = None
         self._returned.is_proven = False  # the merge may have deleted only files that are new
@@ -263,12 +275,14 @@ class Purge:
         if not may_continue or (
             kept and returned.usable_bytes() - kept < self._reclaimer.pressure.floor_bytes
         ):
-            keeper = "a snapshot of the file system" if returned.is_withheld else "a checkpoint"
-            raise DiskFull(
-                f"a purge would fill the disk of {self._database.path}, because {keeper} seems to keep the"
-                " files that it replaces; remove that, or free some space",
-                path=str(self._database.path),
-            )
+            raise self._kept_by("a snapshot of the file system" if returned.is_withheld else "a checkpoint")
+
+    def _kept_by(self, keeper: str) -> DiskFull:
+        return DiskFull(
+            f"a purge would fill the disk of {self._database.path}, because {keeper} seems to keep the"
+            " files that it replaces; remove that, or free some space",
+            path=str(self._database.path),
+        )
 
     def _compact_range(
         self, family: Rdict, begin: bytes | None, end: bytes | None, *, forced: bool

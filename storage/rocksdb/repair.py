@@ -65,7 +65,6 @@ class Damage:
         self.families: list[str] = []
         if directory.is_suspect:
             self.families = families_with(database, directory.suspicion)
-            self._compact(set(database.families) - set(self.families), "false")
             if not self.families:  # those files are gone
                 directory.clear()
         for blob in database.blob_files():  # on opening, RocksDB checks only its tables
@@ -73,6 +72,10 @@ class Damage:
                 self.note(Corrupt(f"{blob.path} is missing or truncated"))
         if database.copied_family not in self.families or _holds(database.copy, directory.suspicion):
             database.discard_copy()
+
+    def start_compactions(self, families: Iterable[str]) -> None:
+        """Enable the compaction of these families, except those that are corrupt."""
+        self._compact((family for family in families if family not in self.families), "false")
 
     def note(self, fault: Corrupt) -> None:
         """Record a corrupt block, and disable compaction of its family, including after a restart."""

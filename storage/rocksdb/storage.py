@@ -15,6 +15,7 @@ import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
+from functools import partial
 from itertools import starmap
 from pathlib import Path
 from threading import Lock
@@ -60,10 +61,10 @@ from allsource.storage.rocksdb.file_watch import FileWatch
 from allsource.storage.rocksdb.label_backlog import BEHIND_LABELS, LABELS_AT_ONCE, LABELS_MAX, LabelBacklog
 from allsource.storage.rocksdb.loading import RocksEngine
 from allsource.storage.rocksdb.metrics import database_metrics, unflushed_bytes
-from allsource.storage.rocksdb.opening import open_database, with_missing_bytes
+from allsource.storage.rocksdb.opening import fits_any_compaction, open_database, with_missing_bytes
 from allsource.storage.rocksdb.options import RocksOptions
 from allsource.storage.rocksdb.pressure import Pressure, free_bytes
-from allsource.storage.rocksdb.purge import Purge
+from allsource.storage.rocksdb.purge import REMOVED_BYTES_MIN, Purge
 from allsource.storage.rocksdb.reader import RocksReader
 from allsource.storage.rocksdb.reclaim import Reclaimer
 from allsource.storage.rocksdb.repair import Damage, indexes_to_rebuild, rebuild_indexes
@@ -98,6 +99,11 @@ class RocksStorage(RocksReader):
         """
         self._removed_bytes = self._purged_bytes = 0
         """How much `rewrite` has replaced since the storage was opened, and how much of that is purged."""
+        self._rewritten_bytes = REMOVED_BYTES_MIN if directory.format.has_deletions else 0
+        """How much `rewrite` has written since a purge last freed all old versions. An earlier process may
+        have left some."""
+        self._lacks_space = False
+        """Whether the next purge must free all old versions, whatever their share of the store."""
         self._holes: dict[int, int] = {}
         """By partition, an index that its log lacked when the database was opened."""
         self.path = directory.path
@@ -128,6 +134,8 @@ class RocksStorage(RocksReader):
             self._superseded = Superseded(self._database, self._commit, self.sync)
             self._damage = Damage(self._database, directory, self, self.partition_count + 1)
             self._pressure.uncompacted = self._damage.families
+            if not options.compacts:
+                self._start_compactions(self._damage)
             self._reclaimer = Reclaimer(self._database, self._damage, self._pressure)
             dropped = self._check_logs(self.partition_count + 1)
             if directory.format.cluster_id == STANDALONE and not self._damage.families:
@@ -147,7 +155,16 @@ class RocksStorage(RocksReader):
         size = self.disk_bytes()
         self.reserve_bytes = reserve_on(size, disk_free_bytes_min)
         buffer = write_buffer_on(size // options.stores_on_disk, options.write_buffer_bytes)
-        return replace(options, write_buffer_bytes=buffer)
+        compacts = options.compacts and fits_any_compaction(self._directory.database, self.reserve_bytes)
+        return replace(options, write_buffer_bytes=buffer, compacts=compacts)
+
+    @named_faults
+    def _start_compactions(self, damage: Damage) -> None:
+        """RocksDB starts a compaction whether or not it fits. So those of the partitions' families wait for
+        the working space, as entries do."""
+        damage.start_compactions(self._database.families.keys() - keys.BY_PARTITION)
+        start = partial(damage.start_compactions, keys.BY_PARTITION)
+        self._pressure.once_above_floor(partial(self.pause_gate.defer, start))
 
     @named_faults
     def _open_or_repair(self, options: RocksOptions, *, read_only: bool) -> None:
@@ -364,8 +381,13 @@ class RocksStorage(RocksReader):
         builder = BatchBuilder(self._database, self._heads, self._tail, batch)
         for entry in entries:
             builder.replace(entry, self.pacer)
+        size = batch.size_in_bytes()
         if entries:
+            self._admit(self._pressure.refuses(size))
             self._allow_deletions()
+            self._rewritten_bytes += size
+        else:
+            self._admit(self._pressure.refuses_essential(size))
         self._superseded.commit(batch)
         self._sizes.written.add_entries(partition, entries)
         self._heads.drop(builder.heads)
@@ -380,6 +402,13 @@ class RocksStorage(RocksReader):
         self._removed_bytes += builder.replaced_bytes
 
     @named_faults
+    def needs_purge(self) -> bool:
+        """See `OnLocalDisk`. Rewrites may take half of the space that the last purge has left them."""
+        left = max(REMOVED_BYTES_MIN, self._pressure.rewritable_bytes())
+        self._lacks_space = max(self._rewritten_bytes, self._removed_bytes - self._purged_bytes) >= left
+        return self._rewritten_bytes >= left
+
+    @named_faults
     def purge(self, *, complete: bool = True) -> None:
         if self._fault is not None:
             raise self._fault
@@ -387,10 +416,14 @@ class RocksStorage(RocksReader):
         assert reclaimer is not None, "only a read-only storage has none"
 
         def task() -> None:
-            removed = self._removed_bytes
-            purge = Purge(self._database, self._superseded, reclaimer, complete=complete)
+            removed, is_needed = self._removed_bytes, self._lacks_space
+            purge = Purge(
+                self._database, self._superseded, reclaimer, complete=complete, is_needed=is_needed
+            )
             if purge.run(removed - self._purged_bytes):
                 self._purged_bytes = removed
+                if complete or is_needed:  # any other may leave most of the garbage
+                    self._rewritten_bytes, self._lacks_space = 0, False
 
         reclaimer.run(task)
 
@@ -686,8 +719,9 @@ class RocksStorage(RocksReader):
     def _finish_writing(self) -> None:
         if self._defers_indexing and self._directory.format.has_backlog:
             self._clear_backlog()
-        self._superseded.close()
-        self._sync()
+        self._sync()  # RocksDB cannot sync after a failed write
+        if self._superseded.close(self._pressure.refuses_essential):
+            self._sync()
 
     @named_faults  # while the directory is still claimed, so that corruption can be recorded in it
     def _close_database(self) -> None:
@@ -701,7 +735,7 @@ class RocksStorage(RocksReader):
                 self._reclaimer.close()
             self._opened.close()
         except Exception:
-            if not ran_full:  # a full disk was already reported
+            if not ran_full:  # a full disk was already reported, or has cost only the `Superseded` record
                 raise
 
 

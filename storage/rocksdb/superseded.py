@@ -154,8 +154,9 @@ class Superseded:
             self._extents[role].include(extent)
         self._merging = {}
 
-    def close(self) -> None:
-        """Store the record. It is valid only if this is the database's last write."""
+    def close(self, refuses: Callable[[int], str | None]) -> bool:
+        """Write the record, unless `refuses` objects to its size, and return whether it was written. It is
+        valid only if this is the database's last write."""
         database = self._database
         with self._lock:
             self._is_closed = True
@@ -163,7 +164,10 @@ class Superseded:
             batch, sequence = database.batch(), database.db.latest_sequence_number() + 1
             batch.put(_KEY, msgspec.msgpack.encode((sequence, self._extents)), database.handles[keys.META])
             with suppress(Exception):  # the record is then in doubt
-                database.write(batch)
+                if refuses(batch.size_in_bytes()) is None:
+                    self._commit(batch)
+                    return True
+            return False
 
 
 def _stored(database: Database) -> dict[str, Extent] | None:

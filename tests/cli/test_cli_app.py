@@ -199,6 +199,21 @@ def test_config_check_warns_of_a_store_that_lacks_its_working_space(
     assert ("n1 needs up to 1792 MiB" in capsys.readouterr().err) == warns
 
 
+def test_config_check_counts_tables_that_are_large_for_their_disk(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file, data = tmp_path / "c.yaml", tmp_path / "data"
+    node = f"{{id: n1, host: 127.0.0.1, port: 1, http_port: 2, data_dir: {data}}}"
+    file.write_text(f"cluster_name: x\nsecret: long-enough\nnodes: [{node}]\n")
+    (data / "db").mkdir(parents=True)
+    for name in ("1.sst", "2.sst", "3.sst", "4.log"):
+        with (data / "db" / name).open("wb") as table:
+            table.truncate(64 << 20)  # sparse
+    SmallDisks(monkeypatch).leave(data, 176 << 20)
+    assert app.run(["config", "check", str(file)]) == 0
+    assert "n1 needs up to 283 MiB" in capsys.readouterr().err
+
+
 def test_config_check_warns_of_valid_but_unusual_settings(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -154,3 +154,27 @@ async def test_a_change_is_cancelled_while_disks_have_no_space_for_events(tmp_pa
         async with ClusterApi(nodes.settings) as api:
             await api.change("cancel", {"map_version": (await api.map()).version})
         await until(lambda: nodes.member("n1").placement.reconciler.map.member("n4") is None)
+
+
+async def test_10_a_nearly_full_node_purges_while_it_rewrites(tmp_path, monkeypatch):
+    monkeypatch.setattr("allsource.storage.rocksdb.pressure._DISK_EVERY_S", 0.005)
+    async with Full(tmp_path, monkeypatch) as nodes, nodes.client("n1") as client:
+        random, stream, storage = Random(0), STREAMS[0], nodes.storage("n3")
+        for _ in range(60):  # each entry loses one event, and keeps the other
+            await client.append(
+                stream, [NewEvent("T", random.randbytes(size), encoding=BINARY) for size in (10, 200_000)]
+            )
+        await until(lambda: storage.head(0, stream).version == 121)
+        for family in storage.database.families.values():
+            family.flush(wait=True)
+        nodes.disks.leave(nodes.path("n3"), 2 * RESERVE)
+        free, rewrite = [], storage.rewrite
+
+        def measured(partition, entries, meta):
+            rewrite(partition, entries, meta)
+            free.extend(nodes.disks.free(nodes.path("n3")) for _ in entries)
+
+        monkeypatch.setattr(storage, "rewrite", measured)
+        await client.erase(stream, versions=list(range(2, 122, 2)))
+        await until(lambda: len(free) >= 60)
+        assert min(free) >= RESERVE // 2

@@ -10,10 +10,8 @@ from threading import Event
 
 import pytest
 
-from allsource.storage.model.appends.append import AppendRequest, append_part
 from allsource.storage.model.deletion import deletions
 from allsource.storage.model.errors import Corrupt, DiskFull, Overloaded, StorageFault
-from allsource.storage.model.events import BINARY, NewEvent
 from allsource.storage.model.log import HardState, PartitionWrite
 from allsource.storage.rocksdb import keys, options, purge, superseded
 from allsource.storage.rocksdb.contiguity import count_keys
@@ -21,6 +19,7 @@ from allsource.storage.rocksdb.database import BlobFile
 from allsource.storage.rocksdb.storage import claim_and_open
 from tests.seeds import draw_seed
 from tests.storage.contract import PARTITIONS, P
+from tests.storage.rocksdb.samples import append, found
 from tests.storage.scavenge_contract import ALWAYS, NEVER, A, B, Writer, check_lookups
 
 SMALL, LARGE = 200, 20_000
@@ -35,19 +34,6 @@ def writer(tmp_path):
     writer = Writer(opened(tmp_path / "n1"))
     yield writer
     writer.storage.close()
-
-
-def append(writer, stream, size):
-    """Store incompressible data, and return a sample that a search of the files can find."""
-    data = writer.random.randbytes(size)
-    event = NewEvent("Tested", data, encoding=BINARY)
-    writer.write(AppendRequest((append_part(stream, [event], "any"),)))
-    return data[size // 2 : size // 2 + 16]
-
-
-def found(writer, samples):
-    contents = [path.read_bytes() for path in writer.storage.path.rglob("*") if path.is_file()]
-    return [sample for sample in samples if any(sample in content for content in contents)]
 
 
 def files(writer):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import closing, suppress
 from dataclasses import replace
 from itertools import count
@@ -11,17 +12,20 @@ from time import monotonic, sleep
 
 import pytest
 
+from allsource import BINARY, NewEvent, RetentionPolicy, open_repository
 from allsource.config.disk import working_bytes_on
 from allsource.config.values import AUTO, GIB
 from allsource.storage.model.deletion import deletions
 from allsource.storage.model.errors import DiskFull
 from allsource.storage.rocksdb import reclaim, returned_space, working_space
+from allsource.storage.rocksdb.database import Database
+from allsource.storage.rocksdb.opening import Opened
 from allsource.storage.rocksdb.returned_space import ReturnedSpace
 from allsource.storage.rocksdb.tables import tables_of
 from allsource.storage.rocksdb.working_space import UsableSpace, table_and_blob_bytes, working_bytes
 from tests.storage.contract import check_equal
 from tests.storage.logs import LogModel
-from tests.storage.rocksdb.test_purge import append, found
+from tests.storage.rocksdb.samples import append, found
 from tests.storage.scavenge_contract import NEVER, A, B, Writer
 from tests.support.rocksdb import SMALL, open_rocks, wait_until_idle
 from tests.support.small_disks import MIB, SmallDisks
@@ -236,3 +240,88 @@ def test_10_a_purge_does_not_fill_the_disk_with_copies_of_kept_files(tmp_path, d
             disks.remove_snapshot(path)
         storage.purge()
         assert not found(writer, samples[::20])
+
+
+async def test_10_a_full_repository_frees_deleted_events_that_share_entries_with_others(
+    tmp_path, disks, monkeypatch
+):
+    disks.leave(tmp_path, 64 * MIB)
+    random, free, write = Random(0), [], Database.write
+    async with open_repository(f"rocksdb://{tmp_path}/data") as repository:
+
+        async def fill(stream):
+            for _ in range(12):
+                await repository.append(stream, [NewEvent("E", random.randbytes(8000), encoding=BINARY)])
+
+        await asyncio.gather(*(fill(f"{kind}-{number}") for number in range(100) for kind in "abc"))
+        disks.leave(tmp_path, before := 9 * MIB)
+        await repository.set_retention([RetentionPolicy("a-", max_count=1)])
+        monkeypatch.setattr(
+            Database, "write", lambda *call: (write(*call), free.append(disks.free(tmp_path)))
+        )
+        await repository.scavenge()
+        assert min(free) >= 2 * MIB
+        assert disks.free(tmp_path) > before + 6 * MIB
+        await repository.append("b-0", [NewEvent.json("E", 1)])
+
+
+def test_10_a_rewrite_is_refused_at_half_of_the_reserve(tmp_path, disks):
+    with opened(tmp_path) as storage:
+        writer = Writer(storage)
+        sample = append(writer, A, IN_TABLES)
+        writer.remove(deletions.erasure(A))
+        disks.leave(tmp_path, RESERVE // 4)
+        until(storage.pressure)
+        with pytest.raises(DiskFull):
+            writer.scavenge(NEVER)
+        disks.enlarge(tmp_path, 4 * RESERVE)
+        until(lambda: not storage.pressure())
+        writer.scavenge(NEVER)
+        storage.purge()
+        assert not found(writer, [sample])
+
+
+def test_10_after_a_start_compactions_wait_for_their_working_space(tmp_path, disks):
+    def level0(storage):
+        return int(storage.database.events.property_value("rocksdb.num-files-at-level0"))
+
+    with opened(tmp_path, replace(SMALL, write_buffer_bytes=64 * MIB)) as storage:
+        storage.database.events.set_options({"disable_auto_compactions": "true"})
+        load = Load(storage)
+        for _ in range(4):
+            for _ in range(16):
+                load.step()
+            storage.database.events.flush(wait=True)
+    disks.leave(tmp_path, 10 * MIB)
+    with opened(tmp_path) as storage:
+        assert storage.pressure().error is DiskFull
+        until(lambda: not working_space.property_of(storage.database.db, "num-running-compactions"))
+        assert level0(storage) == 4
+        disks.enlarge(tmp_path, storage.missing_bytes())
+        until(lambda: not storage.pressure() and level0(storage) == 0)
+
+
+@pytest.mark.parametrize("is_noticed", [False, True])
+def test_closing_on_a_full_disk_is_no_failed_sync(tmp_path, disks, monkeypatch, is_noticed):
+    failed, sync = [], Opened.sync
+
+    def write(*_):
+        failed.append(True)
+        raise Exception("IO error: No space left on device")
+
+    def sync_unless_failed(self):
+        if failed:
+            raise Exception("IO error: Writer has previous error")
+        sync(self)
+
+    with monkeypatch.context() as patch, opened(tmp_path) as storage:
+        load = Load(storage)
+        load.step()
+        if is_noticed:
+            disks.leave(tmp_path, 0)
+            until(storage.pressure)
+        patch.setattr(Database, "write", write)
+        patch.setattr(Opened, "sync", sync_unless_failed)
+    assert bool(failed) != is_noticed
+    with opened(tmp_path) as storage:
+        check_equal(storage, load.logs)
