@@ -15,6 +15,7 @@ from allsource.cluster.protocol.requests import OfferRows
 from allsource.storage.model.errors import DiskFull
 from allsource.storage.model.events import BINARY, NewEvent
 from allsource.storage.rocksdb import reclaim
+from allsource.storage.rocksdb.working_space import working_bytes
 from tests.node.copying.growing import PARTITIONS, STREAMS, Growing, Pages, response_to, until
 from tests.node.members import with_limits
 from tests.support.small_disks import MIB, SmallDisks
@@ -167,7 +168,7 @@ async def test_10_a_nearly_full_node_purges_while_it_rewrites(tmp_path, monkeypa
         await until(lambda: storage.head(0, stream).version == 121)
         for family in storage.database.families.values():
             family.flush(wait=True)
-        nodes.disks.leave(nodes.path("n3"), 2 * RESERVE)
+        nodes.disks.leave(nodes.path("n3"), working_bytes(storage.database) + RESERVE - 3 * MIB // 2)
         free, rewrite = [], storage.rewrite
 
         def measured(partition, entries, meta):

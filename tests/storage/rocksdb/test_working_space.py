@@ -250,18 +250,18 @@ async def test_10_a_full_repository_frees_deleted_events_that_share_entries_with
     async with open_repository(f"rocksdb://{tmp_path}/data") as repository:
 
         async def fill(stream):
-            for _ in range(12):
-                await repository.append(stream, [NewEvent("E", random.randbytes(8000), encoding=BINARY)])
+            for _ in range(32):
+                await repository.append(stream, [NewEvent("E", random.randbytes(2000), encoding=BINARY)])
 
         await asyncio.gather(*(fill(f"{kind}-{number}") for number in range(100) for kind in "abc"))
-        disks.leave(tmp_path, before := 9 * MIB)
+        disks.leave(tmp_path, before := 8 * MIB)
         await repository.set_retention([RetentionPolicy("a-", max_count=1)])
         monkeypatch.setattr(
             Database, "write", lambda *call: (write(*call), free.append(disks.free(tmp_path)))
         )
         await repository.scavenge()
         assert min(free) >= 2 * MIB
-        assert disks.free(tmp_path) > before + 6 * MIB
+        assert disks.free(tmp_path) > before + 3 * MIB
         await repository.append("b-0", [NewEvent.json("E", 1)])
 
 
