@@ -98,8 +98,6 @@ def test_a_thread_works_after_the_main_thread_has_returned(environment):
                     print(append(events))
         threading.Thread(target=late).start()
     """
-    if (3, 12) <= sys.version_info < (3, 12, 3):
-        pytest.skip("this Python starts no thread after the main thread has returned")
     assert output(environment, text) == ["1", "2"]
 
 

@@ -78,7 +78,7 @@ def lower_bounds() -> dict[str, Version]:
     }
 
 
-@pytest.mark.skipif(sys.version_info >= (3, 12), reason="the oldest releases lack wheels for newer Pythons")
+@pytest.mark.skipif(sys.version_info >= (3, 15), reason="the oldest releases lack wheels for newer Pythons")
 @pytest.mark.timeout(900)  # many tests in one
 def test_the_smoke_tests_pass_with_the_oldest_dependencies(tmp_path):
     install = ["install", "--quiet", "--no-deps", "--require-hashes", "--target", tmp_path, "-r", LOCK]

@@ -43,8 +43,8 @@ def require_rocksdb() -> None:
         state = "is not installed" if is_absent else f"cannot be loaded ({error})"
         raise StorageFault(
             f"RocksDB storage needs the packages rocksdict and lz4, and one {state}; run: pip install"
-            f" rocksdict==0.3.29 lz4. If pip finds no wheel for this Python ({_python()}), use CPython 3.11"
-            f" to 3.14 on x86-64 or ARM64, or the postgres backend. {_WORKS} (docs/platforms.md)"
+            f" rocksdict==0.3.29 lz4. If pip finds no wheel for this Python ({_python()}), use CPython 3.14"
+            f" on x86-64 or ARM64, or the postgres backend. {_WORKS} (docs/platforms.md)"
         ) from None
 
 

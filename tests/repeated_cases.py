@@ -3,9 +3,9 @@
 `repeated_cases.txt` lists those cases, and this plugin marks them `slow`. A case that is not listed runs in
 CI, and so does one case of each test. So does a case with the marker `regression`, whatever the list says.
 
-To choose again for some modules, record what their cases reach, which needs Python 3.14:
+To choose again for some modules, record what their cases reach:
 
-    ALLSOURCE_PURE=1 .venv-newest/bin/pytest --reached=FILE MODULE...
+    ALLSOURCE_PURE=1 .venv/bin/pytest --reached=FILE MODULE...
     .venv/bin/python -m tests.repeated_cases FILE
 
 Only the test's own process is recorded, so a test with the marker `process` or `tooling` keeps its cases.

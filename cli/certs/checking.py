@@ -174,7 +174,7 @@ class Peer(NamedTuple):
 
 
 def mutual_handshake(server: Peer, client: Peer) -> None:
-    """Run a handshake with the strict verification of Python 3.13. Host names are not checked.
+    """Run a handshake with Python's strict verification. Host names are not checked.
 
     Raises `ssl.SSLError`; its subclass `SSLCertVerificationError` gives the reason for a rejection.
     """
@@ -185,7 +185,7 @@ def _context(protocol: int, peer: Peer) -> ssl.SSLContext:
     context = ssl.SSLContext(protocol)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_REQUIRED
-    # Accept an intermediate CA as a trust anchor, as the nodes and Python 3.13 do.
+    # Accept an intermediate CA as a trust anchor, as the nodes and Python do.
     context.verify_flags |= ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
     context.load_cert_chain(peer.cert, peer.key)
     context.load_verify_locations(peer.trusted)

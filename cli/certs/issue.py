@@ -2,7 +2,7 @@
 
 Uses no files and no clock. Only the signatures are random.
 
-What it builds satisfies RFC 5280 and OpenSSL's strict mode, the default since Python 3.13.
+What it builds satisfies RFC 5280 and OpenSSL's strict mode, which is Python's default.
 """
 
 from __future__ import annotations

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
-import sys
 from typing import Generic, cast
 
 from allsource.cluster.protocol.frames import ProtocolError
@@ -26,10 +25,6 @@ LARGEST_UNSENT_MAX = 4
 DEAD_AFTER_MS = 10_000
 """The kernel closes a connection whose sent bytes stay unacknowledged for this long (a pulled cable, a lost
 machine)."""
-
-_PYTHON = sys.version_info[:3]
-_WRITELINES_PAUSES = not ((3, 12) <= _PYTHON < (3, 12, 9) or (3, 13) <= _PYTHON < (3, 13, 2))
-"""Whether asyncio's `writelines` calls `pause_writing` (CVE-2024-12254). uvloop's always does."""
 
 
 class Connection(asyncio.Protocol, Generic[EventT]):
@@ -143,10 +138,8 @@ class Connection(asyncio.Protocol, Generic[EventT]):
             self._largest_unsent = max(self._largest_unsent, *map(len, pieces))
         if len(pieces) == 1:
             self._transport.write(pieces[0])
-        elif pieces and _WRITELINES_PAUSES:
-            self._transport.writelines(pieces)
         elif pieces:
-            self._transport.write(b"".join(pieces))
+            self._transport.writelines(pieces)
         self.on_flushed()
 
     def outgoing_bytes(self) -> int:

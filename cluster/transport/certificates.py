@@ -213,13 +213,8 @@ def _expiries(greeted: ssl.SSLObject, contexts: Contexts) -> tuple[Expiry, ...]:
 
 def _verified_chain(connection: Any) -> list[bytes]:
     """The verified certificate chain of the other side, in DER, from its own certificate to the CA."""
-    if hasattr(connection, "get_verified_chain"):  # since Python 3.13
-        chain: list[bytes] = connection.get_verified_chain()
-        return chain
-    return [
-        ssl.PEM_cert_to_DER_cert(certificate.public_bytes())
-        for certificate in connection._sslobj.get_verified_chain()
-    ]
+    chain: list[bytes] = connection.get_verified_chain()
+    return chain
 
 
 def _seen(files: CertificateFiles) -> list[tuple[int, int, int]]:

@@ -3,7 +3,7 @@
 #   docker build -f deploy/docker/Dockerfile -t allsource:0.13.0 .
 
 # Both stages use one base image, because the compiled wheel fits one Python version and one C library.
-ARG BASE=python:3.11-slim
+ARG BASE=python:3.14-slim
 
 FROM ${BASE} AS build
 RUN apt-get update && apt-get install --yes --no-install-recommends gcc libc6-dev

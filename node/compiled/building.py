@@ -33,7 +33,7 @@ with suppress(ImportError):  # `allsource compile --help` imports this module on
 FAILED, NO_TOOLS = 1, 3
 """Exit statuses."""
 
-MYPY_VERSION = "2.4.1"
+MYPY_VERSION = "2.5.0"
 """The version that the extra `compile` pins. mypyc can miscompile silently, so no other one is accepted."""
 
 _MYPY_INI = f"""

@@ -37,8 +37,7 @@ from allsource.storage.model.events import too_many_events
 from allsource.storage.model.json_text import check_utf8, limit_depth
 
 DEPTH_HEADROOM = 300
-"""Python 3.11 lets C code recurse about a thousand levels, including Python frames (3.13 about ten
-thousand). Input must leave this many levels unused, so that every path can output it again."""
+"""Input must leave this many levels of recursion unused, so that every path can output it again."""
 
 SURROGATES_MAX = 10_000
 """The limit on surrogate escapes in a text that has a lone one. Each takes a microsecond."""

@@ -42,7 +42,7 @@ class Tasks:
 
 
 async def _result_of(task: asyncio.Task[_T]) -> _T:
-    """Like `asyncio.shield`, which from Python 3.14 on logs an error that its caller no longer awaits."""
+    """Like `asyncio.shield`, which logs an error that its caller no longer awaits."""
     await asyncio.wait([task])
     return task.result()
 

@@ -166,7 +166,7 @@ def greenlet_starter() -> Starter | None:
 def _start_worker(work: Callable[[], None]) -> None:
     try:
         start_thread(work, "allsource-worker", current_owner())
-    except RuntimeError:  # Python 3.12 starts no thread in an `atexit` handler
+    except RuntimeError:  # no thread starts while the interpreter finalizes
         work()
 
 

@@ -199,7 +199,6 @@ PyObject *chunks_summarize(PyObject *const *arguments) {
         memcpy(ids + ID_BYTES * row, event->id.at, ID_BYTES);
         if (event->data.size + event->metadata.size > largest) largest = event->data.size + event->metadata.size;
     }
-    /* Not the format "y#", which fails on Python 3.11 if the headers were those of 3.13 or later. */
     PyObject *joined = PyBytes_FromStringAndSize(ids, ID_BYTES * chunk.count);
     return Py_BuildValue("NNn", joined, chunk.types, (Py_ssize_t)largest);
 }

@@ -320,7 +320,6 @@ class Pool:
 
     async def _acquire(self, pool: Any) -> Any:
         try:
-            # Before Python 3.12, acquire's own timeout creates a task, which costs a tenth of a small read.
             async with asyncio.timeout(self._acquire_timeout_s) as waiting:
                 token = _waiting.set(waiting)
                 try:

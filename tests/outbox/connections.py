@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sqlite3
-import sys
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from typing import Any
@@ -27,12 +26,11 @@ _OF_SQLALCHEMY = [f"{api}-{kind}" for api in ("sa", "asyncsa") for kind in ("cor
 _ON_POSTGRES = [
     f"{library}{pool}" for library in ("psycopg", "asyncpsycopg", "asyncpg") for pool in ("", "-pool")
 ]
-_NEEDS_3_12 = pytest.mark.skipif(sys.version_info < (3, 12), reason="sqlite3 has no `autocommit` yet")
 
 EVERY_KIND = [
     *(pytest.param("postgres", kind, marks=pytest.mark.postgres) for kind in _ON_POSTGRES + _OF_SQLALCHEMY),
     *(
-        pytest.param("sqlite", kind, marks=[_NEEDS_3_12] * ("autocommit" in kind))
+        pytest.param("sqlite", kind)
         for kind in (*_SQLITE3_MODES, "aiosqlite", *_OF_SQLALCHEMY)
     ),
 ]

@@ -3,7 +3,6 @@
 import asyncio
 import inspect
 import sqlite3
-import sys
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing, contextmanager
 from functools import partial
 
@@ -30,16 +29,14 @@ SQLITE_MODES = {
     "sqlite3-autocommit": {"autocommit": True},
     "sqlite3-pep249": {"autocommit": False},
 }
-"""The transaction modes of the standard library. `autocommit` needs Python 3.12."""
+"""The transaction modes of the standard library."""
 ASYNC_DRIVERS = {
     "async-aiosqlite": "sqlite+aiosqlite",
     "async-asyncpg": "postgresql+asyncpg",
     "async-psycopg": "postgresql+psycopg",
 }
 """For an `AsyncEngine` of SQLAlchemy."""
-SQLITE3 = [
-    kind for kind, mode in SQLITE_MODES.items() if "autocommit" not in mode or sys.version_info >= (3, 12)
-]
+SQLITE3 = list(SQLITE_MODES)
 ON_SQLITE = (*SQLITE3, "sqlalchemy-sqlite", "django-sqlite")
 ON_POSTGRES = (
     *("asyncpg", "psycopg", "psycopg-function", "sqlalchemy-postgres", "django-postgres"),

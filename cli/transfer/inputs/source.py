@@ -9,21 +9,16 @@ from __future__ import annotations
 
 import codecs
 import gzip
-import sys
 import threading
 import zlib
 from collections.abc import Callable, Iterator
+from compression import zstd
 from io import BufferedIOBase, BufferedReader
 from itertools import chain
 
 import webencodings
 
 from allsource.storage.model.errors import InvalidRequest
-
-if sys.version_info >= (3, 14):
-    from compression import zstd
-else:
-    from backports import zstd
 
 AHEAD_BYTES_MAX = 8 << 20
 """The limit for text that was read but not yet taken."""

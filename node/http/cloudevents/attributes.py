@@ -142,7 +142,7 @@ def is_time(text: str) -> bool:
     if match is None:
         return False
     date, minute, second, _, zone = match.groups()
-    if minute >= "24":  # Python 3.14 reads 24:00 as the end of the day
+    if minute >= "24":  # `fromisoformat` reads 24:00 as the end of the day
         return False
     is_leap = second == "60"
     try:

@@ -140,7 +140,7 @@ def _checked(clear: Callable[[Any], Any], *, may_be_awaited: bool) -> Callable[[
 
 
 def _can_rebuild(table: object) -> TypeGuard[RebuildableTable]:
-    """From Python 3.12 on, `isinstance` with a protocol misses the methods that an object forwards."""
+    """`isinstance` with a protocol misses the methods that an object forwards."""
     return hasattr(table, "rebuild") and hasattr(table, "generation")
 
 

@@ -484,7 +484,7 @@ PROPERTIES = {
 def build(folder: Path, *options: str) -> Path:
     """Compile the extension with warnings as errors."""
     target = folder / "_native.abi3.so"
-    common = ("-std=c11", "-O1", "-shared", "-fPIC", "-DPy_LIMITED_API=0x030B0000", *WARNINGS)
+    common = ("-std=c2x", "-O1", "-shared", "-fPIC", "-DPy_LIMITED_API=0x030E0000", *WARNINGS)
     headers = ("-isystem", sysconfig.get_path("include"))
     subprocess.run(["gcc", *common, *headers, *options, *SOURCE.glob("*.c"), "-o", target], check=True)
     return target
