@@ -10,7 +10,7 @@ import os
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -28,7 +28,6 @@ SEARCH_ORDER = f"${CONFIG_VARIABLE}, then ./{LOCAL_CONFIG}, then {DEFAULT_CONFIG
 CONFIG_HELP = f"The config file; by default {SEARCH_ORDER}."
 EXISTING_FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 
-_Command = TypeVar("_Command", bound=Callable[..., Any])
 
 _NO_CLIENTS = frozenset({"certs", "config", "node"})
 """These commands concern the file itself, and connect to no store."""
@@ -115,7 +114,7 @@ def _remember_option(context: click.Context, parameter: click.Parameter, given: 
     context.meta[_OPTION] = given
 
 
-def config_argument(command: _Command, *, has_default: bool = True) -> _Command:
+def config_argument[Command: Callable[..., Any]](command: Command, *, has_default: bool = True) -> Command:
     """Add `--config FILE` and its short form, the argument `[FILE]`. The command receives either as `file`.
     If another argument follows, its class must be `FileFirstCommand`. Without `has_default`, `file` is None
     if the user names none."""

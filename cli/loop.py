@@ -6,17 +6,16 @@ import asyncio
 import signal
 from collections.abc import Coroutine, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from allsource.cli.output import note
 from allsource.storage.concurrency.event_loop import new_event_loop
 
-_Result = TypeVar("_Result")
 QUIET_S = 5.0
 """How long a command may wait without saying why."""
 
 
-def run_loop(main: Coroutine[Any, Any, _Result]) -> _Result:
+def run_loop[Result](main: Coroutine[Any, Any, Result]) -> Result:
     """Run `main` to completion. Ctrl-C, SIGTERM and SIGHUP cancel it, so that it cleans up, and then raise
     `KeyboardInterrupt`."""
     received: list[signal.Signals] = []
@@ -39,7 +38,9 @@ def waiting_for(what: str) -> Iterator[None]:
         timer.cancel()
 
 
-async def _until_signal(main: Coroutine[Any, Any, _Result], received: list[signal.Signals]) -> _Result:
+async def _until_signal[Result](
+    main: Coroutine[Any, Any, Result], received: list[signal.Signals]
+) -> Result:
     task = asyncio.current_task()
     assert task is not None
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -25,7 +25,6 @@ from allsource.storage.model.times import TIME_FORMS, read_time
 if TYPE_CHECKING:
     from allsource.storage.subscriptions.subscription import Start
 
-_Command = TypeVar("_Command", bound=Callable[..., Any])
 
 QUERY_WORDS = frozenset({"help", "info", "list", "ls", "show", "status"})
 ACTION_WORDS = frozenset(
@@ -34,13 +33,15 @@ ACTION_WORDS = frozenset(
 """With `QUERY_WORDS`, what a user may guess to be a subcommand."""
 
 
-def dry_run_option(shows: str) -> Callable[[_Command], _Command]:
+def dry_run_option[Command: Callable[..., Any]](shows: str) -> Callable[[Command], Command]:
     """`--dry-run`. `shows` is the object of "Show" in its help."""
     text = f"Show {shows}, and change nothing."
     return click.option("--dry-run", is_flag=True, help=text)
 
 
-def json_option(text: str = "Print JSON instead of text.") -> Callable[[_Command], _Command]:
+def json_option[Command: Callable[..., Any]](
+    text: str = "Print JSON instead of text.",
+) -> Callable[[Command], Command]:
     """`--json`, which the command receives as `as_json`."""
     return click.option("--json", "as_json", is_flag=True, help=text)
 

@@ -99,7 +99,7 @@ def _has_store(settings: Settings, node: NodeSettings) -> bool:
     try:
         stored = json.loads(marker.read_bytes())
         return (stored["cluster_id"], stored["node_id"]) == (settings.cluster_id, node.id)
-    except (OSError, ValueError, TypeError, KeyError):
+    except OSError, ValueError, TypeError, KeyError:
         return os.path.exists(marker)  # the node reports what is wrong with it
 
 

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import httpx
 
@@ -20,7 +20,6 @@ from integration.harness import CLIENT_SECRET, DEADLINE_S
 from tests.storage.postgres_server import PostgresServer
 
 PROJECT = ROOT / "examples" / "billing"
-T = TypeVar("T")
 
 
 def months_ago(months: int) -> str:
@@ -96,7 +95,7 @@ class Release:
         return self._logs / f"{self._project.name}-{name}.log"
 
 
-def until(condition: Callable[[], T], what: str) -> T:
+def until[T](condition: Callable[[], T], what: str) -> T:
     """The first true result of `condition`."""
     deadline = time.monotonic() + DEADLINE_S
     while not (result := condition()):

@@ -56,7 +56,7 @@ def s3(tmp_path, monkeypatch):
             if not client.list_buckets()["Buckets"]:
                 client.create_bucket(Bucket=BUCKET)
             return client.put_object(Bucket=BUCKET, Key="shop-2/segments/other", Body=b"not ours")
-        except (BotoCoreError, ClientError):
+        except BotoCoreError, ClientError:
             return False
 
     with (

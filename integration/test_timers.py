@@ -60,7 +60,7 @@ async def test_timers_fire_once_and_never_early_while_leaders_are_killed(  # noq
                     outcomes[stream] = "Paid"
                 except TimerFired:
                     outcomes[stream] = "TimedOut"
-                except (OutcomeUnknown, Unavailable):
+                except OutcomeUnknown, Unavailable:
                     continue
 
         async def has_fired(count: int) -> None:

@@ -246,5 +246,5 @@ def _write_purged(checkpoint: Path, purged: Purged) -> None:
 def _read_purged(checkpoint: Path) -> Purged:
     try:
         return msgspec.json.decode((checkpoint / _PURGED).read_bytes(), type=Purged)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return Purged()

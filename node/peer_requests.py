@@ -59,7 +59,7 @@ class PeerRequests:
             http = self._sessions[trust] = aiohttp.ClientSession(connector=pool, timeout=TIMEOUT)
         try:
             return await self._request(http, node, address, method, target, body, headers)
-        except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError):
+        except aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError:
             return None
 
     async def _request(

@@ -14,7 +14,6 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
 from uuid import uuid4
 
 import msgspec
@@ -287,9 +286,6 @@ def _first_position(entry: Entry) -> int:
     return entry.first_position
 
 
-_Slice = TypeVar("_Slice", StreamSlice, TagSlice)
-
-
 def _first(piece: StreamSlice | TagSlice) -> int:
     return piece[0]
 
@@ -306,7 +302,9 @@ def _head(slices: list[StreamSlice]) -> StreamHead:
     )
 
 
-def _page(slices: list[_Slice], start: int, *, forward: bool, slices_max: int) -> list[_Slice]:
+def _page[Slice: (StreamSlice, TagSlice)](
+    slices: list[Slice], start: int, *, forward: bool, slices_max: int
+) -> list[Slice]:
     """The slice that holds `start` (forward: or the first one after it), and those that follow it."""
     holder = bisect_right(slices, start, key=_first) - 1
     if not forward:

@@ -17,14 +17,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
-from typing import Protocol, TypeVar, runtime_checkable
+from typing import Protocol, runtime_checkable
 
 from allsource.storage.interface import Storage
 
 BACKGROUND_GRACE_S = 0.005
 """The `grace_s` of background work. On a local SSD, its attempts end sooner, and so are not repeated."""
-
-_T = TypeVar("_T")
 
 
 class Progress(Protocol):
@@ -61,7 +59,7 @@ class Pacer:
     def end(self) -> None:
         """End the attempt, whatever its outcome."""
 
-    def recall(self, partition: int, key: Hashable, value: _T) -> _T:
+    def recall[T](self, partition: int, key: Hashable, value: T) -> T:
         """The first `value` that a repeated attempt of this reader has passed with `key`, since the
         partition's log was last truncated. It must stay valid when the log grows or is scavenged."""
         return value

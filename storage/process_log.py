@@ -279,7 +279,7 @@ def output_to(stream: TextIO) -> Output:
     none."""
     try:
         descriptor = stream.fileno()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return lambda raw: stream.write(raw.decode("utf-8", "backslashreplace"))
     return lambda raw: _write_all(descriptor, raw)
 

@@ -51,7 +51,7 @@ class SnapshotHost(NamedTuple):
 
     events: Callable[[ReadStream], AsyncIterator[Event]]
     """The events from this page on."""
-    streams: Callable[[str], AsyncGenerator[StreamInfo, None]]
+    streams: Callable[[str], AsyncGenerator[StreamInfo]]
     """The streams with a prefix, in any order."""
     removals: Callable[[str], Awaitable[Removals]]
     """Raises the errors of a read."""

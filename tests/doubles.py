@@ -67,7 +67,7 @@ def _fault(target: str, double: ast.AST | None, *, is_strict: bool) -> str | Non
     owner, _, name = target.rpartition(".")
     try:
         original = inspect.getattr_static(resolve_name(owner), name, None) or resolve_name(target)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return "does not exist"
     if not isinstance(double, Function) or getattr(double, "decorator_list", None):
         return None

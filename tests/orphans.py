@@ -68,7 +68,7 @@ def _command(pid: int) -> str | None:
     try:
         stat = Path(f"/proc/{pid}/stat").read_text()
         line = Path(f"/proc/{pid}/cmdline").read_bytes()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return None
     return (
         None if stat[stat.rindex(")") + 2] in "ZX" else line.replace(b"\0", b" ").decode(errors="replace")
@@ -109,7 +109,7 @@ def _is_foreign(pid: int) -> bool:
         return True
     try:
         stat = Path(f"/proc/{pid}/stat").read_bytes()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
     parent = int(stat.rpartition(b")")[2].split()[1])
     return parent != os.getpid() and _is_foreign(parent)

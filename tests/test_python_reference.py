@@ -7,7 +7,6 @@ import inspect
 import re
 from collections.abc import Callable, Sequence
 from importlib import import_module
-from typing import TypeAlias, TypeVar
 
 import pytest
 
@@ -67,11 +66,9 @@ def test_an_entry_has_the_signature_with_aliases_written_out_and_the_docstring()
     assert markdown(Client.read_stream.__doc__, "Client") in entry
 
 
-S = TypeVar("S")
-V = TypeVar("V")
-Values: TypeAlias = V | Sequence[V]
-Decide: TypeAlias = Callable[[S], Values[V] | None]
-Quoted: TypeAlias = "Client | BlockingClient"
+type Values[V] = V | Sequence[V]
+type Decide[S, V] = Callable[[S], Values[V] | None]
+type Quoted = Client | BlockingClient
 
 
 @pytest.mark.parametrize(

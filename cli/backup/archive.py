@@ -20,7 +20,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from secrets import token_hex
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from allsource.cli.backup.manifest import (
     BACKUPS,
@@ -45,7 +45,6 @@ from allsource.storage.model.printable import pluralize
 _MANIFEST = re.compile(rf"\w+/({ID})\.json")
 _SEGMENT = re.compile(rf"{SEGMENTS}/\.?({ID})-[0-9]+-[0-9]+\.log(\.\w+)?")
 """Group 1 is the id of the backup that wrote it. Also matches the temporary file of a killed command."""
-_T = TypeVar("_T")
 
 
 class Pruning(NamedTuple):
@@ -133,7 +132,7 @@ class Archive:
         name = manifest_name(backup_id, folder)
         return self._read(name, partial(decode_manifest, name))
 
-    def _read(self, name: str, decode: Callable[[bytes], _T]) -> _T:
+    def _read[T](self, name: str, decode: Callable[[bytes], T]) -> T:
         """Read a file a second time before calling it corrupt, because the transfer may be at fault."""
         with suppress(Corrupt):
             return decode(self.store.read(name))

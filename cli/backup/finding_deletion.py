@@ -42,7 +42,7 @@ def find_deletion(archive: Archive, manifests: Sequence[Manifest], stream: str) 
     ):
         try:
             found = [each for entry in archive.entries(segment) for each in user_deletions(entry, stream)]
-        except (Corrupt, Archived):
+        except Corrupt, Archived:
             # An unreadable file matters only if it may have a newer deletion than those found.
             if not backups_with or segment.deletion > max(backups_with).moment:
                 raise

@@ -236,7 +236,7 @@ def _scavenged_timers(log: RestoredLog, until_us: int, *, revive_timers: bool) -
         try:
             for entry in log.read(segment):
                 timers.find(entry)
-        except (Corrupt, Archived):
+        except Corrupt, Archived:
             # A segment after the point matters only if it may show that a pending timer was cancelled.
             is_restored = segment.first <= log.end.index
             if is_restored or (timers.lacks_records and not revive_timers):

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing
 from functools import partial
 from http import HTTPStatus
-from typing import Any, TypeVar
+from typing import Any
 
 import boto3
 import botocore.session
@@ -32,7 +32,6 @@ ATTEMPTS = 6
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.5, 10.0
 CONNECTIONS = 16
 _CHUNK_BYTES = 64 << 10
-_T = TypeVar("_T")
 
 _CONFIG = Config(
     # Several stores reject the trailing checksum that boto3 sends by default. An upload has a Content-MD5
@@ -160,13 +159,13 @@ class S3Client:
 
         return self._retrying("get_object", {"Key": key}, fetch_rest, progress=content.__len__)
 
-    def _retrying(
+    def _retrying[T](
         self,
         operation: str,
         arguments: Mapping[str, Any],
-        attempt: Callable[[Callable[..., Any]], _T],
+        attempt: Callable[[Callable[..., Any]], T],
         progress: Callable[[], int] = lambda: 0,
-    ) -> _T:
+    ) -> T:
         """Call `attempt` with a function that sends the request, until it returns or fails for good.
         `progress` returns the bytes received so far; a new maximum resets the count of failures."""
         send = partial(getattr(self._client, operation), Bucket=self._bucket, **arguments)

@@ -195,7 +195,7 @@ def _main(config: str, number: str) -> None:
     die_with_parent()
     try:
         run_loop(_serve(Path(config), int(number)))
-    except (EOFError, BrokenPipeError):
+    except EOFError, BrokenPipeError:
         pass  # the coordinator has exited
     except KeyboardInterrupt:
         _send(Report(error="a signal interrupted it"))

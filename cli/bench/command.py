@@ -8,7 +8,7 @@ import tempfile
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, BinaryIO, TypeVar
+from typing import Any, BinaryIO
 
 import click
 
@@ -32,7 +32,6 @@ from allsource.config.resources import usable_cores
 from allsource.config.text_file import BYTES_MAX, NotText, decoded
 from allsource.storage.model.printable import printable_lines
 
-_T = TypeVar("_T")
 COLUMNS = (
     "workload",
     "throughput",
@@ -215,14 +214,14 @@ def _print_growth(
         echo_table("", GROWTH, rows)
 
 
-async def _with_cluster(
+async def _with_cluster[T](
     config: Path,
     seconds: float,
-    work: Callable[[Bench], Awaitable[_T]],
+    work: Callable[[Bench], Awaitable[T]],
     *,
     running: bool = False,
     clients: int = 1,
-) -> _T:
+) -> T:
     """Run `work` on a new cluster from this config file, or on the running one."""
     adopted = _adopted(config) if running else None
     async with ClusterProcess(config, nodes=adopted) as cluster:

@@ -10,7 +10,7 @@ import stat
 from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from cryptography import x509
 
@@ -23,8 +23,6 @@ from allsource.cluster.transport.certificates import greet
 from allsource.config.file_permissions import is_open_to_others
 from allsource.config.schema import NodeSettings
 from allsource.config.values import is_unspecified
-
-Content = TypeVar("Content")
 
 _DATES = (9, 10)
 """OpenSSL's `X509_V_ERR_...` codes for a certificate that is not yet valid or has expired."""
@@ -74,7 +72,7 @@ class Findings:
         """Record a fault."""
         self.faults.append(FileProblem(self._of, path, problem, remedy or self._remedy))
 
-    def read(self, reader: Callable[[Path], Content], path: Path) -> Content | None:
+    def read[Content](self, reader: Callable[[Path], Content], path: Path) -> Content | None:
         """Read a file. Records a fault and returns None if that fails."""
         try:
             return reader(path)

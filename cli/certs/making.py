@@ -226,7 +226,7 @@ def _before(path: Path) -> x509.Certificate | None:
     """The existing certificate at `path`, if it is readable."""
     try:
         return read_certificates(path)[0]
-    except (FileNotFoundError, BadFile):
+    except FileNotFoundError, BadFile:
         return None
 
 
@@ -290,6 +290,6 @@ def _require_renewed(places: TlsPaths, newest: x509.Certificate) -> None:
 def _is_signed_by(authority: x509.Certificate, certificate: x509.Certificate) -> bool:
     try:
         certificate.verify_directly_issued_by(authority)
-    except (InvalidSignature, ValueError, TypeError):  # the last two: another issuer or key type
+    except InvalidSignature, ValueError, TypeError:  # the last two: another issuer or key type
         return False
     return True

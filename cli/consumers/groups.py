@@ -6,7 +6,7 @@ import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from math import inf
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 import msgspec
@@ -46,7 +46,6 @@ from allsource.storage.groups.pause_wait import unconfirmed_warning
 from allsource.storage.model.printable import pluralize, printable
 from allsource.storage.model.stream_names.groups import check_group, group_exists
 
-_T = TypeVar("_T")
 _UNITS = ((86_400, "d"), (3600, "h"), (60, "min"))
 _GROUPS_AT_ONCE = 16
 """Each reads all partitions at once. More would only make the requests wait, until they time out."""
@@ -57,10 +56,10 @@ def groups() -> None:
     """Inspect and control consumer groups."""
 
 
-def _ask(
-    target: Target, name: str, question: Callable[[ConsumerGroup], Awaitable[_T]], *, deleted: bool = False
-) -> _T:
-    async def ask() -> _T:
+def _ask[T](
+    target: Target, name: str, question: Callable[[ConsumerGroup], Awaitable[T]], *, deleted: bool = False
+) -> T:
+    async def ask() -> T:
         async with target.connect() as client:
             await _check_known(client, name, deleted=deleted)
             return await question(client.group(name))

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AsyncExitStack, ExitStack, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -32,7 +32,6 @@ from allsource.storage.model.stream_names.group_filter import GroupFilter
 from allsource.worker.targets import Job, imported, load, start
 
 _POLL_S, _STUCK_POLL_S = 0.2, 2.0
-_T = TypeVar("_T")
 
 
 @click.command()
@@ -71,7 +70,7 @@ def rebuild(
             loaded = load(target, stack)
             function = None if clear is None else imported(clear)
             run_loop(_rebuild(loaded, function, group, skip_deleted=skip_deleted, dry_run=dry_run))
-    except (AllsourceError, click.ClickException):
+    except AllsourceError, click.ClickException:
         raise
     except Exception as error:  # of the application's code, so it must not be reported as a bug here
         note(traceback.format_exc().rstrip())
@@ -148,7 +147,7 @@ async def _check_deleted(given: Any, consumer: Consumer[Any], *, skip_deleted: b
             ) from None
 
 
-async def _in_loop_of(consumer: Any, work: Coroutine[Any, Any, _T]) -> _T:
+async def _in_loop_of[T](consumer: Any, work: Coroutine[Any, Any, T]) -> T:
     if not isinstance(consumer, BlockingConsumer):
         return await work
     try:

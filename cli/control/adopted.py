@@ -94,7 +94,7 @@ def _stat(pid: int) -> list[str]:
     """The fields of `/proc/PID/stat` from the third one on (state, parent, ...); none if it is gone."""
     try:
         stat = Path(f"/proc/{pid}/stat").read_text()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return []
     return stat[stat.rindex(")") + 2 :].split()
 

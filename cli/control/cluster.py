@@ -238,7 +238,7 @@ class ClusterProcess:
         try:
             async with self.http.get(self.url(node_id, path)) as response:
                 return response.status, await response.json()
-        except (aiohttp.ClientError, TimeoutError, OSError):
+        except aiohttp.ClientError, TimeoutError, OSError:
             return None
 
     async def is_ready(self, node_id: str) -> bool:
@@ -316,7 +316,7 @@ class ClusterProcess:
             for status in statuses:  # a pausing node changes the preferred leaders without a new map
                 if status is not None and status.map_version == self._map_version > 0:
                     preferred = [part.wanted[0] for part in status.partitions]
-            return len(owners) == 1 and all(map(self._is_placed, owners.pop(), preferred))
+            return len(owners) == 1 and all(map(self._is_placed, owners.pop(), preferred, strict=False))
 
         return taken + await self.until(
             condition, "each partition to be on its preferred leader", timeout_s

@@ -9,7 +9,6 @@ from __future__ import annotations
 import base64
 import json
 from collections.abc import Collection, Mapping
-from typing import TypeAlias
 from uuid import UUID
 
 from allsource.cli.event_text.records import Record
@@ -20,7 +19,7 @@ from allsource.storage.model.events import BINARY, JSON, Event, NewEvent, check_
 from allsource.storage.model.json_text import check_json
 from allsource.storage.model.printable import printable
 
-Fields: TypeAlias = Mapping[str, bytes]
+type Fields = Mapping[str, bytes]
 """The members of an object, each value as written."""
 
 EVENT_KEYS = ("type", "data", "metadata", "id", "encoding", "metadata_encoding")
@@ -147,7 +146,7 @@ def _content(fields: Fields, key: str, encoding: str, *, was_stored: bool) -> by
     if encoding != "json":
         try:
             return base64.b64decode(string_in(fields, key), validate=True)
-        except (InvalidRequest, ValueError):
+        except InvalidRequest, ValueError:
             raise InvalidRequest(f"{key} is not a base64 string, although its encoding is base64") from None
     if not was_stored:
         try:

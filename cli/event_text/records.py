@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Generator, Iterator
-from typing import NamedTuple, TypeAlias, TypeVar
+from typing import NamedTuple
 
 import msgspec
 
@@ -58,8 +58,7 @@ class Record(NamedTuple):
     place: Place
 
 
-_T = TypeVar("_T")
-_Step: TypeAlias = Generator[Record | None, None, _T]
+type _Step[T] = Generator[Record | None, None, T]
 """A part of the splitter. It yields records, and None when it needs more text."""
 
 

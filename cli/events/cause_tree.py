@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from typing import Any, Literal, NamedTuple, TypeAlias
+from typing import Any, Literal, NamedTuple
 from uuid import UUID
 
 import msgspec
@@ -25,9 +25,7 @@ from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event
 from allsource.storage.model.partition import check_name
 
-Reason: TypeAlias = Literal[
-    "erased", "deleted", "hidden", "replaced", "unplaced", "invalid", "cycle", "limit"
-]
+type Reason = Literal["erased", "deleted", "hidden", "replaced", "unplaced", "invalid", "cycle", "limit"]
 
 _VERSION_MAX = 2**53 - 1
 """No stream is as long, and the console reads the same numbers exactly."""

@@ -158,7 +158,7 @@ async def _follow(client: Client, link: Link) -> Event | Gap:
         cause = await _event_at(client, link.stream, link.version)
     except AccessDenied:
         return Gap("hidden", link)
-    except (NotFound, StreamDeleted, InvalidRequest):
+    except NotFound, StreamDeleted, InvalidRequest:
         cause = None
     if cause is not None and cause.uuid == link.id:
         return Gap("erased", link) if cause.erased else cause

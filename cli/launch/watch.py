@@ -155,6 +155,6 @@ async def _ask(node_id: str, address: str, admin: AdminClient) -> tuple[bool, Cl
         return False, None, error.code if error.status else ""
     except NodeTooOld:  # the launcher must go on supervising the other nodes
         return False, None, UpgradeRequired.code
-    except (ValueError, KeyError, TypeError):  # not a node of ours
+    except ValueError, KeyError, TypeError:  # not a node of ours
         return False, None, ""
     return (ready, status, "") if status.node == node_id else (False, None, "")

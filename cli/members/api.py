@@ -101,7 +101,7 @@ class ClusterApi:
                 statuses.append(ClusterStatus.read(json.loads(body)))
             except NodeTooOld as error:  # its peers refuse it, so it counts as down
                 self._too_old[address], self._failures[address] = error, error.message
-            except (ValueError, KeyError, TypeError):
+            except ValueError, KeyError, TypeError:
                 continue
         if self._too_old and not statuses:
             raise next(iter(self._too_old.values()))

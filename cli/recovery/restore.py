@@ -270,7 +270,7 @@ def _write(source: OpenSource, settings: Settings, nodes: Sequence[NodeSettings]
                 progress=line.passed,
             )
         )
-    except (OSError, KeyboardInterrupt):
+    except OSError, KeyboardInterrupt:
         line.end()
         same = "" if source.backup_id is None else f" with --backup {source.backup_id}"
         note(f"allsource: the restore is unfinished; run the command again{same} to resume it")

@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Callable, Coroutine
 from functools import partial
 from time import monotonic, time_ns
-from typing import Any, TypeVar
+from typing import Any
 
 from allsource.client.arguments import ReadAllTimers
 from allsource.client.calls import Call
@@ -65,7 +65,6 @@ from allsource.storage.postgres.group_commit import SmallAppend
 from allsource.storage.postgres.scavenging import preview
 from allsource.storage.postgres.timers import MAY_FIRE
 
-_T = TypeVar("_T")
 _OPEN_S = 5.0
 _WAS_CREATED = "SELECT FROM event_streams WHERE stream_id = $1 AND current_version > 0"
 
@@ -131,7 +130,7 @@ class DatabaseService:
         self._dispatcher.close()
         await self._dispatcher.wait_closed()
 
-    async def with_store(self, work: Callable[[Store], Coroutine[Any, Any, _T]]) -> _T:
+    async def with_store[T](self, work: Callable[[Store], Coroutine[Any, Any, T]]) -> T:
         """Run `work` in the store's thread."""
         return await self._dispatcher.run(work(self._store))
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import re
 import textwrap
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -80,18 +80,27 @@ def _spans(text: str) -> list[_Span]:
     """The ranges of all users."""
     spans: list[_Span] = []
     margin = _margin(text)
-    for token in yaml.scan(text, Loader=Loader):
-        if isinstance(token, yaml.BlockEntryToken) and token.start_mark.column == margin:
+    for token in _tokens(text):
+        if _is_dash(token) and token.start_mark.column == margin:
             spans.append(_Span(token.start_mark.index, token.end_mark.index))
         elif spans and not isinstance(token, _ENDS):
             spans[-1] = spans[-1]._replace(end=token.end_mark.index)
     return spans
 
 
+def _tokens(text: str) -> Iterator[Any]:
+    """PyYAML's stubs say that a token's marks may be None, which those of a scan never are."""
+    yield from yaml.scan(text, Loader=Loader)
+
+
+def _is_dash(token: object) -> bool:
+    return isinstance(token, yaml.BlockEntryToken)
+
+
 def _margin(text: str) -> int:
     """The column of the users' dashes."""
-    for token in yaml.scan(text, Loader=Loader):
-        if isinstance(token, yaml.BlockEntryToken):
+    for token in _tokens(text):
+        if _is_dash(token):
             return int(token.start_mark.column)
     return 0
 

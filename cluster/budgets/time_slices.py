@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 SHARED_US = 200
 """The budget while users compete (`fair_share`). Longer slices batch more and cost a fifth less, but a
@@ -37,8 +37,6 @@ YIELD_ITERATIONS = 4
 YIELD_MEMORY_US = 3_000_000
 """Work yields for this long after other work has asked for it, so that infrequent work benefits too."""
 
-_Worker = TypeVar("_Worker")
-
 
 class Worker(Protocol):
     """Work that runs in steps. Once it is finished or blocked, it must be added again to continue."""
@@ -48,7 +46,7 @@ class Worker(Protocol):
         ...
 
 
-class FairQueue(Generic[_Worker]):
+class FairQueue[WorkerT]:
     """The workers that wait to run, each at most once. Users are served round-robin, and a user who was
     idle goes first.
 
@@ -59,7 +57,7 @@ class FairQueue(Generic[_Worker]):
     """
 
     def __init__(self) -> None:
-        self._workers: dict[str, dict[_Worker, None]] = {}
+        self._workers: dict[str, dict[WorkerT, None]] = {}
         """By user, in arrival order. Empty for a user who had work a moment ago."""
         self._new: deque[str] = deque()
         self._old: deque[str] = deque()
@@ -72,7 +70,7 @@ class FairQueue(Generic[_Worker]):
         """Whether the user has work queued, or had some a moment ago. Any other user goes first."""
         return user in self._workers
 
-    def add(self, worker: _Worker, user: str) -> None:
+    def add(self, worker: WorkerT, user: str) -> None:
         """Queue a worker for this user, unless it is already queued."""
         workers = self._workers.get(user)
         if workers is None:
@@ -82,7 +80,7 @@ class FairQueue(Generic[_Worker]):
             workers[worker] = None
             self._count += 1
 
-    def take(self) -> tuple[_Worker, str]:
+    def take(self) -> tuple[WorkerT, str]:
         """Remove and return the next `(worker, user)`. The queue must not be empty."""
         while True:
             users = self._new or self._old

@@ -10,14 +10,11 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Hashable
-from typing import Generic, TypeVar
 
 UNAUTHENTICATED_MAX = 256
 
-T = TypeVar("T", bound=Hashable)
 
-
-class UnauthenticatedConnections(Generic[T]):
+class UnauthenticatedConnections[T: Hashable]:
     """At most `count_max` unauthenticated connections, grouped by source, in arrival order."""
 
     def __init__(self, count_max: int = UNAUTHENTICATED_MAX) -> None:

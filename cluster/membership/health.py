@@ -12,7 +12,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -38,13 +38,11 @@ from allsource.cluster.membership.status import (
 )
 from allsource.storage.model.printable import describe_partitions, pluralize
 
-_View = TypeVar("_View", bound=ClusterView)
-
 _EMPTY_DISK, _DISK_HANGS, _LOG_STOPPED, _DAMAGED = "empty disk", "disk hangs", "log stopped", "damaged"
 _WATCH = "`allsource cluster status --watch`"
 
 
-def assessed(view: _View) -> _View:
+def assessed[View: ClusterView](view: View) -> View:
     """The view with its `health`, its nodes' `conditions` and its partitions' `availability`."""
     if not view.joined:
         return _of_unjoined(view)
@@ -66,7 +64,7 @@ def assessed(view: _View) -> _View:
     return replace(view, health=_health(view, spare))
 
 
-def _of_unjoined(view: _View) -> _View:
+def _of_unjoined[View: ClusterView](view: View) -> View:
     """A node that does not serve hears no heartbeats, so it must not judge the others."""
     is_empty = any(node.empty_disk for node in view.nodes)
     own = StatusCondition(

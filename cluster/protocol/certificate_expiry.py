@@ -120,7 +120,7 @@ def _read_all(use: Use, certificates: Iterable[bytes]) -> list[Expiry]:
     for certificate in certificates:
         try:
             found.append(_read(use, certificate))
-        except (ValueError, IndexError):
+        except ValueError, IndexError:
             continue  # OpenSSL loads some encodings that RFC 5280 forbids; they must not stop a node
     return found
 

@@ -102,7 +102,7 @@ class GroupReads:
         backward: bool = False,
         types: Iterable[str] = (),
         page: int = _PAGE,
-    ) -> AsyncGenerator[Event, None]:
+    ) -> AsyncGenerator[Event]:
         """The events of a stream."""
         while from_version != 0:
             events, from_version, _ = await self.read_stream(

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cache
-from typing import Annotated, Any, NamedTuple, TypeVar
+from typing import Annotated, Any, NamedTuple
 
 from msgspec import Meta
 
@@ -54,8 +54,7 @@ from allsource.storage.model.timer_state.timer_reaches import exported
 from allsource.storage.model.timer_state.timer_records import StoredTimer, StreamTimers, listed
 from allsource.storage.model.timers import Edition, FormerKeys, NameKeys, PendingTimer, Reaches, SettingKeys
 
-_T = TypeVar("_T")
-_Rows = Annotated[tuple[_T, ...], Meta(max_length=ROWS_MAX)]
+type _Rows[T] = Annotated[tuple[T, ...], Meta(max_length=ROWS_MAX)]
 
 
 class ReadMark(NamedTuple):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from allsource.cluster.protocol.requests import TYPES_MAX, PageRead, PartitionPage, ReadPartition
 from allsource.storage.model.arguments import NUMBER_MAX
@@ -16,8 +15,6 @@ from allsource.storage.model.reads.pages import Page as Page
 from allsource.storage.model.reads.pages import newest_of as newest_of
 from allsource.storage.model.reads.subscriptions import EventSource, Selection, Span
 from allsource.storage.model.stream_names.prefixes import prefix_fields
-
-_T = TypeVar("_T")
 
 
 class ClusterFeed(ABC):
@@ -104,7 +101,7 @@ def read_of_records(partition: int, partitions: int, version: int, limit: int, h
     return source.read(version, limit, forward=False)._replace(local=False, history=history)
 
 
-async def fetch(ask: Callable[[PageRead], Awaitable[_T]], read: PageRead) -> _T:
+async def fetch[T](ask: Callable[[PageRead], Awaitable[T]], read: PageRead) -> T:
     """The response to a read from `read_of`. `ask` sends one read.
 
     Stored events are read linearizably, because a replica may lack an acknowledged deletion (checker 11).

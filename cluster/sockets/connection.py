@@ -10,10 +10,10 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
-from typing import Generic, cast
+from typing import cast
 
 from allsource.cluster.protocol.frames import ProtocolError
-from allsource.cluster.protocol.session import Established, EventT, Session
+from allsource.cluster.protocol.session import Established, Session
 from allsource.cluster.sockets.tls import why_no_tls
 
 HANDSHAKE_TIMEOUT_S = 5.0
@@ -27,7 +27,7 @@ DEAD_AFTER_MS = 10_000
 machine)."""
 
 
-class Connection(asyncio.Protocol, Generic[EventT]):
+class Connection[EventT](asyncio.Protocol):
     """One socket and its session. `error` is the reason for which the connection was closed, if any."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, session: Session[EventT]) -> None:

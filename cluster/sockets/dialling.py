@@ -357,7 +357,7 @@ async def connect(
             server_hostname=host if context.check_hostname else "",
             ssl_handshake_timeout=options.limit_s,
         )
-    except (ssl.SSLEOFError, ssl.SSLZeroReturnError):
+    except ssl.SSLEOFError, ssl.SSLZeroReturnError:
         raise ConnectionResetError("the connection was closed during the TLS handshake") from None
     except ssl.SSLError as error:
         raise ProtocolError("tls", why_no_tls(error)) from error

@@ -11,7 +11,7 @@ import asyncio
 import socket
 import ssl
 from collections.abc import Callable, Coroutine, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 import aiohttp
 from aiohttp.abc import AbstractResolver, ResolveResult
@@ -20,8 +20,6 @@ from allsource.cluster.sockets.dialling import LIMIT_S, STAGGER_S, explain, reas
 from allsource.cluster.sockets.resolver import Resolver
 
 _HTTP = b"HTTP/"
-_Key = TypeVar("_Key")
-_Result = TypeVar("_Result")
 
 
 def connector(tls: Callable[[], ssl.SSLContext | None], connections_max: int = 100) -> aiohttp.TCPConnector:
@@ -43,13 +41,13 @@ def why_no_response(error: Exception) -> str:
     return "no response in time" if isinstance(error, TimeoutError) else reason_of(error)
 
 
-async def first_result(
-    keys: Iterable[_Key], ask: Callable[[_Key], Coroutine[Any, Any, _Result | None]], stagger_s: float
-) -> _Result | None:
+async def first_result[Key, Result](
+    keys: Iterable[Key], ask: Callable[[Key], Coroutine[Any, Any, Result | None]], stagger_s: float
+) -> Result | None:
     """The first result of `ask` that is not None, or None if there is none. The next key is asked when a
     call returns None, or after `stagger_s`; the earlier calls continue."""
     untried = list(keys)
-    running: set[asyncio.Task[_Result | None]] = set()
+    running: set[asyncio.Task[Result | None]] = set()
     try:
         while untried or running:
             if untried:

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 CHECK_EVERY_S = 10.0
 FAILED_CHECKS_MAX = 6
 
-_T = TypeVar("_T")
 
-
-async def while_alive(request: Awaitable[_T], is_alive: Callable[[], Awaitable[bool]]) -> _T:
+async def while_alive[T](request: Awaitable[T], is_alive: Callable[[], Awaitable[bool]]) -> T:
     """The request's result. Cancels it and raises `TimeoutError` if the other side fails several
     consecutive checks."""
     task, failed = asyncio.ensure_future(request), 0

@@ -58,7 +58,7 @@ def named_target(environment: Mapping[str, str]) -> Target | None:
         server = {one["name"]: one["cluster"] for one in config["clusters"]}[cluster]["server"]
     except OSError as error:
         raise RefusedError(f"cannot read {VARIABLES[0]}: {error}") from None
-    except (KeyError, TypeError, yaml.YAMLError):
+    except KeyError, TypeError, yaml.YAMLError:
         server = None
     if not server:  # kubectl would try a default address
         raise RefusedError(f"{file} has no context {context} with a server")

@@ -50,7 +50,7 @@ def http(url: str, body: object = None, timeout_s: float = 5) -> tuple[int, Any]
             connection.request(method, f"/{path}", text, {"Content-Type": "application/json"})
             response = connection.getresponse()
             return response.status, json.load(response)
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             return 0, None
 
 

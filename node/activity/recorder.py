@@ -193,7 +193,7 @@ class ActivityRecorder:
 
     def _measure_slowness(self, before: Totals, now: int) -> None:
         syncs, known = (
-            list(accumulate(map(sub, self._totals.syncs, before.syncs))),
+            list(accumulate(map(sub, self._totals.syncs, before.syncs, strict=False))),
             self.slowness.warnings(),
         )
         self.slowness.measure(quantile_us(syncs, 0.5), self.round_trips_us(), now)
@@ -225,7 +225,7 @@ class ActivityRecorder:
         appends, reads, syncs = (
             snapshot.histograms.get(name, empty).counts() for name in (COMMIT, QUERY, FSYNC)
         )
-        of_users = list(map(sub, reads, self._instruments.system_reads.counts()))
+        of_users = list(map(sub, reads, self._instruments.system_reads.counts(), strict=False))
         return Totals(now, snapshot.events_ingested, appends, of_users, syncs)
 
     def _failed(self) -> None:

@@ -54,8 +54,8 @@ class Sample(NamedTuple):
 
 def sample_between(number: int, before: Totals, after: Totals, properties: Mapping[str, int]) -> Sample:
     """The sample of the interval between two totals. `properties` are those of the node's storage."""
-    appends = list(accumulate(map(sub, after.appends, before.appends)))
-    reads = list(accumulate(map(sub, after.reads, before.reads)))
+    appends = list(accumulate(map(sub, after.appends, before.appends, strict=False)))
+    reads = list(accumulate(map(sub, after.reads, before.reads, strict=False)))
     free = properties.get("disk_free_bytes")
     return Sample(
         number,

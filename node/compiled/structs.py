@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from typing import ClassVar, TypeVar
-
-_T = TypeVar("_T")
+from typing import ClassVar
 
 
-def interpreted(cls: _T) -> _T:
+def interpreted[T](cls: T) -> T:
     """Keep a class interpreted, as any decorator unknown to mypyc does."""
     return cls
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from allsource.cluster.membership.space import CopySpace
 from allsource.cluster.protocol.requests import OfferRows, ReadRows, RowsOffer, RowsPage
@@ -20,8 +20,6 @@ UNREACHABLE_S = 10.0
 _RETRY_S = 0.2
 _VERIFIED_PER_S_MIN = 100
 """Entries. Only a worker that hangs is slower."""
-
-_Result = TypeVar("_Result")
 
 
 class Downloader(NamedTuple):
@@ -75,7 +73,7 @@ class Downloader(NamedTuple):
         while self.space.shortage() or not self.space.admits(partition, size):  # noqa: ASYNC110
             await asyncio.sleep(_RETRY_S)
 
-    async def _ask(self, sender: str, request: OfferRows | ReadRows, kind: type[_Result]) -> _Result:
+    async def _ask[Result](self, sender: str, request: OfferRows | ReadRows, kind: type[Result]) -> Result:
         loop = asyncio.get_running_loop()
         end, failures = loop.time() + CALL_S, 0
         response: asyncio.Future[object] | None = None

@@ -19,7 +19,7 @@ from __future__ import annotations
 import hmac
 import time
 from collections.abc import Awaitable, Sequence
-from typing import NamedTuple, NoReturn, TypeVar
+from typing import NamedTuple, NoReturn
 
 from aiohttp import web
 
@@ -42,8 +42,6 @@ from allsource.storage.model.errors import AllsourceError, Rejected
 
 SIGNED_BYTES_MAX = 64 << 10
 """The limit for a signed body, which has to be read before the caller is authenticated."""
-
-_T = TypeVar("_T")
 
 
 class Unauthorized(Rejected):
@@ -115,15 +113,15 @@ def administrator(
     return WITH_CLUSTER_SECRET
 
 
-async def audited(
+async def audited[T](
     audit: Audit,
     request: web.Request,
     what: str,
-    act: Awaitable[_T],
+    act: Awaitable[T],
     user: User | None = None,
     *,
     repeats: bool = False,
-) -> _T:
+) -> T:
     """Await `act` and audit its outcome.
 
     `user` overrides the request's caller. `repeats` marks an action that a program retries every second,

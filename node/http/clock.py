@@ -25,7 +25,7 @@ def _timestamp_in(text: str) -> int:
     try:
         is_number = text.isascii() and text.isdigit() and len(text) <= _DIGITS_MAX
         timestamp_us = int(text) if is_number else max(0, as_microseconds(read_time(text)))
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         timestamp_us = -1
     if not 0 <= timestamp_us <= NUMBER_MAX:
         raise InvalidRequest(

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 from aiohttp import web
@@ -134,10 +134,6 @@ class FoundWithout(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     replica_id: Annotated[
         str, msgspec.Meta(description="The id of this node's data directory. If empty, nothing changes.")
     ] = ""
-
-
-_Body = TypeVar("_Body", bound=msgspec.Struct)
-_T = TypeVar("_T")
 
 
 @dataclass
@@ -346,12 +342,12 @@ class MembershipRoutes:
             await audited(self.audit, request, f"found without {', '.join(asked.without)}", agree(), user)
         return respond(request, msgspec.to_builtins(founding.status(asked.without)))
 
-    async def _change(
+    async def _change[Body: msgspec.Struct](
         self,
         request: web.Request,
         name: str,
-        kind: type[_Body],
-        act: Callable[[Controller, _Body], Awaitable[ClusterMap]],
+        kind: type[Body],
+        act: Callable[[Controller, Body], Awaitable[ClusterMap]],
     ) -> web.Response:
         body = await read_body(request, CHANGE_BYTES_MAX)
         user = administrator(request, body.data, self.secrets, self.audit, name, "a membership change")
@@ -361,7 +357,7 @@ class MembershipRoutes:
         return _answer(request, changed)
 
 
-def _joined(component: _T | None) -> _T:
+def _joined[T](component: T | None) -> T:
     if component is None:
         raise NoOwner("this node has not joined the cluster yet; use another node")
     return component

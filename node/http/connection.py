@@ -18,7 +18,6 @@ import socket
 import sys
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from aiohttp import web
 from aiohttp.http_websocket import WebSocketReader
@@ -30,8 +29,6 @@ from allsource.node.http.errors import http_error, internal_error
 from allsource.node.http.listener import PACKET_BYTES, PACKETS_PER_TURN, HttpListener
 from allsource.node.http.responses import respond
 from allsource.node.http.timeouts import Phase, TimeoutWatch
-
-_T = TypeVar("_T")
 
 LINGER_S = 2.0
 """How long the rest of a rejected body is read and discarded, so that the sender sees the response."""
@@ -276,7 +273,7 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
     async def turn(self, size: int) -> None:
         await self._listener.bytes.turn(size)
 
-    async def work(self, size: int, run: Callable[[], _T]) -> _T:
+    async def work[T](self, size: int, run: Callable[[], T]) -> T:
         return await self._listener.work(size, run)
 
     def charge_for(self, size: int) -> int:

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from typing import TypeVar
 
 from aiohttp import web
 
 from allsource.cluster.budgets.memory import MemoryAccount
-
-_T = TypeVar("_T")
 
 
 class ConnectionContext:
@@ -39,7 +36,7 @@ class ConnectionContext:
     async def turn(self, size: int) -> None:
         """Wait for a time slice for work that takes as long as parsing `size` bytes."""
 
-    async def work(self, size: int, run: Callable[[], _T]) -> _T:
+    async def work[T](self, size: int, run: Callable[[], T]) -> T:
         """Call `run`, whose cost is proportional to `size`. It may run in another thread, so it must not
         touch state that the event loop changes."""
         return run()

@@ -7,7 +7,7 @@ from asyncio import AbstractEventLoop, TimerHandle
 from collections import OrderedDict
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from allsource.cluster.budgets.memory import MemoryAccount
 from allsource.cluster.budgets.unauthenticated import origin_of
@@ -16,8 +16,6 @@ from allsource.cluster.transport.listener import PendingHandshake
 from allsource.cluster.transport.server import OnLimit
 from allsource.node.http.error_log import ClientErrorLog, aiohttp_logger
 from allsource.node.http.timeouts import Timeouts
-
-_T = TypeVar("_T")
 
 PACKETS_PER_TURN = 16
 """Packets handed to aiohttp per loop iteration: 3 ms, at about 200 us per small request."""
@@ -85,7 +83,7 @@ class HttpListener:
         self._thread = ThreadPoolExecutor(1, "http-parser")
         self._timer: TimerHandle | None = loop.call_later(limits.timeouts.poll_s, self._poll)
 
-    async def work(self, size: int, run: Callable[[], _T]) -> _T:
+    async def work[T](self, size: int, run: Callable[[], T]) -> T:
         """Call `run`, whose cost is proportional to `size`: on the loop when there is a time slice, or in
         the listener's thread if it is large."""
         if size > INLINE_BYTES:

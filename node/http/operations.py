@@ -15,7 +15,7 @@ import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
@@ -36,7 +36,6 @@ from allsource.storage.model.errors import (
 )
 
 Errors = tuple[type[AllsourceError], ...]
-_H = TypeVar("_H", bound=Callable[..., object])
 
 QUERY_METHOD = "QUERY"
 """A `GET` whose body has further query parameters."""
@@ -125,7 +124,7 @@ class Operation:
     summary: str = ""
     description: str = ""
 
-    def __call__(self, handler: _H) -> _H:
+    def __call__[H: Callable[..., object]](self, handler: H) -> H:
         """Attach this operation to the handler, completed with the texts of its docstring."""
         summary, _, description = (handler.__doc__ or "").partition("\n\n")
         ignores_timeout = self.is_versioned and "timeout" not in self.query_parameters

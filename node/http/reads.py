@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from aiohttp import web
 
@@ -68,7 +68,6 @@ from allsource.storage.model.stream_names.prefixes import given_prefix
 STREAMS_MAX = 1000
 """The most streams in one page of a list."""
 
-_P = TypeVar("_P", StreamPage, PartitionPage, TagPage)
 
 _TAG_NAME = Parameter("tag", "path", "The `{tag}` in the streams' ids, without braces.", schemas.TAG, "ada")
 _MARK = Parameter("name", "path", "The mark's name, percent-encoded.", schemas.NAME, "payments")
@@ -295,7 +294,9 @@ class ReadRoutes(ServiceRoutes):
         view = await self.call(request, DescribeCluster(), ClusterView)
         return respond(request, view.value)
 
-    async def _page(self, request: web.Request, read: PageRead, kind: type[_P]) -> web.Response:
+    async def _page[P: (StreamPage, PartitionPage, TagPage)](
+        self, request: web.Request, read: PageRead, kind: type[P]
+    ) -> web.Response:
         """Add the parameters that all reads of events share, and respond in the format that the caller
         accepts. A stream's version and a tag's last number serve as the condition of an append, so only a
         caller who has asked for a page gets them with a part of the events."""

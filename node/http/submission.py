@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import TypeVar
 
 from aiohttp import web
 
@@ -48,21 +47,6 @@ EVENT_ENVELOPE_BYTES = 300
 
 Page = StreamPage | PartitionPage | TagPage | FoundPage
 
-_R = TypeVar(
-    "_R",
-    AppendResult,
-    StreamPage,
-    PartitionPage,
-    TagPage,
-    FoundPage,
-    MarkState,
-    StreamsPage,
-    TimersPage,
-    IdsPage,
-    ClusterView,
-    ErasureReceipt,
-)
-
 
 @dataclass
 class ServiceRoutes:
@@ -73,7 +57,21 @@ class ServiceRoutes:
     partitions: int
     admission: Admission
 
-    async def call(self, request: web.Request, asked: Request, kind: type[_R], within_ms: int = 0) -> _R:
+    async def call[
+        R: (
+            AppendResult,
+            StreamPage,
+            PartitionPage,
+            TagPage,
+            FoundPage,
+            MarkState,
+            StreamsPage,
+            TimersPage,
+            IdsPage,
+            ClusterView,
+            ErasureReceipt,
+        )
+    ](self, request: web.Request, asked: Request, kind: type[R], within_ms: int = 0) -> R:
         """Authorize and submit a request, and return its result. `within_ms` is the time left after earlier
         requests."""
         caller, seen_us = caller_of(request), clock_in(request)

@@ -101,4 +101,4 @@ class LoadRecorder:
 
 
 def _quantile_ms(before: Sequence[int], after: Sequence[int], q: float) -> float | None:
-    return quantile_us(list(accumulate(map(sub, after, before))), q) / 1000 or None
+    return quantile_us(list(accumulate(map(sub, after, before, strict=False))), q) / 1000 or None

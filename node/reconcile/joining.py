@@ -170,6 +170,6 @@ def _error_in(body: bytes) -> dict[str, Any]:
     """The fields of an error response, if it is one."""
     try:
         document = msgspec.json.decode(body)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return {}
     return document if isinstance(document, dict) else {}

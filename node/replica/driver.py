@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Mapping
 from math import ceil
-from typing import ParamSpec, Protocol, TypeVar
+from typing import Protocol
 
 from allsource.cluster.consensus.messages import Heartbeat, Message, ReadResult, ReadRound, ReadRoundReply
 from allsource.cluster.consensus.multiraft import MultiRaft
@@ -32,9 +32,6 @@ PAUSE_ITERATIONS = 5
 its socket to its response, and would otherwise wait for it in each. An idle iteration costs 2 us."""
 PAUSE_US = 500
 """If the iterations are busy, the pause ends with the first one after this long."""
-
-_P = ParamSpec("_P")
-_R = TypeVar("_R")
 
 
 class Work(Protocol):
@@ -232,14 +229,14 @@ class Driver:
         if self.replica.stuck is not None:
             raise DiskFull("the disk is full: the log cannot be written; nothing was done, try again later")
 
-    def _feed(self, call: Callable[_P, _R], *args: _P.args, **kwargs: _P.kwargs) -> _R | None:
+    def _feed[**P, R](self, call: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R | None:
         """Call the replica through `_guard`, and schedule a turn."""
         try:
             return self._guard(call, *args, **kwargs)
         finally:
             self.schedule()
 
-    def _guard(self, call: Callable[_P, _R], *args: _P.args, **kwargs: _P.kwargs) -> _R | None:
+    def _guard[**P, R](self, call: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R | None:
         """Call the replica, and stop the driver if it raises. A `ProtocolViolation` is the peer's fault, so
         it only propagates to that peer's connection."""
         if self._stopped:

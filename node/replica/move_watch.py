@@ -85,7 +85,7 @@ class MoveWatch:
             return of_map
         try:
             return _parsed_rate(profiles[node].settings["storage.catch_up_bytes_per_s"])
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             return None
 
     def _unsettled(self, newest: ClusterMap) -> dict[int, Unsettled]:

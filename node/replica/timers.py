@@ -205,9 +205,7 @@ class Timers:
 
         state.tasks[kind] = asyncio.get_running_loop().create_task(run(), name="timers")
 
-    async def _pages(
-        self, partition: int, state: _Partition, now_us: int
-    ) -> AsyncGenerator[QueuePage, None]:
+    async def _pages(self, partition: int, state: _Partition, now_us: int) -> AsyncGenerator[QueuePage]:
         def read(after: str) -> QueuePage | None:
             if self._hosted.get(partition) is not state.role[0]:
                 return None

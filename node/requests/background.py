@@ -12,7 +12,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Generator
 from time import monotonic
-from typing import TypeVar, TypeVarTuple
 
 from allsource.storage.interface import Storage
 from allsource.storage.model.cleanup.pace import Pace
@@ -23,9 +22,6 @@ TURN_S = 0.005
 REST_S_MAX = 0.05
 """After such an iteration, the work rests for half as long, up to this limit."""
 _STEP_S = 0.001
-
-_T = TypeVar("_T")
-_Arguments = TypeVarTuple("_Arguments")
 
 
 class Background(Pace):
@@ -40,9 +36,9 @@ class Background(Pace):
         self._queue = asyncio.Lock()
         self._rested = asyncio.Event()
 
-    def read(
-        self, attempt: Callable[[*_Arguments], _T], *arguments: *_Arguments
-    ) -> Generator[None, None, _T]:
+    def read[*Arguments, T](
+        self, attempt: Callable[[*Arguments], T], *arguments: *Arguments
+    ) -> Generator[None, None, T]:
         if monotonic() >= self._step_ends:
             yield
             self._step_ends = monotonic() + _STEP_S
@@ -57,7 +53,7 @@ class Background(Pace):
                 pacer.end()
             yield
 
-    async def run(self, attempt: Callable[[*_Arguments], _T], *arguments: *_Arguments) -> _T:
+    async def run[*Arguments, T](self, attempt: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
         """Like `read`, for a coroutine. Nothing else runs between the last attempt and the return."""
         steps = self.read(attempt, *arguments)
         while True:
@@ -65,7 +61,7 @@ class Background(Pace):
             try:
                 next(steps)
             except StopIteration as done:
-                result: _T = done.value
+                result: T = done.value
                 return result
 
     async def turn(self) -> None:

@@ -8,15 +8,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Iterable
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from allsource.cluster.protocol.requests import Request, Result
 from allsource.node.requests.context import Reply, RequestSource
 from allsource.storage.model.errors import AllsourceError
 
 TIMEOUT_MS = 5_000
-
-_T = TypeVar("_T")
 
 
 class Submit(Protocol):
@@ -62,7 +60,7 @@ class PendingResult:
         if not self.future.done():
             self.future.set_result(outcome)
 
-    async def result(self, kind: type[_T]) -> _T:
+    async def result[T](self, kind: type[T]) -> T:
         """Wait for the result, which has the type `kind`. Raises the request's error."""
         outcome = await self.future
         if isinstance(outcome, AllsourceError):
@@ -71,7 +69,7 @@ class PendingResult:
         return outcome
 
 
-async def call(submit: SubmitSystem, request: Request, kind: type[_T]) -> _T:
+async def call[T](submit: SubmitSystem, request: Request, kind: type[T]) -> T:
     """Submit a request and return its result, of type `kind`. Raises its error, within `TIMEOUT_MS`."""
     pending = PendingResult()
     submit(request, timeout_ms=TIMEOUT_MS, forwarded=False, reply=pending.reply, is_system=True)
@@ -95,7 +93,7 @@ def within(submit: Submit, timeout_ms: int) -> SubmitSystem:
     return timed
 
 
-async def gather_all(requests: Iterable[Awaitable[_T]]) -> list[_T]:
+async def gather_all[T](requests: Iterable[Awaitable[T]]) -> list[T]:
     """Await the requests concurrently. Raises the first error, but only when all of them have ended."""
     results = []
     for outcome in await asyncio.gather(*requests, return_exceptions=True):

@@ -24,17 +24,14 @@ from __future__ import annotations
 
 from collections import deque
 from itertools import repeat
-from typing import Generic, TypeVar
 
 from allsource.storage.model.errors import QueueFull
-
-T = TypeVar("T")
 
 WINDOW_US = 50_000
 """The length of a measuring window. Shorter delays do not matter."""
 
 
-class LockFreeEventQueue(Generic[T]):
+class LockFreeEventQueue[T]:
     """A bounded, thread-safe FIFO queue. None cannot be pushed, because `try_pop` returns it when empty."""
 
     __slots__ = ("_capacity", "_items", "_permits")

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from typing import TypeVar
 
 from structlog.typing import FilteringBoundLogger
 
@@ -33,8 +32,6 @@ from allsource.storage.model.partition import deletions_stream
 from allsource.storage.snapshot_removal import SnapshotHost, SnapshotRemoval
 
 _PAGE = 200
-
-_T = TypeVar("_T")
 
 
 class Snapshots(Rounds):
@@ -76,7 +73,7 @@ class Snapshots(Rounds):
         head = self._storage.head(partition, records) if is_led else None
         return {} if head is None else {records: head.version}
 
-    async def _call(self, request: Request, kind: type[_T]) -> _T:
+    async def _call[T](self, request: Request, kind: type[T]) -> T:
         await asyncio.sleep(0)  # the service may respond at once
         return await call(self._submit, request, kind)
 
@@ -89,7 +86,7 @@ class Snapshots(Rounds):
                 return
             read = read._replace(from_version=page.next_from)
 
-    async def _streams(self, prefix: str) -> AsyncGenerator[StreamInfo, None]:
+    async def _streams(self, prefix: str) -> AsyncGenerator[StreamInfo]:
         requests = [ListStreams(each, prefix, limit=_PAGE) for each in range(self._storage.partition_count)]
         # A lookup needs one short page of each partition. Long pages are read one at a time.
         probes = (self._call(request._replace(limit=1), StreamsPage) for request in requests)

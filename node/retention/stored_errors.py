@@ -16,7 +16,6 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
 
 from structlog.typing import FilteringBoundLogger
 
@@ -58,8 +57,6 @@ from allsource.storage.model.stream_names.groups import PARKED, has_failures
 
 _SLICE_US = 2_000
 _PAGE = 200
-
-_T = TypeVar("_T")
 
 
 class StoredErrors(Rounds):
@@ -190,7 +187,7 @@ class StoredErrors(Rounds):
                 after = piece.first_version + piece.count - 1
         return outdated
 
-    async def _read(self, partition: int, group: object, attempt: Callable[[], _T]) -> _T:
+    async def _read[T](self, partition: int, group: object, attempt: Callable[[], T]) -> T:
         """`Background.read`, with a `_pause` before each step."""
         steps = self._background.read(attempt)
         while True:
@@ -198,7 +195,7 @@ class StoredErrors(Rounds):
             try:
                 next(steps)
             except StopIteration as done:
-                result: _T = done.value
+                result: T = done.value
                 return result
 
     async def _pause(self, partition: int, group: object) -> None:

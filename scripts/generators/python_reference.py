@@ -186,6 +186,9 @@ def type_text(value: Any, variables: Mapping[Any, str]) -> str:
     """A type as it would be written in a program, with the given texts for its type variables. Unlike
     `repr`, it is the same in every Python version."""
     origin, arguments = typing.get_origin(value), typing.get_args(value)
+    if isinstance(alias := origin or value, typing.TypeAliasType):
+        inner = zip(alias.__type_params__, [type_text(each, variables) for each in arguments], strict=False)
+        return type_text(alias.__value__, dict(inner) if origin else variables)
     if origin is Literal:
         return f"Literal[{', '.join(map(value_text, arguments))}]"
     if origin is typing.Annotated:
@@ -227,9 +230,7 @@ class AliasExpander(ast.NodeTransformer):
 
     def _alias(self, node: ast.expr) -> Any:
         value = self._globals.get(node.id) if isinstance(node, ast.Name) else None
-        if isinstance(value, str):  # an alias in quotes
-            return typing.ForwardRef(value)
-        return value if typing.get_origin(value) else None
+        return value if isinstance(value, typing.TypeAliasType) or typing.get_origin(value) else None
 
 
 class UnionFlattener(ast.NodeTransformer):

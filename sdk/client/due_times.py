@@ -66,7 +66,7 @@ class DueTimes:
 def _zone_of(name: str) -> tzinfo:
     try:
         return UTC if name == "UTC" else ZoneInfo(name)
-    except (ZoneInfoNotFoundError, ValueError, OSError):
+    except ZoneInfoNotFoundError, ValueError, OSError:
         raise InvalidRequest(f"there is no time zone {name!r}; give a name like 'Europe/Berlin'") from None
 
 

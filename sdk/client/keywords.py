@@ -6,12 +6,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import wraps
 from inspect import Parameter, signature
-from typing import Any, Literal, ParamSpec, TypedDict, TypeVar
+from typing import Any, Literal, TypedDict
 
 from allsource.storage.model.reads.notices import Notice
-
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
 
 
 class ConsumerKeywords(TypedDict, total=False):
@@ -29,11 +26,11 @@ class ReadModelKeywords(TypedDict, total=False):
     on_erased: Callable[[Notice, Any], Any] | Literal["keep"] | None
 
 
-def takes(keywords: type) -> Callable[[Callable[_P, _T]], Callable[_P, _T]]:
+def takes[**P, T](keywords: type) -> Callable[[Callable[P, T]], Callable[P, T]]:
     """Decorates a method with `**more: Unpack[keywords]`. Its signature then lists each of them, and any
     other raises `TypeError`."""
 
-    def decorate(method: Callable[_P, _T]) -> Callable[_P, _T]:
+    def decorate(method: Callable[P, T]) -> Callable[P, T]:
         *named, _ = signature(method).parameters.values()
         more = [
             Parameter(name, Parameter.KEYWORD_ONLY, default=None, annotation=kind.__forward_arg__)
@@ -42,7 +39,7 @@ def takes(keywords: type) -> Callable[[Callable[_P, _T]], Callable[_P, _T]]:
         whole = signature(method).replace(parameters=[*named, *more])
 
         @wraps(method)
-        def checked(*arguments: _P.args, **options: _P.kwargs) -> _T:
+        def checked(*arguments: P.args, **options: P.kwargs) -> T:
             whole.bind(*arguments, **options)
             return method(*arguments, **options)
 

@@ -95,7 +95,7 @@ class OrderedScan(OrderedSubscription):
     def _deliverable(self, source: EventSource, span: Span) -> list[Span]:
         return [span]  # the feed has removed the deletion records
 
-    async def events(self) -> AsyncGenerator[Event, None]:
+    async def events(self) -> AsyncGenerator[Event]:
         """Open the scan, and iterate over its events."""
         async with self:
             while not self.is_caught_up:

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing
 from dataclasses import replace
-from typing import Any, NamedTuple, TypeAlias, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 from allsource.client.calls import Call
 from allsource.client.errors import UnreadableAnswer
@@ -62,10 +62,8 @@ PAGE_EVENTS = 1000
 PAGES_AHEAD = 16
 """Partitions that a scan reads at the same time."""
 
-Send: TypeAlias = Callable[[ReadRequest], Awaitable[Call]]
+type Send = Callable[[ReadRequest], Awaitable[Call]]
 """Sends the request for one page."""
-_Read = TypeVar("_Read", bound=PageRead)
-_Events = TypeVar("_Events", StreamEvents, PartitionEvents, TagEvents)
 
 
 class Deadline:
@@ -109,7 +107,7 @@ class _PendingPage(NamedTuple):
     end: int
 
 
-async def whole_stream(first: ReadStream, start: Send) -> AsyncGenerator[Event, None]:
+async def whole_stream(first: ReadStream, start: Send) -> AsyncGenerator[Event]:
     """Every event of a stream from the first page on."""
     ahead = deque([await start(first)])
     end = begin = 0
@@ -172,11 +170,11 @@ async def rest_of_stream(
     return StreamEvents(info, events, 0, deleted)
 
 
-def _following(read: _Read, next_from: int) -> _Read:
+def _following[Read: PageRead](read: Read, next_from: int) -> Read:
     """The read of the next page."""
     if number := start_of(read):
         check_advance(*((number, next_from) if read.forward else (next_from, number)))
-    return cast("_Read", read_from(read, next_from))
+    return cast("Read", read_from(read, next_from))
 
 
 async def _page_reaching(end: int, read: PageRead, start: Send) -> tuple[Call, Any]:
@@ -193,14 +191,14 @@ async def _page_reaching(end: int, read: PageRead, start: Send) -> tuple[Call, A
     )
 
 
-async def collect(
+async def collect[Events: (StreamEvents, PartitionEvents, TagEvents)](
     read: PageRead,
     start: Send,
-    unpack: Callable[[Any, Call], _Events],
+    unpack: Callable[[Any, Call], Events],
     *,
     one_page: bool = False,
     bound: MemoryBound | None = None,
-) -> _Events:
+) -> Events:
     """Up to `read.limit` events from this read's page and the following ones, as one page. If a truncation
     overtakes a stream's read, the result has only the events that are left, so it has no hole.
 
@@ -258,7 +256,7 @@ async def scan(
     partitions: Callable[[], Iterable[int]],
     first: ReadPartition,
     start: Send,
-) -> AsyncGenerator[FetchedPage, None]:
+) -> AsyncGenerator[FetchedPage]:
     """Every page of these partitions, with its call. `first` is the template for every read."""
     todo = deque((partition, 1, 0) for partition in partitions())
     ahead: deque[_PendingPage] = deque()
@@ -280,8 +278,8 @@ async def scan(
 
 
 async def events_of(
-    pages: AsyncGenerator[FetchedPage, None],
-) -> AsyncGenerator[Event, None]:
+    pages: AsyncGenerator[FetchedPage],
+) -> AsyncGenerator[Event]:
     """The events of pages, one by one."""
     async with aclosing(pages):
         async for call, page in pages:
@@ -290,8 +288,8 @@ async def events_of(
 
 
 async def without_calls(
-    pages: AsyncGenerator[FetchedPage, None],
-) -> AsyncGenerator[PartitionPage, None]:
+    pages: AsyncGenerator[FetchedPage],
+) -> AsyncGenerator[PartitionPage]:
     """The pages without their calls."""
     async with aclosing(pages):
         async for call, page in pages:
@@ -364,7 +362,7 @@ def abandon(calls: Iterable[Call]) -> None:
             call.future.exception()
 
 
-async def timer_pages(send: Send, first: ReadTimers) -> AsyncGenerator[TimersPage, None]:
+async def timer_pages(send: Send, first: ReadTimers) -> AsyncGenerator[TimersPage]:
     """The pages of a partition's pending timers."""
     while True:
         page: TimersPage = await (await send(first)).future

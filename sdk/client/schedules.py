@@ -14,7 +14,6 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
-from typing import TypeVar
 
 from allsource.client.consuming.retry import FIRST_S, MOST_S, unless_given_up
 from allsource.client.due_times import DueTimes, due_of, id_of
@@ -50,7 +49,6 @@ _RENAME = "To continue at once, give the schedule a new name; deleting its strea
 _LOG_INTERVAL_S = 60.0
 _PAGE_EVENTS = 16
 _SECOND_US = 1_000_000
-_T = TypeVar("_T")
 
 _log = logging.getLogger("allsource.schedule")
 
@@ -110,7 +108,7 @@ class Schedule:
             wait_us = await self._persist(series.append_due)
             await asyncio.sleep(min(wait_us / _SECOND_US, self._poll_s))
 
-    async def _persist(self, call: Callable[[], Awaitable[_T]]) -> _T:
+    async def _persist[T](self, call: Callable[[], Awaitable[T]]) -> T:
         failures, report_at = 0, time.monotonic()
         while True:
             try:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Generic, TypeVar
 
 from allsource.database.queues import Tasks
 from allsource.storage.model.errors import OutcomeUnknown, Unavailable
@@ -26,11 +25,8 @@ _JOIN_ITERATIONS = 2
 """The iterations of the event loop between two batches. An append that has waited for its predecessor in
 the first batch needs them to join the second."""
 
-_Item = TypeVar("_Item")
-_T = TypeVar("_T")
 
-
-class Batches(Generic[_Item, _T]):
+class Batches[Item, T]:
     """Passes up to `size` items at a time to `run`, which returns a result for each. At most `width`
     batches run at once, and all but one of them are stalled: they have taken `item_s` for each item, or
     `STALLED_S`."""
@@ -38,19 +34,19 @@ class Batches(Generic[_Item, _T]):
     def __init__(
         self,
         tasks: Tasks,
-        run: Callable[[list[_Item]], Awaitable[Sequence[_T]]],
+        run: Callable[[list[Item]], Awaitable[Sequence[T]]],
         size: int,
         width: int,
         item_s: float = STALLED_S,
     ) -> None:
         self._tasks, self._run, self._size, self._free, self._item_s = tasks, run, size, width, item_s
-        self._waiting: OrderedDict[asyncio.Future[_T], _Item] = OrderedDict()
+        self._waiting: OrderedDict[asyncio.Future[T], Item] = OrderedDict()
         self._newest: asyncio.Task[None] | None = None
         """The batch for which the next one waits."""
 
-    async def get(self, item: _Item) -> _T:
+    async def get(self, item: Item) -> T:
         """The result for this item. Cancelling the call withdraws the item, unless its batch has begun."""
-        future: asyncio.Future[_T] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._waiting[future] = item
         self._start_after(None)
         try:
@@ -79,7 +75,7 @@ class Batches(Generic[_Item, _T]):
             self._free += 1
         self._start_after(task)
 
-    async def _settle(self, batch: dict[asyncio.Future[_T], _Item]) -> None:
+    async def _settle(self, batch: dict[asyncio.Future[T], Item]) -> None:
         try:
             results = await self._run(list(batch.values())) if batch else ()
             for future, result in zip(batch, results, strict=True):

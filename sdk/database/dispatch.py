@@ -15,7 +15,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from allsource.client.arguments import DatabaseUse
 from allsource.client.call_tracking import CallTracker
@@ -30,7 +30,6 @@ from allsource.storage.model.clock import HybridClock, newest_timestamp
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, StorageFault, Unavailable
 from allsource.storage.postgres.failures import driver
 
-_T = TypeVar("_T")
 _STOPPED = "the thread of this client has stopped"
 
 
@@ -87,7 +86,7 @@ class DatabaseDispatcher(CallTracker):
             if not self._loop.is_closed():
                 self._fail_unsettled()
 
-    def run(self, work: Coroutine[Any, Any, _T]) -> Coroutine[Any, Any, _T]:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
         """Run work in the service's loop."""
         return work if self._thread is None else self._thread.wait_async(work)
 
@@ -113,7 +112,7 @@ class DatabaseDispatcher(CallTracker):
             with suppress(AllsourceError):  # the task ends with the thread
                 self._to_service(self._cancel, call)
 
-    def _to_service(self, callback: Callable[[_T], None], argument: _T) -> None:
+    def _to_service[T](self, callback: Callable[[T], None], argument: T) -> None:
         if self._thread is None:
             callback(argument)
         else:

@@ -9,11 +9,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextlib import nullcontext
-from typing import Any, TypeVar
+from typing import Any
 
 from allsource.storage.postgres.lock_waits import Slot
-
-_T = TypeVar("_T")
 
 
 class Tasks:
@@ -22,7 +20,7 @@ class Tasks:
     def __init__(self) -> None:
         self._running: set[asyncio.Task[Any]] = set()
 
-    def start(self, work: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
+    def start[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run work whose outcome nobody may wait for."""
         task = asyncio.create_task(work)
         self._running.add(task)
@@ -41,7 +39,7 @@ class Tasks:
         await asyncio.gather(*self._running, return_exceptions=True)
 
 
-async def _result_of(task: asyncio.Task[_T]) -> _T:
+async def _result_of[T](task: asyncio.Task[T]) -> T:
     """Like `asyncio.shield`, which logs an error that its caller no longer awaits."""
     await asyncio.wait([task])
     return task.result()
@@ -55,7 +53,7 @@ class CallQueue:
         self._tasks, self._skips_locked = tasks, skips_locked
         self._slots = asyncio.Semaphore(width)
 
-    async def run(self, begin: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
+    async def run[T](self, begin: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Wait for a slot, and then for the work that `begin` returns."""
         await self._slots.acquire()
         slot = Slot(self._slots)

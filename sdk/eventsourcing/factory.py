@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import quote
 
 from eventsourcing.application import AggregateNotFoundError
@@ -42,8 +42,6 @@ UNNAMED = "eventsourcing"
 """The context of a factory whose environment has no name."""
 _CACHE_SIZE = "AGGREGATE_CACHE_MAXSIZE"
 
-_Recorder = TypeVar("_Recorder", bound=AllsourceRecorder)
-_AsyncRecorder = TypeVar("_AsyncRecorder", bound=AsyncAllsourceRecorder)
 _LOAD = {"originator_id", "gt", "lte"}
 _UPDATE = {"originator_id", "gt"}
 _INTACT = Removals()
@@ -166,11 +164,15 @@ class AllsourceFactory(
             store.get = CacheCheck(store.get, store.recorder)
         return store
 
-    def async_recorder(self, kind: type[_AsyncRecorder], purpose: str = EVENTS) -> _AsyncRecorder:
+    def async_recorder[AsyncRecorder: AsyncAllsourceRecorder](
+        self, kind: type[AsyncRecorder], purpose: str = EVENTS
+    ) -> AsyncRecorder:
         """A recorder for asyncio, of one of the classes in `async_recorders` or of your own."""
         return kind(self.repository, self.context, purpose)
 
-    def _made(self, base: type[_Recorder], key: str, wanted: type[_Recorder] | None = None) -> _Recorder:
+    def _made[Recorder: AllsourceRecorder](
+        self, base: type[Recorder], key: str, wanted: type[Recorder] | None = None
+    ) -> Recorder:
         if wanted is None:
             topic = self.env.get(key)
             wanted = resolve_topic(topic) if topic else base

@@ -14,7 +14,7 @@ A program that reads the events over HTTP therefore sees JSON with the applicati
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from uuid import UUID
 
 import msgspec
@@ -32,7 +32,6 @@ HIGHEST = "originator_version_max"
 ID_TYPE = "originator_id_type"
 _OWN = frozenset((VERSION, HIGHEST, ID_TYPE))
 
-_Stored = TypeVar("_Stored", bound=StoredEvent)
 _read_json = msgspec.json.Decoder(dict[str, Any]).decode
 
 
@@ -92,7 +91,7 @@ def notification(event: Event, prefix: str, ids: NotificationIds) -> Notificatio
     return _stored(Notification, event, prefix, id=ids.id_of(event.tag_number))
 
 
-def _stored(cls: type[_Stored], event: Event, prefix: str, **more: Any) -> _Stored:
+def _stored[Stored: StoredEvent](cls: type[Stored], event: Event, prefix: str, **more: Any) -> Stored:
     metadata = metadata_of(event)
     originator_id: UUID | str = event.stream.removeprefix(prefix)
     if HAS_METADATA:

@@ -391,7 +391,7 @@ async def _read(
     """A page of a stream; None if the stream does not exist."""
     try:
         return await events.read_stream(stream, from_version=from_version, limit=limit, backward=backward)
-    except (NotFound, StreamDeleted):
+    except NotFound, StreamDeleted:
         return None
 
 

@@ -24,7 +24,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Concatenate, NamedTuple, ParamSpec, TypeVar
+from typing import Any, Concatenate, NamedTuple
 
 from allsource.eventsourcing.library import OperationalError, translated
 from allsource.storage.concurrency.loop_thread import LoopThread
@@ -37,10 +37,7 @@ from allsource.storage.repository import (
 )
 from allsource.storage.subscriptions.subscription import OnDeleted
 
-_T = TypeVar("_T")
-_P = ParamSpec("_P")
-
-Operation = Callable[Concatenate[EventStreamRepository, _P], Coroutine[Any, Any, _T]]
+type Operation[**P, T] = Callable[Concatenate[EventStreamRepository, P], Coroutine[Any, Any, T]]
 """A call that is made in the repository's event loop."""
 
 
@@ -138,13 +135,13 @@ class Lease:
         shared.take(id(self))
         self._shared = shared
 
-    def call(self, operation: Operation[_P, _T], *given: _P.args, **named: _P.kwargs) -> _T:
+    def call[**P, T](self, operation: Operation[P, T], *given: P.args, **named: P.kwargs) -> T:
         """Run a call in the repository's loop and return its result. Raises the library's errors."""
         with self._in_use() as shared:
             thread, repository = shared.opened or shared.open()
             return thread.wait(operation(repository, *given, **named))
 
-    async def call_async(self, operation: Operation[_P, _T], *given: _P.args, **named: _P.kwargs) -> _T:
+    async def call_async[**P, T](self, operation: Operation[P, T], *given: P.args, **named: P.kwargs) -> T:
         """The same, for a coroutine of any event loop."""
         with self._in_use() as shared:
             opened = shared.opened

@@ -7,7 +7,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from types import TracebackType
-from typing import Generic, Self, TypeVar
+from typing import Self
 
 from eventsourcing.persistence import ApplicationRecorder, Notification, Subscription
 
@@ -26,13 +26,10 @@ from allsource.storage.subscriptions.subscription import Subscription as Followi
 RETRY_S = 0.2
 """The delay before a request to an unavailable store is repeated."""
 
-_Item = TypeVar("_Item")
-_T = TypeVar("_T")
 
-
-async def _when_available(
-    events: EventStreamRepository, call: Callable[..., Awaitable[_T]], *arguments: object
-) -> _T:
+async def _when_available[T](
+    events: EventStreamRepository, call: Callable[..., Awaitable[T]], *arguments: object
+) -> T:
     """Like the subscription itself, this waits for an unavailable store."""
     while True:
         try:
@@ -43,7 +40,7 @@ async def _when_available(
         await asyncio.sleep(RETRY_S)
 
 
-class SequenceFetcher(ABC, Generic[_Item]):
+class SequenceFetcher[Item](ABC):
     """Fetches the events after a notification id in batches, with bounded prefetching.
 
     One caller takes from `ready`, and any thread may `stop` it. A cancelled `fetch` loses nothing: its
@@ -51,7 +48,7 @@ class SequenceFetcher(ABC, Generic[_Item]):
     """
 
     def __init__(self, sequences: Sequences, after: int | None, topics: Sequence[str]) -> None:
-        self.ready: list[_Item] = []
+        self.ready: list[Item] = []
         """Reversed: the next item is the last."""
         self.is_stopped = False
         self._sequences = sequences
@@ -60,7 +57,7 @@ class SequenceFetcher(ABC, Generic[_Item]):
         self._topics = tuple(topics)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._following: Following | None = None
-        self._coming: asyncio.Task[list[_Item]] | None = None
+        self._coming: asyncio.Task[list[Item]] | None = None
         self._ending: asyncio.Task[None] | None = None
 
     def stop(self) -> None:
@@ -86,7 +83,7 @@ class SequenceFetcher(ABC, Generic[_Item]):
             if not coming.cancelled():
                 self.ready = coming.result()
 
-    async def _next(self, events: EventStreamRepository) -> list[_Item]:
+    async def _next(self, events: EventStreamRepository) -> list[Item]:
         sequences = self._sequences
         if self._following is None:
             source = sequences.source(events)
@@ -105,7 +102,7 @@ class SequenceFetcher(ABC, Generic[_Item]):
         return self._converted(delivered)[::-1]
 
     @abstractmethod
-    def _converted(self, events: Sequence[Event]) -> list[_Item]:
+    def _converted(self, events: Sequence[Event]) -> list[Item]:
         """What the subscriber receives for these events."""
 
     def _end(self) -> None:

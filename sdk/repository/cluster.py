@@ -267,18 +267,16 @@ class ClusterRepository(EventStreamRepository):
     async def _search(self, read: Search) -> Found:
         return await paging.search_page(self._link.send_read, read)
 
-    def _whole_stream(self, read: ReadStream) -> AsyncGenerator[Event, None]:
+    def _whole_stream(self, read: ReadStream) -> AsyncGenerator[Event]:
         # The link is looked up when the iteration begins, which is when a closed repository raises.
         return paging.whole_stream(read, lambda request: self._link.send_read(request))
 
-    def _scan(
-        self, read: ReadPartition, chosen: list[int] | None, size: int
-    ) -> AsyncGenerator[Event, None]:
+    def _scan(self, read: ReadPartition, chosen: list[int] | None, size: int) -> AsyncGenerator[Event]:
         return self._ordered_scan(read, chosen, size) if read.ordered else super()._scan(read, chosen, size)
 
     async def _ordered_scan(
         self, read: ReadPartition, chosen: list[int] | None, size: int
-    ) -> AsyncGenerator[Event, None]:
+    ) -> AsyncGenerator[Event]:
         scan = OrderedScan(self._link.feed(""), read, chosen, size)
         async with aclosing(scan.events()) as events:
             async for event in events:

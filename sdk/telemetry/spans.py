@@ -11,7 +11,7 @@ import functools
 import inspect
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -29,7 +29,6 @@ except ImportError as error:
 
 _propagator = TraceContextTextMapPropagator()
 
-E = TypeVar("E")
 
 APPENDS = ("append", "append_many", "move_marks")
 REMOVALS = (
@@ -87,7 +86,7 @@ def context_of(event: Event) -> Context | None:
     return _propagator.extract(msgspec.to_builtins(traced), Context())
 
 
-def instrument(events: E, *, tracer_provider: TracerProvider | None = None) -> E:
+def instrument[E](events: E, *, tracer_provider: TracerProvider | None = None) -> E:
     """Create a span for every append, read and deletion of this client or repository, and return it.
 
     Iterators and subscriptions create none; use `handling` for their events. `tracer_provider` defaults to

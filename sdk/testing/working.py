@@ -21,7 +21,7 @@ from contextlib import (
     suppress,
 )
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 from allsource.client import Client
 from allsource.client.blocking import BlockingSchedule
@@ -41,7 +41,6 @@ from allsource.worker.targets import Job, load, start
 
 TIMEOUT_MAX_S = 86_400
 _POLL_S = 0.005
-_T = TypeVar("_T")
 
 ToNextTimer = Callable[[int], Awaitable[int]]
 """Moves the node's clock to the next due time, but by at most these microseconds. It waits until the due
@@ -175,7 +174,7 @@ class Application:
         return self._outbox is not None and bool(await self._outbox.run((query, ())))
 
 
-def _in_loop_of(job: Job, call: Coroutine[Any, Any, _T]) -> Awaitable[_T]:
+def _in_loop_of[T](job: Job, call: Coroutine[Any, Any, T]) -> Awaitable[T]:
     if isinstance(job.value, BlockingSchedule):
         return job.value._client._thread.connected().wait_async(call)
     return call

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
-from typing import Generic, TypeVar
 
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.arguments import whole_number
@@ -22,11 +21,8 @@ from allsource.typed.states import StateCodec
 from allsource.typed.store import Typed
 from allsource.typed.updates import ATTEMPTS, Decide, Decision, update
 
-V = TypeVar("V")
-S = TypeVar("S")
 
-
-class Aggregate(Generic[S, V]):
+class Aggregate[S, V]:
     """States of one class, each the fold of a stream's events::
 
         accounts = Aggregate(events, Account, Account.after)  # Account() is the state without events
@@ -118,7 +114,7 @@ class Aggregate(Generic[S, V]):
         async def load() -> Loaded[S] | AppendResult:
             try:
                 loaded, history = await self._loader.load(stream)
-            except (UnreadableEvent, EventsDeleted):  # the key's events may be erased or deleted
+            except UnreadableEvent, EventsDeleted:  # the key's events may be erased or deleted
                 if command and (stored := await command.earlier_result()):
                     return stored
                 raise

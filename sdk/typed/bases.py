@@ -9,7 +9,7 @@ from __future__ import annotations
 import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from allsource.storage.model.answers import AppendResult, StreamAppend
 from allsource.storage.model.arguments import describe_value, is_async
@@ -22,7 +22,7 @@ if TYPE_CHECKING:  # a program imports only the one that it uses
     from allsource.client import Client
     from allsource.storage.embedded.stream_repository import EventStreamRepository
 
-Base: TypeAlias = "Client | EventStreamRepository"
+type Base = "Client | EventStreamRepository"
 
 PAGE = 1000
 """The page size of reads."""
@@ -90,7 +90,7 @@ async def read_page(base: Base, stream: str, *, limit: int, **options: Any) -> P
 
 async def pages(
     base: Base, stream: str, start: int | None, backward: bool, limit: int | None
-) -> AsyncGenerator[list[Event], None]:
+) -> AsyncGenerator[list[Event]]:
     """Yield pages with up to `limit` events in total (None: all), from a version on (None: the default
     start). It stops at the end that the stream had at the first page. Raises `NotFound`, and
     `EventsDeleted` if a truncation overtakes the read."""

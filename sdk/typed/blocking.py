@@ -7,7 +7,7 @@ suspending. So `decide`, `evolve` and `metadata` can use thread-local state, suc
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from allsource.storage.concurrency.forwarding import Blocking, parameters_of
 from allsource.storage.model.answers import AppendResult
@@ -27,10 +27,6 @@ from allsource.typed.updates import ATTEMPTS, Decided
 if TYPE_CHECKING:
     from allsource.typed.bases import Base
 
-V = TypeVar("V")
-S = TypeVar("S")
-_T = TypeVar("_T")
-
 
 class _NeverSuspending:
     """A blocking store's methods as coroutine functions."""
@@ -47,16 +43,16 @@ class _NeverSuspending:
         return call
 
 
-def _completed(call: Coroutine[Any, Any, _T]) -> _T:
+def _completed[T](call: Coroutine[Any, Any, T]) -> T:
     try:
         call.send(None)
     except StopIteration as stop:
-        return cast("_T", stop.value)
+        return cast("T", stop.value)
     call.close()
     raise InvalidRequest("a blocking command cannot await: make `decide` a plain function")
 
 
-class BlockingTyped(Generic[V]):
+class BlockingTyped[V]:
     """`Typed.update`, `append` and `read_stream` for a `BlockingClient` or a `BlockingRepository`. Many
     threads may use it."""
 
@@ -112,7 +108,7 @@ class BlockingTyped(Generic[V]):
         )
 
 
-class BlockingAggregate(Generic[S, V]):
+class BlockingAggregate[S, V]:
     """`Aggregate` for a `BlockingClient` or a `BlockingRepository`. Many threads may use it::
 
     accounts = BlockingAggregate(client, types, Account, Account.after)

@@ -12,7 +12,6 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
-from typing import TypeVar
 
 import msgspec
 
@@ -34,8 +33,6 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.events import Event, NewEvent
 from allsource.typed.bases import Base, read_page
-
-R = TypeVar("R")
 
 _GENERATED_VERSION = 7
 """The UUID version of an id that allsource has generated."""
@@ -151,7 +148,7 @@ def _digest(first_id: bytes, fingerprint: object) -> str:
     return f"{first_id[:4].hex()}:{blake2b(raw, digest_size=16, salt=first_id).hexdigest()}"
 
 
-async def resolving(append: Callable[[], Awaitable[R]], attempts: int) -> R:
+async def resolving[R](append: Callable[[], Awaitable[R]], attempts: int) -> R:
     """Repeat an append with the same events while its outcome is unknown, `attempts` times at most."""
     unknown: OutcomeUnknown | None = None
     for _ in range(attempts):

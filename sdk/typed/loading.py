@@ -17,7 +17,7 @@ import logging
 from collections.abc import Callable
 from contextlib import aclosing, suppress
 from functools import partial
-from typing import Any, Generic, NamedTuple, TypeVar, get_origin
+from typing import Any, NamedTuple, get_origin
 from weakref import WeakSet
 
 from allsource.storage.model.answers import Removals, removals_of
@@ -37,16 +37,13 @@ from allsource.typed.snapshot_store import INTACT, Origin, SnapshotStore
 from allsource.typed.states import InexactState
 from allsource.typed.store import Typed
 
-V = TypeVar("V")
-S = TypeVar("S")
-
 EVERY = 100
 """The default number of events between two snapshots."""
 _TRIES = 3
 """How often a load starts before it reports that deletions keep overtaking it."""
 
 
-class Loaded(NamedTuple, Generic[S]):
+class Loaded[S](NamedTuple):
     """A state, and the version of its stream for the next append to expect (0 if it does not exist)."""
 
     state: S
@@ -65,7 +62,7 @@ class _Snapshot(NamedTuple):
     removals: Removals = INTACT
 
 
-class _Current(NamedTuple, Generic[S]):
+class _Current[S](NamedTuple):
     """The current state of a stream."""
 
     loaded: Loaded[S]
@@ -75,7 +72,7 @@ class _Current(NamedTuple, Generic[S]):
     """Where reading began."""
 
 
-class Loader(Generic[S, V]):
+class Loader[S, V]:
     """The loading half of an `Aggregate`, which describes the arguments."""
 
     def __init__(
@@ -146,9 +143,10 @@ class Loader(Generic[S, V]):
     async def _current(self, stream: str) -> _Current[S]:
         tries = 1
         while True:
-            (removals, version), snapshot = await self._events._runner.both(
+            extent, snapshot = await self._events._runner.both(
                 partial(self._extent, stream), partial(self._newest, stream)
             )
+            removals, version = extent
             if removals.is_truncated and not self._folds_truncated:
                 raise EventsDeleted(
                     f"stream {stream!r} is truncated before version {removals.first_version}, so its state"
@@ -165,7 +163,7 @@ class Loader(Generic[S, V]):
                 if last is None:  # the snapshot's last event is not in the stream
                     snapshot = self._beginning(snapshot.number, removals)
                     loaded, last = await self._replay(stream, snapshot, version)
-            except (EventsDeleted, NotFound):
+            except EventsDeleted, NotFound:
                 if tries == _TRIES:
                     raise
                 tries += 1

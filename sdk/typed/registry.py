@@ -17,7 +17,7 @@ import json
 import sys
 from collections.abc import Callable, Iterable, Mapping
 from itertools import groupby
-from typing import Annotated, Any, Generic, NamedTuple, TypeVar, cast
+from typing import Annotated, Any, NamedTuple, cast
 from uuid import UUID
 
 import msgspec
@@ -44,11 +44,6 @@ _NO_VERSION = (
 
 Upcaster = Callable[[Any], Any]
 """Converts an event's JSON data to that of the next version."""
-
-V = TypeVar("V")
-C = TypeVar("C")
-F = TypeVar("F", bound=Upcaster)
-X = TypeVar("X")
 
 
 class UnreadableEvent(Rejected):
@@ -142,7 +137,7 @@ def _gaps(current: Mapping[str, int], steps: Iterable[Schema]) -> Iterable[str]:
                 yield f"there is no upcaster from {Schema(type_, version)}"
 
 
-class Recorded(NamedTuple, Generic[V]):
+class Recorded[V](NamedTuple):
     """A stored event and its value."""
 
     value: V
@@ -168,7 +163,7 @@ class _Versioned(msgspec.Struct):
 _version_in = msgspec.json.Decoder(_Versioned).decode
 
 
-class EventTypes(Generic[V]):
+class EventTypes[V]:
     """A registry of event classes; `V` is what comes back, a union of the classes::
 
         types = EventTypes["OrderPlaced | OrderPaid"]()
@@ -205,7 +200,7 @@ class EventTypes(Generic[V]):
 
     # -- building it
 
-    def register(
+    def register[C](
         self,
         event_type: str,
         *,
@@ -239,7 +234,7 @@ class EventTypes(Generic[V]):
 
         return registered
 
-    def upcast(
+    def upcast[F: Upcaster](
         self, event_type: str, version: int, *, to: tuple[str, int] | None = None
     ) -> Callable[[F], F]:
         """A decorator that registers a function to convert data of this version to the next one.
@@ -261,7 +256,7 @@ class EventTypes(Generic[V]):
 
         return registered
 
-    def downcast(self, event_type: str, version: int) -> Callable[[F], F]:
+    def downcast[F: Upcaster](self, event_type: str, version: int) -> Callable[[F], F]:
         """A decorator that registers a function to convert data of this version to the previous one.
 
         It is used while the class has an earlier `write_version`, so that older programs can read the new
@@ -458,7 +453,7 @@ class EventTypes(Generic[V]):
         """Return the event together with its value. Raises `UnreadableEvent`."""
         return Recorded(self.to_value(event), event)
 
-    def handler(
+    def handler[X](
         self, handle: Callable[[Recorded[Any], X], Any] | Callable[[list[Recorded[Any]], X], Any]
     ) -> Callable[[Any, X], Any]:
         """A decorator that makes a consumer group's handler take `Recorded` instead of events::

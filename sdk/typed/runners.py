@@ -5,13 +5,10 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Collection, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from allsource.storage.concurrency.tasks import for_each
 from allsource.typed.command_queue import TaskWaiter, ThreadWaiter, Waiter
-
-_T = TypeVar("_T")
-_U = TypeVar("_U")
 
 
 class Runner:
@@ -25,13 +22,13 @@ class Runner:
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
-    async def both(
-        self, first: Callable[[], Coroutine[Any, Any, _T]], second: Callable[[], Coroutine[Any, Any, _U]]
-    ) -> tuple[_T, _U]:
+    async def both[T, U](
+        self, first: Callable[[], Coroutine[Any, Any, T]], second: Callable[[], Coroutine[Any, Any, U]]
+    ) -> tuple[T, U]:
         one, other = await asyncio.gather(first(), second())
         return one, other
 
-    async def for_each(self, items: Collection[_T], act: Callable[[_T], Awaitable[None]]) -> None:
+    async def for_each[T](self, items: Collection[T], act: Callable[[T], Awaitable[None]]) -> None:
         await for_each(items, act)
 
 
@@ -43,11 +40,11 @@ class ThreadRunner(Runner):
     async def sleep(self, seconds: float) -> None:
         time.sleep(seconds)  # noqa: ASYNC251
 
-    async def both(
-        self, first: Callable[[], Coroutine[Any, Any, _T]], second: Callable[[], Coroutine[Any, Any, _U]]
-    ) -> tuple[_T, _U]:
+    async def both[T, U](
+        self, first: Callable[[], Coroutine[Any, Any, T]], second: Callable[[], Coroutine[Any, Any, U]]
+    ) -> tuple[T, U]:
         return await first(), await second()
 
-    async def for_each(self, items: Collection[_T], act: Callable[[_T], Awaitable[None]]) -> None:
+    async def for_each[T](self, items: Collection[T], act: Callable[[T], Awaitable[None]]) -> None:
         for item in items:
             await act(item)

@@ -13,7 +13,7 @@ itself removes those of a stream that has lost events (rule 107).
 from __future__ import annotations
 
 import logging
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -29,8 +29,6 @@ from allsource.typed.bases import Base, append, read_page
 from allsource.typed.codecs import fault
 from allsource.typed.conversions import Conversions
 from allsource.typed.states import StateCodec
-
-S = TypeVar("S")
 
 INTACT = Removals()
 
@@ -62,7 +60,7 @@ class Newest(NamedTuple):
     state: Any = None
 
 
-class SnapshotStore(Generic[S]):
+class SnapshotStore[S]:
     """The snapshots of one class and schema version, for all streams."""
 
     def __init__(self, base: Base, codec: StateCodec[S], schema_version: int, evolve: object) -> None:

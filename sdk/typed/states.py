@@ -6,15 +6,13 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property
-from typing import Any, Generic, NamedTuple, TypeVar, get_args, get_origin
+from typing import Any, NamedTuple, get_args, get_origin
 
 from allsource.storage.model.errors import InvalidRequest
 from allsource.typed.codecs import Codec, codec_for, encoded, fault, is_same
 from allsource.typed.comparison import other_state
 from allsource.typed.conversions import Conversions, conversions_of, converted
 from allsource.typed.fields import Field, attributes_of, fields_of, shape_of
-
-S = TypeVar("S")
 
 
 class InexactState(InvalidRequest):
@@ -41,7 +39,7 @@ def class_name(cls: type[Any]) -> str:
     return f"{cls.__module__}.{cls.__qualname__}{list(parameters) if parameters else ''}"
 
 
-class StateCodec(Generic[S]):
+class StateCodec[S]:
     """The codec of a state's class. Unless it is the user's own, it checks each state that it encodes."""
 
     def __init__(self, cls: type[S], initial: Callable[[], S], own: Codec[S] | None) -> None:

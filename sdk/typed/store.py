@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Itera
 from contextlib import aclosing, nullcontext
 from functools import partial
 from types import TracebackType
-from typing import Any, Generic, Literal, NamedTuple, Self, TypeVar, overload
+from typing import Any, Literal, NamedTuple, Self, overload
 
 from msgspec import UNSET, UnsetType
 
@@ -34,16 +34,13 @@ from allsource.typed.runners import Runner
 from allsource.typed.updates import ATTEMPTS, Decide, Decision, update
 from allsource.typed.updates import Values as Values
 
-V = TypeVar("V")
-C = TypeVar("C")
-
 _METADATA_WITHOUT_EVENTS = (
     "`metadata` is for the append's events, and it has only timers. Give the metadata to a timer's event"
     " with types.to_event"
 )
 
 
-class TypedBatch(NamedTuple, Generic[V]):
+class TypedBatch[V](NamedTuple):
     """A `Batch` of values."""
 
     events: list[Recorded[V]]
@@ -58,20 +55,20 @@ class TypedBatch(NamedTuple, Generic[V]):
         return count
 
 
-class _TypedBatchWithDeleted(TypedBatch[V]):
+class _TypedBatchWithDeleted[V](TypedBatch[V]):
     """Holds the count outside the tuple, which programs unpack into three names."""
 
     _deleted: int
 
 
-def _is_of(types: EventTypes[V], classes: Iterable[type[V]]) -> Callable[[Event], bool]:
+def _is_of[V](types: EventTypes[V], classes: Iterable[type[V]]) -> Callable[[Event], bool]:
     """Checks an event that was selected by `types.event_types(*classes)`. Another version of its type may
     belong to another class."""
     wanted, renames = {types._type_of(cls) for cls in classes}, types._renames
     return lambda event: not wanted or renames.is_read_as(event, wanted)
 
 
-class TypedSubscription(Generic[V]):
+class TypedSubscription[V]:
     """The result of `Typed.subscribe`. It is used like `base`, the underlying `Subscription`.
 
     An event that cannot be decoded ends the iteration with `UnreadableEvent`. The cursor stays before that
@@ -106,10 +103,10 @@ class TypedSubscription(Generic[V]):
         """How many deleted events the subscription has passed over."""
         return self.base.deleted
 
-    def __aiter__(self) -> AsyncGenerator[Recorded[V], None]:
+    def __aiter__(self) -> AsyncGenerator[Recorded[V]]:
         return self.base.watched(self._values())
 
-    async def _values(self) -> AsyncGenerator[Recorded[V], None]:
+    async def _values(self) -> AsyncGenerator[Recorded[V]]:
         async with aclosing(self.base.each_event()) as events:
             async for event in events:
                 if self._is_wanted(event):
@@ -120,11 +117,11 @@ class TypedSubscription(Generic[V]):
                         raise
                     yield recorded
 
-    def batches(self) -> AsyncGenerator[TypedBatch[V], None]:
+    def batches(self) -> AsyncGenerator[TypedBatch[V]]:
         """Yield batches of events, each with the cursor after it."""
         return self.base.watched(self._batches())
 
-    async def _batches(self) -> AsyncGenerator[TypedBatch[V], None]:
+    async def _batches(self) -> AsyncGenerator[TypedBatch[V]]:
         base = self.base
         while delivery := await base.hand_out(is_batch=True):
             values: list[Recorded[V]] = []
@@ -156,7 +153,7 @@ class TypedSubscription(Generic[V]):
         self.base.take_back()
 
 
-class Typed(Generic[V]):
+class Typed[V]:
     """Appends and reads values. For other calls, use `base` and convert with `types`::
 
         orders = Typed(client, types)  # or a repository
@@ -399,7 +396,7 @@ class Typed(Generic[V]):
 
     async def stream(
         self, stream: str, *, from_version: int | None = None, backward: bool = False
-    ) -> AsyncGenerator[Recorded[V], None]:
+    ) -> AsyncGenerator[Recorded[V]]:
         """Iterate over every event of a stream with `async for`."""
         async with aclosing(pages(self.base, stream, from_version, backward, None)) as stream_pages:
             async for page in stream_pages:
@@ -408,7 +405,7 @@ class Typed(Generic[V]):
 
     async def find(
         self, *classes: type[V], labels: Iterable[str], tag: str | None = None
-    ) -> AsyncGenerator[Recorded[V], None]:
+    ) -> AsyncGenerator[Recorded[V]]:
         """Iterate over the events of these classes (by default all registered ones) that have all the
         `labels`, as the store's `find` does."""
         types, is_wanted = self.types.event_types(*classes), _is_of(self.types, classes)
@@ -418,7 +415,7 @@ class Typed(Generic[V]):
                     yield self.types.recorded(event)
 
     @overload
-    def subscribe(
+    def subscribe[C](
         self,
         cls: type[C],
         /,

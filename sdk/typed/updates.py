@@ -7,7 +7,7 @@ import random
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass, replace
-from typing import Any, Generic, TypeAlias, TypeVar
+from typing import Any
 
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.arguments import describe_value, whole_number
@@ -30,11 +30,7 @@ from allsource.typed import command_queue
 from allsource.typed.bases import Base
 from allsource.typed.runners import Runner
 
-V = TypeVar("V")
-S = TypeVar("S")
-G = TypeVar("G")
-
-Values: TypeAlias = V | NewEvent | Sequence[V | NewEvent]
+type Values[V] = V | NewEvent | Sequence[V | NewEvent]
 """One value or several. A `NewEvent` from `EventTypes.to_event` keeps its id."""
 
 ATTEMPTS = 20
@@ -42,7 +38,7 @@ _FIRST_WAIT_S, _LONGEST_WAIT_S = 0.002, 0.25
 
 
 @dataclass(frozen=True)
-class Decision(Generic[V]):
+class Decision[V]:
     """What the function of an `update` returns if it needs more than the values.
 
     `clear_timers` cancels the named timers that are still pending, whereas `cancel_timers` raises
@@ -65,11 +61,11 @@ class Decision(Generic[V]):
             vars(self).pop("clear_timers", None)
 
 
-Decided: TypeAlias = Decision[V] | Values[V] | None
-Decide: TypeAlias = Callable[[S], Decided[V] | Awaitable[Decided[V]]]
+type Decided[V] = Decision[V] | Values[V] | None
+type Decide[S, V] = Callable[[S], Decided[V] | Awaitable[Decided[V]]]
 
 
-async def update(
+async def update[S, G, V](
     base: Base,
     runner: Runner,
     stream: str,
@@ -112,7 +108,7 @@ async def update(
             decision = await _decision_of(decide(state))
             try:
                 return await _store(base, stream, append, decision, expectation)
-            except (WrongExpectedVersion, ConditionFailed):
+            except WrongExpectedVersion, ConditionFailed:
                 contention.note_conflict(decision)
                 if is_shared and queues[-1].has_overlap:
                     uncounted += 1
@@ -120,7 +116,7 @@ async def update(
                 conflicts += 1
                 if conflicts == attempts:
                     raise
-        except (Unavailable, OutcomeUnknown):
+        except Unavailable, OutcomeUnknown:
             for queue in queues:
                 queue.give_up()
             decision = None
@@ -174,7 +170,7 @@ async def _decision_of(decided: Any) -> Decision[Any]:
     return decided if isinstance(decided, Decision) else Decision([] if decided is None else decided)
 
 
-async def _store(
+async def _store[V, G](
     base: Base,
     stream: str,
     append: Callable[[Decision[V], G], Awaitable[AppendResult]],

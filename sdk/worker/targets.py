@@ -143,7 +143,7 @@ def _expand(name: str, value: Any, stack: ExitStack | AsyncExitStack) -> Iterato
 def _takes_no_arguments(value: Any) -> bool:
     try:
         inspect.signature(value).bind()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
     return True
 

@@ -17,7 +17,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import wraps
 from types import TracebackType
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from allsource.storage.model.appends.append_context import AppendContext, context_of
 from allsource.storage.model.arguments import describe_value, flag
@@ -27,7 +27,6 @@ CONTEXT: ContextVar[AppendContext | None] = ContextVar("allsource.context", defa
 """A handler always has one, if only an empty one: an earlier delivery may have had another."""
 
 _GENERATOR_FLAGS = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
-_F = TypeVar("_F", bound=Callable[..., Any])
 
 
 def context(
@@ -116,7 +115,7 @@ class ContextBlock:
                 return
         CONTEXT.set(before)
 
-    def __call__(self, function: _F) -> _F:
+    def __call__[F: Callable[..., Any]](self, function: F) -> F:
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise InvalidRequest(
                 f"a context cannot decorate {describe_value(function)}, because a generator runs after its"
@@ -136,7 +135,7 @@ class ContextBlock:
             # Another decorator can hide an `async def` behind a plain function.
             return awaiting(result) if inspect.iscoroutine(result) else result
 
-        return cast(_F, wraps(function)(call_async if inspect.iscoroutinefunction(function) else call))
+        return cast(F, wraps(function)(call_async if inspect.iscoroutinefunction(function) else call))
 
 
 @contextmanager

@@ -9,14 +9,10 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
 from inspect import signature
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate
 
 from allsource.storage.concurrency.lazy_thread import LazyThread
 from allsource.storage.concurrency.loop_thread import LoopThread
-
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
-_R = TypeVar("_R")
 
 
 class Blocking:
@@ -26,14 +22,14 @@ class Blocking:
     _target: Any
 
 
-def blocking(
-    method: Callable[Concatenate[Any, _P], Coroutine[Any, Any, _T]], *, writes: bool = False
-) -> Callable[Concatenate[Blocking, _P], _T]:
+def blocking[**P, T](
+    method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]], *, writes: bool = False
+) -> Callable[Concatenate[Blocking, P], T]:
     """The form of a coroutine method that waits for the result. `writes`: see `LoopThread.request`."""
     return _derived(method, lambda thread, call: thread.request(call, writes=writes))
 
 
-def in_loop(method: Callable[Concatenate[Any, _P], _T]) -> Callable[Concatenate[Blocking, _P], _T]:
+def in_loop[**P, T](method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Blocking, P], T]:
     """The form of a plain method that changes the target, and must therefore run in its loop."""
 
     def forward(self: Blocking, /, *arguments: Any, **options: Any) -> Any:
@@ -45,34 +41,34 @@ def in_loop(method: Callable[Concatenate[Any, _P], _T]) -> Callable[Concatenate[
     return _named_like(method, forward)
 
 
-def iterating(
-    method: Callable[Concatenate[Any, _P], AsyncGenerator[_T, None]], *, batch: int = 1000
-) -> Callable[Concatenate[Blocking, _P], Iterator[_T]]:
+def iterating[**P, T](
+    method: Callable[Concatenate[Any, P], AsyncGenerator[T]], *, batch: int = 1000
+) -> Callable[Concatenate[Blocking, P], Iterator[T]]:
     """The form of a method that returns an iterator for `for`. It fetches `batch` items at a time."""
     item = str(signature(method).return_annotation).removeprefix("AsyncGenerator[").removesuffix(", None]")
     return _derived(method, lambda thread, items: thread.each(items, batch), f"Iterator[{item}]")
 
 
-def wrapping(
-    method: Callable[Concatenate[Any, _P], _T], wrapper: Callable[[Any, _T], _R]
-) -> Callable[Concatenate[Blocking, _P], _R]:
+def wrapping[**P, T, R](
+    method: Callable[Concatenate[Any, P], T], wrapper: Callable[[Any, T], R]
+) -> Callable[Concatenate[Blocking, P], R]:
     """The form of a method that returns the result in the blocking class `wrapper`."""
     return _derived(method, wrapper, wrapper.__name__)
 
 
-def parameters_of(
-    method: Callable[Concatenate[Any, _P], object],
-) -> Callable[[Callable[..., _R]], Callable[Concatenate[Any, _P], _R]]:
+def parameters_of[**P, R](
+    method: Callable[Concatenate[Any, P], object],
+) -> Callable[[Callable[..., R]], Callable[Concatenate[Any, P], R]]:
     """Decorates a method that passes `*arguments` and `**options` on to `method`, and adds to its work."""
 
-    def decorate(forward: Callable[..., _R]) -> Callable[..., _R]:
+    def decorate(forward: Callable[..., R]) -> Callable[..., R]:
         _copy_parameters(method, forward, signature(forward).return_annotation)
         return forward
 
     return decorate
 
 
-def constructor(init: Callable[Concatenate[_T, _P], None], doc: str) -> classmethod[_T, _P, _T]:
+def constructor[T, **P](init: Callable[Concatenate[T, P], None], doc: str) -> classmethod[T, P, T]:
     """A class method `connect` that takes the arguments of `__init__` and returns a new instance."""
 
     def connect(cls: Any, /, *arguments: Any, **options: Any) -> Any:

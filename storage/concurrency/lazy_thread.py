@@ -14,13 +14,12 @@ import os
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
 from contextvars import Context
 from copy import copy
-from typing import Any, TypeVar
+from typing import Any
 
 from allsource.storage.concurrency.loop_thread import CHECK_S, LoopThread
 from allsource.storage.concurrency.threads import Wakeup
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, Unavailable
 
-_T = TypeVar("_T")
 Step = Callable[[], Coroutine[Any, Any, None]]
 
 
@@ -142,11 +141,11 @@ class LazyThread:
 
     # -- the calls of `LoopThread`
 
-    def wait(self, call: Coroutine[Any, Any, _T]) -> _T:
+    def wait[T](self, call: Coroutine[Any, Any, T]) -> T:
         """See `LoopThread.wait`."""
         return self._thread_for(call).wait(call)
 
-    def request(self, call: Coroutine[Any, Any, _T], *, writes: bool = False) -> _T:
+    def request[T](self, call: Coroutine[Any, Any, T], *, writes: bool = False) -> T:
         """See `LoopThread.request`."""
         return self._thread_for(call).request(call, writes=writes)
 
@@ -157,7 +156,7 @@ class LazyThread:
         else:
             attempt.thread.finish(call)
 
-    def each(self, items: AsyncGenerator[_T, None], at_once: int) -> Iterator[_T]:
+    def each[T](self, items: AsyncGenerator[T], at_once: int) -> Iterator[T]:
         """See `LoopThread.each`. The iterator belongs to the process that takes its first item."""
         yield from self.connected().each(items, at_once)
 

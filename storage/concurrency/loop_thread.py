@@ -26,7 +26,7 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from allsource.storage.concurrency import threads
 from allsource.storage.concurrency.exiting import pause_forever, paused_at_exit
@@ -37,18 +37,17 @@ CHECK_S = 1.0
 CANCEL_S = 10.0
 """How long the tasks that remain at the end have to react to their cancellation."""
 
-_T = TypeVar("_T")
 _log = logging.getLogger("allsource")
 
 
 class _Loop(asyncio.SelectorEventLoop):
     """An event loop without an executor, which would refuse work after the main thread has returned."""
 
-    def run_in_executor(self, executor: Any, func: Callable[..., _T], *args: Any) -> asyncio.Future[_T]:  # type: ignore[override]
+    def run_in_executor[T](self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
         if executor is not None:
             return super().run_in_executor(executor, func, *args)
 
-        def call() -> _T:
+        def call() -> T:
             with paused_at_exit(lambda: lambda: False):  # the exit waits until the call returns
                 return func(*args)
 
@@ -59,18 +58,18 @@ class _Loop(asyncio.SelectorEventLoop):
         return await threads.in_own_thread(look_up)  # the exit does not wait for it
 
 
-class _Call(Generic[_T]):
+class _Call[T]:
     """A coroutine that was submitted to the loop."""
 
-    def __init__(self, coroutine: Coroutine[Any, Any, _T], wake: Callable[[], object]) -> None:
-        self.task: asyncio.Task[_T] | None = None
+    def __init__(self, coroutine: Coroutine[Any, Any, T], wake: Callable[[], object]) -> None:
+        self.task: asyncio.Task[T] | None = None
         self.wake = wake
         self.is_withdrawn = False
         self._unstarted = [coroutine]
         """`pop` is atomic, so the coroutine is either started or withdrawn."""
 
-    def start(self, finished: Callable[[_Call[_T]], None]) -> None:
-        def done(task: asyncio.Task[_T]) -> None:
+    def start(self, finished: Callable[[_Call[T]], None]) -> None:
+        def done(task: asyncio.Task[T]) -> None:
             if not task.cancelled():
                 task.exception()  # mark it as retrieved: the caller may be gone
             finished(self)
@@ -175,12 +174,12 @@ class LoopThread:
             raise refusal
         self._post(callback, *arguments)
 
-    def wait(self, call: Coroutine[Any, Any, _T]) -> _T:
+    def wait[T](self, call: Coroutine[Any, Any, T]) -> T:
         """Run a call and wait for its result, for as long as the loop's thread lives. Raises `Unavailable`
         before `start` and after `stop`."""
         return self._result(call, inf, writes=False)
 
-    def request(self, call: Coroutine[Any, Any, _T], *, writes: bool = False) -> _T:
+    def request[T](self, call: Coroutine[Any, Any, T], *, writes: bool = False) -> T:
         """Like `wait`, but it also fails if the loop is blocked for `stall_s`. A call that `writes`
         raises `OutcomeUnknown` if it was started but not finished."""
         return self._result(call, self._stall_s, writes=writes)
@@ -196,7 +195,7 @@ class LoopThread:
             with suppress(Unavailable):
                 self.request(call)
 
-    async def wait_async(self, call: Coroutine[Any, Any, _T]) -> _T:
+    async def wait_async[T](self, call: Coroutine[Any, Any, T]) -> T:
         """Like `wait`, for a coroutine of another event loop. Cancelling it cancels the call."""
         loop, done = asyncio.get_running_loop(), asyncio.Event()
 
@@ -212,7 +211,7 @@ class LoopThread:
             raise
         return self._outcome(submitted, writes=False)
 
-    def each(self, items: AsyncGenerator[_T, None], at_once: int) -> Iterator[_T]:
+    def each[T](self, items: AsyncGenerator[T], at_once: int) -> Iterator[T]:
         """Iterate in batches, because a thread switch costs more than an event.
 
         Closing the iterator does not block: the garbage collector may do it in any thread.
@@ -224,7 +223,7 @@ class LoopThread:
             if not self._is_finalizing() and self._refusal() is None:
                 self._submit(items.aclose(), lambda: None)
 
-    def _result(self, coroutine: Coroutine[Any, Any, _T], stall_s: float, *, writes: bool) -> _T:
+    def _result[T](self, coroutine: Coroutine[Any, Any, T], stall_s: float, *, writes: bool) -> T:
         done = threads.Wakeup()
         call = self._begin(coroutine, done.set)
         try:
@@ -236,7 +235,7 @@ class LoopThread:
             self._post(call.cancel)
         return self._outcome(call, writes=writes)
 
-    def _begin(self, coroutine: Coroutine[Any, Any, _T], wake: Callable[[], object]) -> _Call[_T]:
+    def _begin[T](self, coroutine: Coroutine[Any, Any, T], wake: Callable[[], object]) -> _Call[T]:
         refusal = self._refusal()
         if refusal is None and threads.current_owner() is self:
             refusal = InvalidRequest(
@@ -271,7 +270,7 @@ class LoopThread:
         """Whether this process was forked after the thread started, and so has no such thread."""
         return not self._may_start and self._process != os.getpid()
 
-    def _submit(self, coroutine: Coroutine[Any, Any, _T], wake: Callable[[], object]) -> _Call[_T]:
+    def _submit[T](self, coroutine: Coroutine[Any, Any, T], wake: Callable[[], object]) -> _Call[T]:
         call = _Call(coroutine, wake)
         self._calls.add(call)
         if not self._post(call.start, self._finished):
@@ -300,7 +299,7 @@ class LoopThread:
                 return False
         return True
 
-    def _outcome(self, call: _Call[_T], *, writes: bool) -> _T:
+    def _outcome[T](self, call: _Call[T], *, writes: bool) -> T:
         task = call.task
         if task is not None and task.done() and not task.cancelled():
             return task.result()
@@ -385,8 +384,8 @@ def _shut_down(loop: asyncio.AbstractEventLoop) -> None:
         loop.close()
 
 
-async def _take_batch(items: AsyncGenerator[_T, None], at_once: int) -> list[_T]:
-    batch: list[_T] = []
+async def _take_batch[T](items: AsyncGenerator[T], at_once: int) -> list[T]:
+    batch: list[T] = []
     async for item in items:
         batch.append(item)
         if len(batch) == at_once:

@@ -24,7 +24,7 @@ from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from itertools import islice
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, TypeVar, TypeVarTuple
+from typing import Any
 
 from allsource.storage.model.errors import AllsourceError, StorageFault
 
@@ -34,10 +34,6 @@ _EXIT_POLL_S = 0.01
 _LENGTH = struct.Struct("!Q")
 """Precedes each pickled call and reply."""
 _PROGRAM = f"import sys; sys.path[:] = sys.argv[2:]; from {__name__} import serve; serve(int(sys.argv[1]))"
-
-_T = TypeVar("_T")
-_Item = TypeVar("_Item")
-_Arguments = TypeVarTuple("_Arguments")
 
 
 class Worker:
@@ -61,7 +57,7 @@ class Worker:
         self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
         self._is_busy = True
 
-    def send(self, function: Callable[[*_Arguments], object], *arguments: *_Arguments) -> None:
+    def send[*Arguments](self, function: Callable[[*Arguments], object], *arguments: *Arguments) -> None:
         """Begin a call. The `socket` becomes readable when it has ended."""
         self._is_busy = True
         with suppress(ConnectionError):  # `receive` reports it
@@ -75,9 +71,9 @@ class Worker:
         self._is_busy = False
         return _result_in(reply)
 
-    async def call(
-        self, function: Callable[[*_Arguments], _T], *arguments: *_Arguments, timeout_s: float = CALL_S
-    ) -> _T:
+    async def call[*Arguments, T](
+        self, function: Callable[[*Arguments], T], *arguments: *Arguments, timeout_s: float = CALL_S
+    ) -> T:
         """Raises an `AllsourceError` if the function fails, or `OSError` if the worker dies or hangs."""
         if self._streams is None:
             self._streams = await asyncio.open_unix_connection(sock=self.socket, limit=1 << 20)
@@ -92,7 +88,7 @@ class Worker:
             raise OSError("a worker process has ended; check the free memory") from None
         except TimeoutError:
             raise OSError(f"a worker process did not respond for {timeout_s:.0f} s") from None
-        result: _T = _result_in(reply)
+        result: T = _result_in(reply)
         return result
 
     async def end(self) -> None:
@@ -157,9 +153,9 @@ class Workers:
             worker.close()
 
 
-def in_processes(
-    work: Callable[[_Item], Iterable[_T]], items: Sequence[_Item], processes: int
-) -> Generator[_T, None, None]:
+def in_processes[Item, T](
+    work: Callable[[Item], Iterable[T]], items: Sequence[Item], processes: int
+) -> Generator[T]:
     """Yield the results of `work` for all items; those of one item in order. A worker is at most one result
     ahead of the caller. With one process, or if no worker can start, the work runs in this one. Otherwise
     `work` is pickled, once for each worker. Raises like `Worker.receive`. Closing it ends the workers."""

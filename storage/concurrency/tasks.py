@@ -4,16 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
-from typing import TypeVar
 
 from allsource.storage.model.errors import AllsourceError
 
 IN_FLIGHT = 32
 
-_T = TypeVar("_T")
 
-
-async def for_each(items: Collection[_T], act: Callable[[_T], Awaitable[None]]) -> None:
+async def for_each[T](items: Collection[T], act: Callable[[T], Awaitable[None]]) -> None:
     """Act on several items at a time. After an error, finish those in flight, and raise it."""
     remaining, errors = iter(items), list[AllsourceError]()
 

@@ -23,12 +23,11 @@ from contextvars import copy_context
 from functools import partial
 from importlib import import_module
 from types import ModuleType
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 with suppress(RuntimeError):  # the RocksDB backend needs it; it cannot load after the main thread ends
     import_module("concurrent.futures.thread")
 
-_T = TypeVar("_T")
 
 Starter = Callable[[Callable[[], None]], object]
 """Starts a function concurrently, and returns at once."""
@@ -170,11 +169,11 @@ def _start_worker(work: Callable[[], None]) -> None:
         work()
 
 
-def in_own_thread(call: Callable[[], _T], start: Starter = _start_worker) -> asyncio.Future[_T]:
+def in_own_thread[T](call: Callable[[], T], start: Starter = _start_worker) -> asyncio.Future[T]:
     """Run a blocking function in a new daemon thread, or wherever `start` runs it. Cancelling the future
     does not stop the function."""
     loop = asyncio.get_running_loop()
-    future: asyncio.Future[_T] = loop.create_future()
+    future: asyncio.Future[T] = loop.create_future()
 
     def settle(setter: Callable[[Any], None], outcome: object) -> None:
         if not future.done():
@@ -192,7 +191,7 @@ def in_own_thread(call: Callable[[], _T], start: Starter = _start_worker) -> asy
     return future
 
 
-async def in_thread(function: Callable[..., _T], *arguments: Any) -> _T:
+async def in_thread[T](function: Callable[..., T], *arguments: Any) -> T:
     """Like `asyncio.to_thread`, but also works after the main thread has returned."""
     call = partial(function, *arguments)
     try:

@@ -11,9 +11,6 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import asynccontextmanager
-from typing import TypeVar
-
-_T = TypeVar("_T")
 
 
 class AppendOrder:
@@ -35,7 +32,7 @@ class AppendOrder:
         """Return after the appends that were called earlier are decided."""
         await self._pass(self._gate)
 
-    async def prepare(self, work: Awaitable[_T]) -> _T:
+    async def prepare[T](self, work: Awaitable[T]) -> T:
         """Await `work` and then the earlier appends, while later ones wait."""
         before, gate = self._gate, asyncio.Event()
         self._gate = gate

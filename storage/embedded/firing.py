@@ -41,7 +41,7 @@ class TimerFiring:
 
     def __init__(
         self,
-        due: Callable[[int], AsyncGenerator[QueuePage, None]],
+        due: Callable[[int], AsyncGenerator[QueuePage]],
         append: Callable[[AppendRequest], Awaitable[object]],
         now_us: Callable[[], Awaitable[int]],
         is_suspended: Callable[[], Awaitable[bool]],

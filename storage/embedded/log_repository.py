@@ -484,7 +484,7 @@ class LogRepository(EventStreamRepository):
         self._firing.wake()
         self._scavenger.start()  # it removes the records that are now superseded
 
-    async def _due_timers(self, now_us: int) -> AsyncGenerator[QueuePage, None]:
+    async def _due_timers(self, now_us: int) -> AsyncGenerator[QueuePage]:
         """A firing is decided on the whole log, so it does no harm that the end may not be durable yet."""
         damage = None
         for partition in [each for each, next_us in self._next_due_us.items() if next_us <= now_us]:
@@ -617,7 +617,7 @@ class LogRepository(EventStreamRepository):
                 if not isinstance(read, ReadStream):
                     await asyncio.sleep(0)  # a long scan must not block the loop
                     self._still(storage)
-        except (NotFound, StreamDeleted):
+        except NotFound, StreamDeleted:
             await self._wait_until_durable(partition, self._record_index(partition))
             raise
         if end.last_index > self._durable[partition]:

@@ -35,7 +35,7 @@ _TERM = 1  # a single writer needs one term; a log from a node continues in its 
 
 
 @coroutine
-def _next_iteration() -> Generator[None, None, None]:
+def _next_iteration() -> Generator[None]:
     """`asyncio.sleep(0)`, with one frame instead of two."""
     yield
 

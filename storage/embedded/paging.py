@@ -7,7 +7,6 @@ a hole: it raises `EventsDeleted` if events are deleted ahead of it.
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from typing import TypeAlias
 
 from allsource.storage.model.answers import StreamInfo
 from allsource.storage.model.errors import NotFound, overtaken
@@ -17,15 +16,15 @@ from allsource.storage.model.reads.pages import PageRead, ReadPartition, ReadStr
 from allsource.storage.model.reads.subscriptions import EventSource, Span
 from allsource.storage.subscriptions.ordered import Read
 
-Fetch: TypeAlias = Callable[[PageRead], Awaitable[list[Event]]]
+type Fetch = Callable[[PageRead], Awaitable[list[Event]]]
 """Returns a page, which is shorter than the read's limit only at the end."""
-Describe: TypeAlias = Callable[[], Awaitable[StreamInfo]]
+type Describe = Callable[[], Awaitable[StreamInfo]]
 """Returns the current metadata of the stream that is being read."""
-Newest: TypeAlias = Callable[[EventSource], Awaitable[int]]
+type Newest = Callable[[EventSource], Awaitable[int]]
 """Returns the newest number of a source."""
 
 
-async def whole_stream(read: ReadStream, fetch: Fetch, describe: Describe) -> AsyncGenerator[Event, None]:
+async def whole_stream(read: ReadStream, fetch: Fetch, describe: Describe) -> AsyncGenerator[Event]:
     """Every event of a stream from the first page on."""
     page = await fetch(read)
     low, high = 1, 0  # the versions that the iteration has not covered

@@ -16,7 +16,7 @@ from contextvars import Context
 from functools import partial
 from itertools import islice
 from time import monotonic
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 
@@ -66,8 +66,6 @@ _PROGRESS = "retention-progress"
 """The key of the place at which an interrupted round of retention continues."""
 SAVE_EVERY_S = 0.25
 """How often a background round stores that place. A shorter round stores nothing."""
-
-_Step = TypeVar("_Step")
 
 
 class Run(NamedTuple):
@@ -232,7 +230,7 @@ class LogScavenging:
         await self._purge(run, cleared)
         return ScavengeResult(expired, removed)
 
-    async def _advance(self, steps: Iterator[_Step], run: Run) -> list[_Step]:
+    async def _advance[Step](self, steps: Iterator[Step], run: Run) -> list[Step]:
         """Pause, and take the next step. Returns its value in a list, which is empty at the end."""
         await run.pause()
         self._host.storage()  # no step may touch a closed storage

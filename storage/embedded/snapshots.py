@@ -36,7 +36,7 @@ def snapshot_host(
             if len(page) < read.limit or not read.from_version:
                 return
 
-    async def streams(prefix: str) -> AsyncGenerator[StreamInfo, None]:
+    async def streams(prefix: str) -> AsyncGenerator[StreamInfo]:
         # A page of all partitions would read a page of each, so a long listing takes them in turn.
         for partition in range(partitions) if prefix in ("", USUAL) else [None]:
             wanted = StreamsRead(partition, prefix, "", _PAGE)

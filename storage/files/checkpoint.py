@@ -200,7 +200,7 @@ def sweep(directory: Path) -> None:
             continue
         try:
             lock = take_lock(left)
-        except (OSError, DirectoryInUse):
+        except OSError, DirectoryInUse:
             continue
         shutil.rmtree(left, ignore_errors=True)
         os.close(lock)
@@ -376,7 +376,7 @@ def read_cut(checkpoint: Path) -> Cut | None:
     with explained(checkpoint, "read"):
         try:
             stored = msgspec.json.decode((checkpoint / CUT).read_bytes(), type=_StoredCut)
-        except (FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError):
+        except FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError:
             return None
     cut = Cut(stored.name, stored.indexes)
     return cut if stored.crc32 == _checksum(cut) else None

@@ -115,7 +115,7 @@ def read_format(directory: Path) -> Format | None:
     try:
         value = json.loads(raw)
         magic, version = value["magic"], value.pop("format")
-    except (ValueError, TypeError, KeyError, AttributeError):
+    except ValueError, TypeError, KeyError, AttributeError:
         magic, version = None, None
     if magic != _MAGIC or not isinstance(version, int) or version < FORMAT_OLDEST:
         raise Corrupt(f"{path} is unreadable; {STORE_ADVICE}")

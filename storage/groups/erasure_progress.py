@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from contextlib import aclosing, suppress
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from allsource.storage.groups.group_records import (
     DeadLetters,
@@ -38,7 +38,7 @@ from allsource.storage.model.stream_names.groups import (
     table_mark,
 )
 
-ErasureProgress: TypeAlias = Literal[
+type ErasureProgress = Literal[
     "no_table", "unaware", "parked", "skipped", "behind", "discarded", "keeps", "clear"
 ]
 """`no_table`: the group is no read model. `unaware`: a member has passed over a notice without reading it.
@@ -90,7 +90,7 @@ async def erasure_progress(
         has_discarded = any(map(_is_removal, letters.discarded.values()))
         return "discarded" if has_discarded else "clear"
 
-    found = await asyncio.gather(*map(in_one_claim, partitions, kinds))
+    found = await asyncio.gather(*map(in_one_claim, partitions, kinds, strict=False))
     return next((each for each in _WORST_FIRST if each in found), "clear")
 
 

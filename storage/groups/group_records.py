@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, Iterable
 from contextlib import aclosing, suppress
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Annotated, NamedTuple, Protocol, TypeVar
+from typing import Annotated, NamedTuple, Protocol
 
 import msgspec
 
@@ -47,7 +47,6 @@ RECENT = 100
 
 _Number = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)]
 _Milliseconds = Annotated[int, msgspec.Meta(ge=0, le=1 << 40)]
-_T = TypeVar("_T")
 
 
 class StoredMark(Protocol):
@@ -87,7 +86,7 @@ class GroupReader(Protocol):
         backward: bool = False,
         types: Iterable[str] = (),
         page: int = 1000,
-    ) -> AsyncGenerator[Event, None]: ...
+    ) -> AsyncGenerator[Event]: ...
 
 
 class ParkedEvent(NamedTuple):
@@ -219,10 +218,10 @@ class _Failure(msgspec.Struct):
     generation: _Number
 
 
-def _record(event: Event, kind: type[_T]) -> _T | None:
+def _record[T](event: Event, kind: type[T]) -> T | None:
     try:
         return msgspec.convert(event.json(), kind)
-    except (ValueError, msgspec.ValidationError):
+    except ValueError, msgspec.ValidationError:
         return None
 
 
@@ -274,7 +273,7 @@ async def newest_deletion(store: GroupReader, links: str) -> Event | None:
     return None
 
 
-async def links_that_count(store: GroupReader, links: str) -> AsyncGenerator[Event, None]:
+async def links_that_count(store: GroupReader, links: str) -> AsyncGenerator[Event]:
     """A group's links from the newest `DELETED` on. Another `DELETED` may arrive meanwhile."""
     deleted = await newest_deletion(store, links)
     first = 1 if deleted is None else deleted.version
@@ -293,7 +292,7 @@ def parked_event(link: Event) -> ParkedEvent | None:
     return event._replace(error=NOT_TRIED) if event.error == HELD_UP else event
 
 
-def apply_link(parked: dict[int, _T], link: Event, value: _T) -> None:
+def apply_link[T](parked: dict[int, T], link: Event, value: T) -> None:
     """Apply a partition's next link to its parked positions. A position that it parks maps to `value`."""
     if event := parked_event(link):
         parked[event.position] = value

@@ -43,7 +43,7 @@ async def standings_of(
     notices = NoticesAbout(store, stream)
     try:
         await store.read_stream(stream, limit=1)
-    except (NotFound, StreamDeleted):
+    except NotFound, StreamDeleted:
         standings = []
         for group in groups:
             with suppress(NotFound, StreamDeleted):

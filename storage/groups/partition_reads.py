@@ -4,13 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from typing import TypeVar
 
 from allsource.storage.model.errors import Unavailable
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.stream_names.groups import stream_of_group
-
-_T = TypeVar("_T")
 
 
 class PartitionReads:
@@ -22,7 +19,7 @@ class PartitionReads:
         self.errors: dict[int, Unavailable] = {}
         """The error of each partition that could not be read."""
 
-    async def read(self, partition: int, read: Callable[[], Awaitable[_T]]) -> _T | None:
+    async def read[T](self, partition: int, read: Callable[[], Awaitable[T]]) -> T | None:
         """The result of a read of this partition; None if the partition is unavailable."""
         if partition not in self.errors:
             try:

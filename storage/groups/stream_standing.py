@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import aclosing, suppress
-from typing import Literal, NamedTuple, Protocol, TypeAlias
+from typing import Literal, NamedTuple, Protocol
 
 from allsource.storage.groups.group_records import (
     DeadLetters,
@@ -26,7 +26,7 @@ from allsource.storage.model.stream_names.groups import is_bookkeeping
 EXAMINED_MAX = 1000
 """How many events a search for one that passes the filter examines. The next is assumed to pass."""
 
-Standing: TypeAlias = Literal["handled", "waiting", "retrying", "parked", "failed", "outside_filter"]
+type Standing = Literal["handled", "waiting", "retrying", "parked", "failed", "outside_filter"]
 
 
 class _StandingFields(NamedTuple):

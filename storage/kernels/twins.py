@@ -13,7 +13,7 @@ from functools import lru_cache
 from itertools import filterfalse
 from operator import add, mul
 from struct import Struct
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 
@@ -47,9 +47,6 @@ _decode_slices = msgspec.msgpack.Decoder(list[_Slice]).decode
 _encode = msgspec.msgpack.Encoder().encode
 _skip = msgspec.json.Decoder(msgspec.Raw).decode
 _new_tuple = tuple.__new__
-_Entry = TypeVar("_Entry")
-_Piece = TypeVar("_Piece")
-_Event = TypeVar("_Event", bound=tuple[Any, ...])
 
 
 def is_json(text: bytes, /) -> bool:
@@ -117,7 +114,9 @@ def summarize(raw: bytes, count: int, /) -> tuple[bytes, tuple[str, ...], int]:
         id_, type_, its_data, its_metadata, _ = events[0]
         return id_, (type_,), len(its_data) + len(its_metadata)
     ids, types, data, metadata, _ = zip(*events, strict=True)
-    largest = max(map(add, map(len, data), map(len, metadata)) if any(metadata) else map(len, data))
+    largest = max(
+        map(add, map(len, data), map(len, metadata), strict=False) if any(metadata) else map(len, data)
+    )
     return b"".join(ids), tuple(dict.fromkeys(types)), largest
 
 
@@ -126,15 +125,15 @@ def all_distinct(ids: bytes, /) -> bool:
     return ID_BYTES * len(set(split_ids(ids))) == len(ids)
 
 
-def events_of(
-    kind: type[_Event],
+def events_of[Event: tuple[Any, ...]](
+    kind: type[Event],
     raw: bytes,
     count: int,
     skip: int,
     take: int,
     first: tuple[str, int, int, int, int, int],
     /,
-) -> list[_Event]:
+) -> list[Event]:
     """Up to `take` of a chunk's `count` events after `skip`, as instances of `Event`. `first` has the
     stream, version, partition, position, timestamp and tag number of the chunk's first event."""
     stream, first_version, partition, first_position, timestamp_us, first_tag_number = first
@@ -163,32 +162,32 @@ def events_of(
     ]
 
 
-def decode_slices(
+def decode_slices[Piece](
     packed: msgspec.Raw,
-    slice_class: type[_Piece],
+    slice_class: type[Piece],
     chunk_class: type,
-    decode: Callable[[msgspec.Raw], tuple[_Piece, ...]],
+    decode: Callable[[msgspec.Raw], tuple[Piece, ...]],
     /,
-) -> tuple[_Piece, ...]:
+) -> tuple[Piece, ...]:
     """A page's slices, as `decode` returns them. The C code hides them from the garbage collector, which
     would otherwise scan two named tuples for each append."""
     return decode(packed)
 
 
-def page_events(
+def page_events[Event: tuple[Any, ...]](
     packed: bytes,
     partition: int,
     forward: bool,
     labels: _Labels,
-    kinds: tuple[type[_Event], type[_Event]],
+    kinds: tuple[type[Event], type[Event]],
     /,
-) -> list[_Event] | None:
+) -> list[Event] | None:
     """The events of a page's packed slices, in reading order. None if one of their chunks is compressed.
     `kinds` are the classes of events without and with labels."""
     slices = _decode_slices(packed)
     if any(codec for *_, (_, _, codec, _) in slices):
         return None
-    events: list[_Event] = []
+    events: list[Event] = []
     labels_at = dict(labels)
     for stream, version, position, tag_number, timestamp_us, skip, take, (count, _, _, raw) in slices:
         if take < 1 or not skip + take <= count <= _EVENTS_MAX:
@@ -201,16 +200,16 @@ def page_events(
     return events
 
 
-def slice_events(
+def slice_events[Event: tuple[Any, ...]](
     slices: Sequence[_Slice],
     partition: int,
     forward: bool,
     labels: _Labels,
-    kinds: tuple[type[_Event], type[_Event]],
+    kinds: tuple[type[Event], type[Event]],
     uncompressed: Callable[[Any], bytes | None],
-    in_python: Callable[[Any, int, bool, _Labels], list[_Event]],
+    in_python: Callable[[Any, int, bool, _Labels], list[Event]],
     /,
-) -> list[_Event]:
+) -> list[Event]:
     """`storage.model.reads.pages.events_in`. Its Python code stays beside the pages, and is passed as
     `in_python`. The C code calls `uncompressed` for each compressed chunk, and propagates its errors."""
     return in_python(slices, partition, forward, labels)
@@ -253,14 +252,14 @@ def scan_records(
     return None
 
 
-def decode_record(
+def decode_record[Entry](
     record: bytes,
     whole: bool,
     classes: tuple[type, ...],
     crc32: Callable[[bytes], int],
-    in_python: Callable[[bytes, bool], _Entry],
+    in_python: Callable[[bytes, bool], Entry],
     /,
-) -> _Entry:
+) -> Entry:
     """`storage.model.entry.decode_entry`. Its Python code stays beside the format, and is passed as
     `in_python`. The C code needs the classes of the result, and the checksum function."""
     return in_python(record, whole)
@@ -305,7 +304,7 @@ def derive_rows(
 def sum_rows(keys: tuple[bytes, ...], values: tuple[bytes, ...], /) -> int:
     """The sum of the rows' hashes, modulo 2**64. A hash is the product of two checksums. A checksum is
     linear, so with a single one the sum would often stay the same if two rows exchanged their values."""
-    total: int = sum(map(mul, map(zlib.crc32, keys), map(zlib.crc32, values)))
+    total: int = sum(map(mul, map(zlib.crc32, keys), map(zlib.crc32, values), strict=False))
     return total % (1 << 64)
 
 

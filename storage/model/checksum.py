@@ -15,7 +15,7 @@ def _load_and_compute(data: bytes | memoryview) -> int:
         crc32 = import_module("zlib_ng.zlib_ng").crc32
     except ImportError:
         crc32 = import_module("zlib").crc32
-    return crc32(data)
+    return int(crc32(data))
 
 
 crc32: Callable[[bytes | memoryview], int] = _load_and_compute

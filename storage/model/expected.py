@@ -7,8 +7,6 @@ a version >= 1 means exactly that version, 0 means `no_stream`, and two negative
 
 from __future__ import annotations
 
-from typing import TypeAlias
-
 from allsource.storage.model.arguments import NUMBER_MAX, describe_value
 from allsource.storage.model.errors import InvalidRequest
 
@@ -21,7 +19,7 @@ NO_STREAM = 0
 
 ExpectedVersion = int
 
-Expectation: TypeAlias = str | int
+type Expectation = str | int
 """An expectation as callers pass it: a keyword or a version (see `parse_expected`). It is not a `Literal`,
 because a computed expectation has the type `str | int`."""
 

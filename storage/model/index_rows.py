@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from hashlib import blake2b
 from itertools import filterfalse
 from operator import attrgetter, itemgetter
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from allsource.storage.model.entry import Entry, Part, Place, is_filler, with_content
 from allsource.storage.model.log import MarkAt, StreamSlice, TagSlice
@@ -29,7 +29,7 @@ BUCKETS_LISTED = 64
 """The maximum number of differing buckets that are compared row by row. It bounds memory use."""
 _EMPTY_HASH = blake2b(digest_size=16)
 
-Row: TypeAlias = tuple[Any, ...]
+type Row = tuple[Any, ...]
 
 
 class Index(NamedTuple):

@@ -15,13 +15,9 @@ code. Only a miss calls `__missing__`.
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable
-from typing import Generic, TypeVar
-
-K = TypeVar("K", bound=Hashable)
-V = TypeVar("V")
 
 
-class Recent(dict[K, V | None], Generic[K, V]):
+class Recent[K: Hashable, V](dict[K, V | None]):
     """A two-generation cache. `cache[key]` returns None on a miss. The other dict operations (`in`, `get`,
     `len`) see only the young generation."""
 
@@ -77,7 +73,7 @@ class Recent(dict[K, V | None], Generic[K, V]):
         self._size = 0
 
 
-class Doorkeeper(Generic[K]):
+class Doorkeeper[K: Hashable]:
     """Admits a value to a cache on its second use (2Q: Johnson and Shasha, VLDB 1994).
 
     Caching a large value that is never used again can cost more than creating it, because its memory is

@@ -6,7 +6,7 @@ from typing import TypeAlias
 
 import msgspec
 
-NativeStruct: TypeAlias = msgspec.Struct
+NativeStruct: TypeAlias = msgspec.Struct  # noqa: UP040 (a base class)
 """Marks a struct that the compiled build turns into a C struct. `node.compiled.lowering` finds this base
 by name. The result is no msgspec struct, so msgspec must never pack, decode, `replace` or hash it."""
 

@@ -17,7 +17,7 @@ import sys
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import urlencode
 
 from allsource.storage.model.errors import AllsourceError, StorageFault, Unavailable
@@ -25,7 +25,6 @@ from allsource.storage.postgres.driver_internals import transport_of
 from allsource.storage.postgres.failures import connection_errors, driver, explain
 from allsource.storage.postgres.target import Server, Target
 
-T = TypeVar("T")
 Fetch = Callable[..., Awaitable[list[Any]]]
 """Runs a statement with its arguments, and returns the rows."""
 
@@ -287,7 +286,7 @@ async def _probe(family: int, address: Any) -> None:
         await loop.sock_recv(sock, 1)
 
 
-async def watched(target: Target, connection: Any, work: Awaitable[T]) -> T:
+async def watched[T](target: Target, connection: Any, work: Awaitable[T]) -> T:
     """Await work that has no time limit, such as a migration, while the server responds. Aborts the work's
     connection once a new one gets no response."""
     if (transport := transport_of(connection)) is None:

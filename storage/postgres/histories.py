@@ -243,7 +243,7 @@ async def _replace(
         and await identity.may_be_restore_of(record.identity, witness, connection)
     ):
         await record_restore(connection, ends)
-    return stored
+    return bytes(stored)
 
 
 async def _compare_with(witness: Witness, record: _Record | None, connection: Any, target: Target) -> None:

@@ -25,14 +25,12 @@ from contextvars import Context, ContextVar
 from functools import cache
 from math import inf
 from time import monotonic
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from allsource.storage.postgres.driver import dial, untraced
 from allsource.storage.postgres.driver_internals import transport_of
 from allsource.storage.postgres.failures import all_errors, connection_errors, driver
 from allsource.storage.postgres.target import Target
-
-T = TypeVar("T")
 
 SILENT_S = 1.0
 """After this time without a response, the server is asked about a statement."""
@@ -78,7 +76,7 @@ class Replaced(ConnectionError):
         return "the connection was silent, while a new one got responses"
 
 
-async def repeating(attempt: Callable[[], Awaitable[T]]) -> T:
+async def repeating[T](attempt: Callable[[], Awaitable[T]]) -> T:
     """Call `attempt` until it does not raise `Replaced`. That ends once the wait of rule 2 exceeds the
     attempt's timeout. A nested call also counts the time that the outer one has lost."""
     _, lost_s = _attempt.get()

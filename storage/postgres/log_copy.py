@@ -143,7 +143,7 @@ class LogCopy:
             try:
                 async with connection.transaction():  # a savepoint
                     await connection.execute(_LOCK.format(table))
-            except (asyncpg.LockNotAvailableError, asyncpg.DeadlockDetectedError):
+            except asyncpg.LockNotAvailableError, asyncpg.DeadlockDetectedError:
                 return False
             await self._catch_up(connection, table)
             await connection.execute(_EXCHANGE.format(table))

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
 from operator import attrgetter
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from allsource.storage.interface import INDEX_MAX
 from allsource.storage.model.entry import Entry, Place
@@ -30,8 +30,6 @@ from allsource.storage.model.index_rows import INDEXES, SLICES, Index, MemoryInd
 from allsource.storage.model.index_rows import Row as IndexRow
 from allsource.storage.model.log import HardState, MarkAt, StreamSlice, TagHead, TagSlice
 
-Slice = TypeVar("Slice", bound="StreamSlice | TagSlice")
-Row = TypeVar("Row", bound="StreamSlice | TagSlice | MarkAt")
 _index = attrgetter("index")
 
 
@@ -256,7 +254,9 @@ class Overlay:
         return {stream for share, _ in self._shares for stream in share.slices if self.slices(stream)}
 
 
-def _ascending(layers: Sequence[tuple[Sequence[Row], int]]) -> Iterator[Row]:
+def _ascending[Row: StreamSlice | TagSlice | MarkAt](
+    layers: Sequence[tuple[Sequence[Row], int]],
+) -> Iterator[Row]:
     """The rows of all layers, given newest first with their bounds."""
     for rows, bound in reversed(layers):
         for row in rows:
@@ -264,12 +264,12 @@ def _ascending(layers: Sequence[tuple[Sequence[Row], int]]) -> Iterator[Row]:
                 yield row
 
 
-def _newest(rows: Sequence[Row], bound: int) -> Row | None:
+def _newest[Row: StreamSlice | TagSlice | MarkAt](rows: Sequence[Row], bound: int) -> Row | None:
     """The last row of a layer below `bound`."""
     return next((row for row in reversed(rows) if row.index < bound), None)
 
 
-def page(
+def page[Slice: StreamSlice | TagSlice](
     above: Sequence[Slice],
     start: int,
     *,

@@ -22,7 +22,7 @@ from functools import cache, partial
 from itertools import chain, repeat
 from math import inf
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any
 
 from allsource.storage.model.errors import InvalidRequest, OutcomeUnknown, Overloaded, StorageFault
 from allsource.storage.postgres.driver import (
@@ -41,8 +41,6 @@ from allsource.storage.postgres.liveness import Liveness, Replaced, connection_c
 from allsource.storage.postgres.lock_waits import LockWaits
 from allsource.storage.postgres.restores import Witness
 from allsource.storage.postgres.target import Target
-
-T = TypeVar("T")
 
 IDLE_S = 300.0
 """The maximum idle time of a connection. It occupies a server slot, and a firewall may drop it."""
@@ -363,7 +361,9 @@ class Pool:
                     raise explain(error, self._target) from error
         raise AssertionError("the last attempt returns or raises")
 
-    async def transaction(self, work: Callable[[Any], Awaitable[T]], *, is_idempotent: bool = False) -> T:
+    async def transaction[T](
+        self, work: Callable[[Any], Awaitable[T]], *, is_idempotent: bool = False
+    ) -> T:
         """Run `work` in one transaction. Every error except `OutcomeUnknown` means that it had no
         effect. If the first connection turns out to be closed, it tries another. After a lock timeout,
         or the replacement of a silent connection, it runs `work` again.
@@ -390,7 +390,7 @@ class Pool:
                     raise
         raise AssertionError("the last attempt returns or raises")
 
-    async def autocommit(self, work: Callable[[Any, float | None], Awaitable[T]], *, waits: bool) -> T:
+    async def autocommit[T](self, work: Callable[[Any, float | None], Awaitable[T]], *, waits: bool) -> T:
         """Like `transaction`, for idempotent work that runs one statement. It omits BEGIN and COMMIT,
         unless the connection needs them for its settings or to check its history. If it `waits`, `work`
         gets a lock timeout, which its statement must set. Otherwise it gets None, and the call raises the
@@ -417,7 +417,7 @@ class Pool:
             return await self._waiting_for_locks(attempt, queues=True)
         return await self.run(partial(attempt, lock_timeout_s=None))
 
-    def run(self, work: Callable[[Any], Awaitable[T]], pool: Any = None) -> Awaitable[T]:
+    def run[T](self, work: Callable[[Any], Awaitable[T]], pool: Any = None) -> Awaitable[T]:
         """Call `work` with a connection, and with another if that is replaced. See `connection`."""
         pools = chain([pool], repeat(pool or self._pool))  # a repetition is in flight
 
@@ -433,7 +433,7 @@ class Pool:
             " repeat the call, with the same event ids if it is an append"
         )
 
-    async def without_time_limit(self, work: Callable[[Any, bool], Awaitable[T]]) -> T:
+    async def without_time_limit[T](self, work: Callable[[Any, bool], Awaitable[T]]) -> T:
         """Call `work` with a connection that has no timeouts, and with whether that leads through a pooler.
         It may change the session, which ends afterwards."""
         async with self.connection() as connection:
@@ -447,7 +447,7 @@ class Pool:
             finally:
                 _drop(connection)
 
-    async def _waiting_for_locks(
+    async def _waiting_for_locks[T](
         self, attempt: Callable[[Any, float | None], Awaitable[T]], *, queues: bool
     ) -> T:
         """Call `attempt` with a connection and a lock timeout, which is None for the session's. Repeat it
@@ -472,7 +472,7 @@ class Pool:
         finally:
             self._leave()
 
-    async def _attempts_in_turns(
+    async def _attempts_in_turns[T](
         self, attempt: Callable[[Any, float], Awaitable[T]], pool: Any, deadline: float
     ) -> T:
         waits = self._lock_waits

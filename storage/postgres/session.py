@@ -21,7 +21,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakSet
 
 from allsource.storage.concurrency.event_loop import keep_running
@@ -47,8 +47,6 @@ from allsource.storage.postgres.overlay import Layer
 from allsource.storage.postgres.projection import Projection
 from allsource.storage.postgres.target import Target
 from allsource.storage.postgres.writer import CHECK_TIMEOUT_S, RETRY_AFTER_S, Writer
-
-T = TypeVar("T")
 
 FULL_TIMEOUT_S = 60.0
 """How long a sync retries while the server's disk is full."""
@@ -203,18 +201,18 @@ class Session:
 
     # -- reading
 
-    def query(self, read: Callable[..., Coroutine[Any, Any, T]], *arguments: Any, **named: Any) -> T:
+    def query[T](self, read: Callable[..., Coroutine[Any, Any, T]], *arguments: Any, **named: Any) -> T:
         """What `read(connection, ...)` returns."""
         self.reads += 1
         return self._call(self._query(lambda connection: read(connection, *arguments, **named)))
 
-    def query_log(
+    def query_log[T](
         self, read: Callable[..., Coroutine[Any, Any, T]], partition: int, *arguments: Any, **named: Any
     ) -> T:
         """Like `query`, but passes the partition's current log id first."""
         return self.query(read, self._log_ids[partition], *arguments, **named)
 
-    async def _query(self, read: Callable[[Any], Coroutine[Any, Any, T]]) -> T:
+    async def _query[T](self, read: Callable[[Any], Coroutine[Any, Any, T]]) -> T:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + READ_GRACE_S
         while True:
@@ -254,7 +252,7 @@ class Session:
         known = error if isinstance(error, AllsourceError) else explain(error, self.target)
         return isinstance(known, Unavailable)
 
-    def _call(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def _call[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         try:
             return self._loop.wait(coroutine)
         except connection_errors() as error:

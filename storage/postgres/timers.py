@@ -130,7 +130,7 @@ async def late_ms(fetch: Fetch) -> int:
     return max(0, int(now_s * 1000) - await earliest(fetch) // 1000) if is_used else 0
 
 
-async def due(fetch: Fetch, now_us: int) -> AsyncGenerator[QueuePage, None]:
+async def due(fetch: Fetch, now_us: int) -> AsyncGenerator[QueuePage]:
     """Yield the streams that are due."""
     rows = await fetch(_QUEUE, 0, "", now_us)
     while rows:

@@ -8,7 +8,7 @@ batch, so a rejected write changes nothing.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 from allsource.storage.model.entry import (
     CONFIG,
@@ -30,7 +30,7 @@ from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.database import Batch, Database, of_partition
 from allsource.storage.rocksdb.pacer import RocksPacer
 
-HeadCache: TypeAlias = Recent[bytes, StreamHead]
+HeadCache = Recent[bytes, StreamHead]
 """Recently used stream heads, by key. A read adds a head, and writes keep it current. Creating a stream
 does not add one: followers rarely read heads, and caching all of them would be a twentieth of their work.
 """

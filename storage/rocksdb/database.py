@@ -24,7 +24,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import cache, wraps
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, Concatenate, NamedTuple, ParamSpec, Protocol, TypeAlias, TypeVar
+from typing import Any, Concatenate, NamedTuple, Protocol, TypeAlias
 from weakref import WeakSet
 
 from rocksdict import (
@@ -86,7 +86,7 @@ _BLOB_FILE = re.compile(r"blob_file_number: (\d+) .*total_blob_bytes: (\d+) .*ga
 _LINKS = "allsource-read-only-"
 _IN_LINKS = re.compile(rf"/\S*{_LINKS}\w+")
 
-Batch: TypeAlias = WriteBatch | MirroredBatch
+Batch: TypeAlias = WriteBatch | MirroredBatch  # noqa: UP040 (it is called)
 
 
 class BlobFile(NamedTuple):
@@ -414,10 +414,6 @@ def of_partition(error: Exception, partition: int, path: Path) -> Exception:
     return error
 
 
-_P = ParamSpec("_P")
-_R = TypeVar("_R")
-
-
 class HasDatabasePath(Protocol):
     """What `named_faults` needs of the object whose methods it wraps."""
 
@@ -425,9 +421,6 @@ class HasDatabasePath(Protocol):
 
     def note_damage(self, fault: Corrupt) -> None:
         """Record that RocksDB found a corrupt block."""
-
-
-_S = TypeVar("_S", bound=HasDatabasePath)
 
 
 def _drop_tracebacks(error: BaseException | None) -> None:
@@ -447,11 +440,13 @@ def noted_fault(owner: HasDatabasePath, error: Exception) -> AllsourceError:
     return fault
 
 
-def named_faults(method: Callable[Concatenate[_S, _P], _R]) -> Callable[Concatenate[_S, _P], _R]:
+def named_faults[S: HasDatabasePath, **P, R](
+    method: Callable[Concatenate[S, P], R],
+) -> Callable[Concatenate[S, P], R]:
     """Decorate a method to translate rocksdict's exceptions with `fault_of`."""
 
     @wraps(method)
-    def wrapper(self: _S, /, *args: _P.args, **kwargs: _P.kwargs) -> _R:
+    def wrapper(self: S, /, *args: P.args, **kwargs: P.kwargs) -> R:
         try:
             return method(self, *args, **kwargs)
         except Exception as error:

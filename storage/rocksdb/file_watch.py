@@ -118,5 +118,5 @@ def _look_at(path: Path) -> _Seen | None:
             return _Seen(status.st_ino)
         with path.open("rb", buffering=0) as file:
             return _Seen(status.st_ino, status.st_size, file.read(FRAGMENT_HEADER_BYTES).rstrip(b"\0"))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None

@@ -16,7 +16,7 @@ import resource
 from collections import defaultdict, deque
 from collections.abc import Callable, Hashable, Sequence
 from time import monotonic, thread_time
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 from weakref import WeakSet
 
 from allsource.storage.model.log import StreamSlice, TagSlice
@@ -41,8 +41,7 @@ _ROWS_AHEAD_MAX = 512
 _LOOKUPS_NOTED = 16
 _THIS_THREAD = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)
 
-_Rows: TypeAlias = Sequence[StreamSlice | TagSlice]
-_T = TypeVar("_T")
+type _Rows = Sequence[StreamSlice | TagSlice]
 
 
 class WaitClock:
@@ -153,7 +152,7 @@ class RocksPacer(Pacer):
             self.progress = None
             self._noted.clear()
 
-    def recall(self, partition: int, key: Hashable, value: _T) -> _T:
+    def recall[T](self, partition: int, key: Hashable, value: T) -> T:
         if self.progress is not None:
             value = self.progress.recalled[partition].setdefault(key, value)
         return value

@@ -235,7 +235,7 @@ class Restore(ABC):
 
     def _copy(
         self, targets: Sequence[Sequence[Target]], progress: Callable[[int, float], None]
-    ) -> Generator[Copied, None, None]:
+    ) -> Generator[Copied]:
         """Copy each partition's log to its targets, and yield it when it has reached the restore point."""
         jobs: list[tuple[Copied, Path | None]] = []
         for partition, local in enumerate(targets):
@@ -420,7 +420,7 @@ class Restoring(Restore):
                     f"no checkpoint has committed entries of partition {missing}: also name a"
                     " checkpoint of a node that had a replica of it"
                 )
-            self._sources = list(map(_source, formats, formats.values(), storages))
+            self._sources = list(map(_source, formats, formats.values(), storages, strict=False))
             self.ignored: dict[Path, list[int]] = {}
             """By checkpoint, the partitions whose log there was given up by a forced recovery."""
             for partition in range(self.source.partitions):

@@ -9,7 +9,7 @@ one of the same stream. Positions from `first` on have therefore lost wanted eve
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from allsource.storage.model.errors import AccessDenied, HistoryChanged, NotFound
 from allsource.storage.model.events import Event
@@ -17,7 +17,7 @@ from allsource.storage.model.history import Lineage, current_history
 from allsource.storage.model.reads.notices import loss_in
 from allsource.storage.model.stream_names.prefixes import Prefix
 
-ReadRecords: TypeAlias = Callable[[int, int, int], Awaitable[tuple[list[Event], int]]]
+type ReadRecords = Callable[[int, int, int], Awaitable[tuple[list[Event], int]]]
 """`Feed.deletion_records` of one partition: takes the version, the limit and the history."""
 
 _FIRST_PAGE = 16
@@ -60,7 +60,7 @@ class Losses:
         if known.lost_at < first:
             try:
                 known = self._known = await self._with_new_records(known, first)
-            except (AccessDenied, HistoryChanged, NotFound):
+            except AccessDenied, HistoryChanged, NotFound:
                 return True
         return known.lost_at >= first
 

@@ -11,7 +11,7 @@ import asyncio
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from math import inf
-from typing import Any, TypeAlias
+from typing import Any
 
 from allsource.storage.model.errors import HistoryChanged, InvalidRequest, Unavailable
 from allsource.storage.model.events import Event
@@ -25,7 +25,7 @@ _RESTART_S = 0.05
 """The pause before a subscription starts over, in case a lagging replica keeps reporting another
 history."""
 
-Read: TypeAlias = Callable[[Fetch], Awaitable[Sequence[Span]]]
+type Read = Callable[[Fetch], Awaitable[Sequence[Span]]]
 """Reads a partition, and returns one span or several consecutive ones."""
 
 _log = logging.getLogger("allsource.reader")
@@ -152,7 +152,7 @@ class OrderedReader:
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def merged_events(merge: Callable[[], OrderedMerge], read: Read) -> AsyncGenerator[Event, None]:
+async def merged_events(merge: Callable[[], OrderedMerge], read: Read) -> AsyncGenerator[Event]:
     """The events of a merge, up to the ends that its partitions have when the iteration begins."""
     reader = OrderedReader(merge(), read)
     try:

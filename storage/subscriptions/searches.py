@@ -13,7 +13,6 @@ from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from allsource.storage.concurrency.tasks import for_each
 from allsource.storage.model.appends.append import AppendRequest
@@ -59,12 +58,12 @@ from allsource.storage.model.timers import PendingTimer
 
 PAGE_EVENTS = 1000
 
-Fetch: TypeAlias = Callable[[Search], Awaitable[Found]]
+type Fetch = Callable[[Search], Awaitable[Found]]
 """Reads one page."""
-Append: TypeAlias = Callable[[AppendRequest], Awaitable[object]]
-Remove: TypeAlias = Callable[[Deletion], Awaitable[object]]
+type Append = Callable[[AppendRequest], Awaitable[object]]
+type Remove = Callable[[Deletion], Awaitable[object]]
 """Commits a deletion."""
-SetWith: TypeAlias = Callable[[str, tuple[str, ...]], Awaitable[list[PendingTimer]]]
+type SetWith = Callable[[str, tuple[str, ...]], Awaitable[list[PendingTimer]]]
 """Lists the pending timers of a stream that lack these labels, although their append has them."""
 
 
@@ -80,7 +79,7 @@ async def next_events(merge: MergedFind, fetch: Fetch) -> list[Event]:
 
 async def find(
     first: FindEvents, partition_count: Callable[[], int], page: int, fetch: Fetch
-) -> AsyncGenerator[Event, None]:
+) -> AsyncGenerator[Event]:
     """Up to `first.limit` events in the order of `find`. The partitions are counted when the iteration
     begins, which is when a closed client or repository raises."""
     merge = MergedFind(first, partition_count(), page)

@@ -28,7 +28,7 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from datetime import datetime
 from functools import partial
 from types import TracebackType
-from typing import Any, Literal, NamedTuple, Protocol, Self, TypeAlias, TypeVar
+from typing import Any, Literal, NamedTuple, Protocol, Self
 
 from allsource.storage.model.arguments import describe_value, whole_number
 from allsource.storage.model.backoff import backoff_s
@@ -69,10 +69,9 @@ from allsource.storage.model.stream_names.prefixes import each_prefix
 from allsource.storage.model.times import as_microseconds
 from allsource.storage.subscriptions.losses import Losses
 
-Start: TypeAlias = Literal["beginning", "end"] | datetime
-_I = TypeVar("_I")
+type Start = Literal["beginning", "end"] | datetime
 
-OnDeleted: TypeAlias = Literal["skip", "raise"]
+type OnDeleted = Literal["skip", "raise"]
 
 HELD_BYTES_MAX = 16 << 20
 """The memory limit for events that are fetched but not yet delivered."""
@@ -348,15 +347,15 @@ class Subscription:
     def _named_lineages(self) -> dict[EventSource, Lineage] | None:
         return None if len(self._unnamed) == len(self._cursor) else self._lineages
 
-    def watched(self, iterator: _I) -> _I:
+    def watched[I](self, iterator: I) -> I:
         """Note the iterator of the application's loop. The loop has ended when nothing refers to it."""
         self._loop, self._outer_error = weakref.ref(iterator), sys.exception()
         return iterator
 
-    def __aiter__(self) -> AsyncGenerator[Event, None]:
+    def __aiter__(self) -> AsyncGenerator[Event]:
         return self.watched(self.each_event())
 
-    async def each_event(self) -> AsyncGenerator[Event, None]:
+    async def each_event(self) -> AsyncGenerator[Event]:
         """The events, for a wrapper that calls `watched` itself."""
         while delivery := await self.hand_out(is_batch=False):
             stops = self._stops
@@ -368,11 +367,11 @@ class Subscription:
             else:
                 self.passed_all(delivery)
 
-    def batches(self) -> AsyncGenerator[Batch, None]:
+    def batches(self) -> AsyncGenerator[Batch]:
         """Iterate over batches of events, each with its cursor. This is faster than event by event."""
         return self.watched(self._batches())
 
-    async def _batches(self) -> AsyncGenerator[Batch, None]:
+    async def _batches(self) -> AsyncGenerator[Batch]:
         while delivery := await self.hand_out(is_batch=True):
             self.passed_all(delivery)
             yield self.batch_of(delivery)

@@ -52,7 +52,7 @@ async def started(code: str, tmp_path: Path, name: str = "n1") -> NodeProcess:
 def state_of(pid: int) -> str:
     try:
         stat = Path(f"/proc/{pid}/stat").read_text()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return ""
     return stat[stat.rindex(")") + 2]
 

@@ -163,7 +163,7 @@ def test_closing_a_client_that_is_in_use_leaves_no_caller_waiting(fake: FakeClus
                 try:
                     client.append("s", NewEvent.json("T"))
                     list(client.stream("s", page=1))
-                except (Unavailable, OutcomeUnknown):  # Unavailable has several subclasses
+                except Unavailable, OutcomeUnknown:  # Unavailable has several subclasses
                     return
 
         with ThreadPoolExecutor(8) as pool:

@@ -29,10 +29,7 @@ _ON_POSTGRES = [
 
 EVERY_KIND = [
     *(pytest.param("postgres", kind, marks=pytest.mark.postgres) for kind in _ON_POSTGRES + _OF_SQLALCHEMY),
-    *(
-        pytest.param("sqlite", kind)
-        for kind in (*_SQLITE3_MODES, "aiosqlite", *_OF_SQLALCHEMY)
-    ),
+    *(pytest.param("sqlite", kind) for kind in (*_SQLITE3_MODES, "aiosqlite", *_OF_SQLALCHEMY)),
 ]
 """The fixture of a database, and a kind."""
 NEED_BEGIN = ("sqlite3-manual", "sqlite3-autocommit-true", "asyncpg", "asyncpg-pool")

@@ -192,7 +192,7 @@ def _extract(build: Build) -> None:
         archive = subprocess.run(
             ["git", "archive", build.commit], cwd=ROOT, capture_output=True, check=True
         )
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         pytest.skip(f"needs commit {build.commit} in git history (git fetch --unshallow)")
     _CACHE.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=_CACHE) as scratch:

@@ -11,7 +11,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping, Sequence
 from random import Random
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgpack
 
@@ -28,8 +28,6 @@ from allsource.storage.model.log import (
     TermStart,
 )
 from allsource.storage.model.partition import tag_of
-
-T = TypeVar("T")
 
 EVENT_TYPE = "E"
 CHUNK_EVENTS = 2
@@ -239,7 +237,7 @@ class Index:
     __hash__ = None  # type: ignore[assignment]
 
 
-def _drop(lists: dict[str, list[T]], name: str, count: int) -> None:
+def _drop[T](lists: dict[str, list[T]], name: str, count: int) -> None:
     """Drop the newest `count` items of one of these lists, and the list itself if it becomes empty."""
     found = lists[name]
     del found[len(found) - count :]

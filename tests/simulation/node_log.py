@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from itertools import islice
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from allsource.storage.interface import INDEX_MAX, Refusal
 from allsource.storage.model.entry import Entry, Place
@@ -14,8 +14,6 @@ from tests.simulation.disk import Rewrite
 
 if TYPE_CHECKING:
     from tests.simulation.node import SimNode
-
-S = TypeVar("S", StreamSlice, TagSlice)
 
 
 class NodeLog:
@@ -101,7 +99,7 @@ class NodeLog:
         return next((one.meta[key] for one in self._node.disk.view.values() if key in one.meta), None)
 
 
-def _wanted(slices: Sequence[S], number: int, forward: bool) -> list[S]:
+def _wanted[S: (StreamSlice, TagSlice)](slices: Sequence[S], number: int, forward: bool) -> list[S]:
     """The slices from the one that contains the number onwards."""
     if forward:
         return [piece for piece in slices if piece[0] + piece[1] > number]

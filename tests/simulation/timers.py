@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 from unittest import mock
 
 from allsource.client import NewEvent, OutcomeUnknown, Overloaded, Timer, TimerFired, Unavailable
@@ -40,7 +40,6 @@ from tests.simulation.world import World
 if TYPE_CHECKING:
     from tests.simulation.node import SimNode
 
-T = TypeVar("T")
 
 FIRST_NUMBER = 4_000_000
 """The first client number that these writers use in a history."""
@@ -186,11 +185,11 @@ class TimedOrders(Programs):
                 raise Violation("rule 46, one outcome", f"{stream} has {stored[stream]}, not {expected}")
 
 
-async def _until_known(call: Callable[[], Awaitable[T]]) -> T:
+async def _until_known[T](call: Callable[[], Awaitable[T]]) -> T:
     while True:
         try:
             return await call()
-        except (OutcomeUnknown, Overloaded, Unavailable):
+        except OutcomeUnknown, Overloaded, Unavailable:
             await asyncio.sleep(POLL_US / SECOND)
 
 

@@ -95,7 +95,7 @@ class Abuser:
             try:
                 async with asyncio.timeout(min(20.0, max(0.1, end - time.monotonic()))):
                     await once()
-            except (OSError, ProtocolError, EOFError, asyncio.IncompleteReadError, TimeoutError):
+            except OSError, ProtocolError, EOFError, asyncio.IncompleteReadError, TimeoutError:
                 pass  # rejected, disconnected or timed out
             self.counts[name] += 1
             await asyncio.sleep(self.random.uniform(0.05, 0.25))

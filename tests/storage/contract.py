@@ -12,7 +12,7 @@ from contextlib import suppress
 from itertools import count, product
 from pathlib import Path
 from random import Random
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import pytest
 
@@ -586,14 +586,11 @@ class StorageContract:
         RandomHistory(backend, seed).run(steps=120)
 
 
-_Slice = TypeVar("_Slice", StreamSlice, TagSlice)
-
-
-def _forward(slices: list[_Slice], start: int) -> list[_Slice]:
+def _forward[Slice: (StreamSlice, TagSlice)](slices: list[Slice], start: int) -> list[Slice]:
     return [s for s in slices if s[0] + s.count > start]
 
 
-def _backward(slices: list[_Slice], start: int) -> list[_Slice]:
+def _backward[Slice: (StreamSlice, TagSlice)](slices: list[Slice], start: int) -> list[Slice]:
     return [s for s in reversed(slices) if s[0] <= start]
 
 

@@ -49,7 +49,7 @@ def breaks_storage(mutant: type[MemoryStorage]) -> bool:
 def _fails(run: Callable[[], object]) -> bool:
     try:
         run()
-    except (AssertionError, AllsourceError, LookupError, pytest.fail.Exception):
+    except AssertionError, AllsourceError, LookupError, pytest.fail.Exception:
         return True
     return False
 

@@ -95,7 +95,7 @@ def exists(pid: int) -> bool:
     still hold its locks and ports."""
     try:
         stat = Path(f"/proc/{pid}/stat").read_text()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
     fields = stat[stat.rindex(")") + 2 :].split()
     state, threads = fields[0], int(fields[17])

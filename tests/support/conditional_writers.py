@@ -114,7 +114,7 @@ class Writer:
         while True:
             try:
                 return await call()
-            except (OutcomeUnknown, Unavailable):
+            except OutcomeUnknown, Unavailable:
                 await asyncio.sleep(_PAUSE_S)
 
 

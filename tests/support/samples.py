@@ -8,15 +8,14 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
 ALL_VARIABLE = "ALLSOURCE_TEST_ALL"
-_T = TypeVar("_T")
 
 
-def sample(cases: Iterable[_T], one_in: int) -> list[_T]:
+def sample[T](cases: Iterable[T], one_in: int) -> list[T]:
     """A share of the cases, in their order, for a loop inside a test. The test's id is the seed, so each
     test has its own sample, which is the same in every run."""
     cases = list(cases)

@@ -118,8 +118,8 @@ async def test_the_node_outlives_a_visit_to_the_future(frozen, node):
 async def test_a_typed_event_holds_the_frozen_time(frozen, node, is_registered_first):
     @dataclass(frozen=True)
     class Started:
-        at: "datetime"
-        day: "date"
+        at: datetime
+        day: date
 
     types = EventTypes()
     if is_registered_first:

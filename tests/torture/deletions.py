@@ -11,14 +11,11 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Se
 from contextlib import suppress
 from pathlib import Path
 from random import Random
-from typing import TypeVar
 
 from allsource.cli.drill.checks import Fault, Log
 from allsource.client import Client
 from allsource.storage.model.errors import NotFound, OutcomeUnknown, Unavailable, WrongExpectedVersion
 from allsource.storage.model.events import BINARY, Event, NewEvent
-
-T = TypeVar("T")
 
 PAUSE_S = 0.2
 EVENTS_MAX = 50
@@ -102,7 +99,7 @@ class Deleter:
         self.removed.update((marker, self._clock()) for marker in markers if marker)
 
 
-async def _patiently(call: Callable[[], Awaitable[T]]) -> T:
+async def _patiently[T](call: Callable[[], Awaitable[T]]) -> T:
     while True:
         with suppress(Unavailable, OutcomeUnknown):
             return await call()

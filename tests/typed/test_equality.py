@@ -23,7 +23,7 @@ class Rank(enum.IntEnum):
 
 @dataclass
 class Tree:
-    children: "list[Tree]"
+    children: list[Tree]
 
 
 class Struct(msgspec.Struct):

@@ -80,7 +80,7 @@ Status = StrEnum("Status", "NEW PAID")
 
 
 @dataclasses.dataclass
-class Box(Generic[Item]):
+class Box(Generic[Item]):  # noqa: UP046 (as applications declare it)
     item: Item
 
     @cached_property
@@ -88,7 +88,7 @@ class Box(Generic[Item]):
         return str(self.item)
 
 
-class Crate(pydantic.BaseModel, Generic[Item]):
+class Crate(pydantic.BaseModel, Generic[Item]):  # noqa: UP046 (as applications declare it)
     item: Item
     share: float = 0
 
@@ -279,7 +279,7 @@ async def test_a_shape_has_the_classes_that_a_field_names_indirectly(
 
 async def test_a_class_with_its_own_codec_may_have_any_annotation(orders):
     class State:
-        lock: "threading.Lock | 1 / 0"
+        lock: threading.Lock | 1 / 0
 
     class Codec:
         encoding, encode, decode = 0, lambda self, value: b"0", lambda self, data: State()

@@ -248,7 +248,7 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True)
-class Newest(Generic[T]):
+class Newest(Generic[T]):  # noqa: UP046 (as applications declare it)
     value: T | None = None
 
 

@@ -79,7 +79,7 @@ class Rounded(BaseModel):
         return round(share, 1)
 
 
-class Box(BaseModel, Generic[T]):
+class Box(BaseModel, Generic[T]):  # noqa: UP046 (as applications declare it)
     item: T
 
 

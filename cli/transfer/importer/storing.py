@@ -168,7 +168,8 @@ class Storing:
                 item = item._replace(timestamp_us=self._latest.get(partition, item).timestamp_us)
             by_partition.setdefault(partition, []).append(item)
         done = await asyncio.gather(
-            *map(self._store_partition, by_partition, by_partition.values()), return_exceptions=True
+            *map(self._store_partition, by_partition, by_partition.values(), strict=False),
+            return_exceptions=True,
         )
         if errors := [error for error in done if error is not None]:
             raise min(errors, key=lambda error: getattr(error, "details", {}).get("line", 0))

@@ -186,7 +186,7 @@ class _Table:
                 raise InvalidRequest(f"the row ends before {missing[0]!r}, and may be cut off. {NO_EVENT}")
         for name in row.keys() & self._wanted:
             row[name] = row[name].strip()
-        naming = list(map(row.get, self._naming, ("", "")))
+        naming = list(map(row.get, self._naming, ("", ""), strict=False))
         if naming and not (all(naming) and _WORD.search("".join(naming))):
             raise InvalidRequest(
                 f"the row lacks a name in {' or '.join(map(repr, self._naming))}. {NO_EVENT}"

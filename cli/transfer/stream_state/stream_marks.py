@@ -77,6 +77,6 @@ async def _advance(destination: Destination, removal: Removal, moves: list[tuple
         partition = partition_of(removal.stream, destination.partitions)
         try:
             await destination.move_marks(partition, moved)
-        except (AccessDenied, InvalidRequest):
+        except AccessDenied, InvalidRequest:
             return False
     return True

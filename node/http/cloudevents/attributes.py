@@ -7,7 +7,7 @@ import math
 import re
 from collections.abc import Mapping
 from datetime import UTC, datetime
-from typing import Any, TypeAlias
+from typing import Any
 from uuid import UUID, uuid5
 
 import msgspec
@@ -18,7 +18,7 @@ from allsource.node.http.schemas import BASE64, EVENT_TYPE, Schema
 from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.errors import InvalidRequest, TooLarge
 
-Attribute: TypeAlias = str | int | bool
+type Attribute = str | int | bool
 
 STRUCTURED = "application/cloudevents+json"
 BATCH = "application/cloudevents-batch+json"
@@ -148,7 +148,7 @@ def is_time(text: str) -> bool:
     try:
         moment = datetime.fromisoformat(f"{date}T{minute}:{'59' if is_leap else second}{zone.upper()}")
         return not is_leap or moment.astimezone(UTC).strftime("%H:%M") == "23:59"
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return False
 
 
@@ -186,7 +186,7 @@ def from_metadata(metadata: bytes) -> tuple[dict[str, Attribute], bool]:
     try:
         metadata.decode()  # msgspec does not validate the UTF-8 of raw values
         members = _members(metadata)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return {}, True
     attributes = {}
     for name, raw in members.items():

@@ -14,7 +14,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Literal, NamedTuple
 
 from allsource.client.consuming.attempts import LastAttempt, ReportedError
 from allsource.client.consuming.options import BatchContext, Context, ReplayContext
@@ -25,7 +25,7 @@ from allsource.storage.model.deletion.stored_errors import WHOLE_BATCH
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event
 
-Outcome: TypeAlias = Literal["ack", "retry", "park"]
+type Outcome = Literal["ack", "retry", "park"]
 
 JOINED_BYTES_MAX = 1 << 20
 """A batch of this size takes no further call."""

@@ -193,7 +193,7 @@ class HostedMember:
         try:
             async with asyncio.timeout(CHECKING_S):
                 return await persist(partial(self._store.still_has, events, self._selection))
-        except (AllsourceError, TimeoutError):  # the next claim meets the error too, and reports it
+        except AllsourceError, TimeoutError:  # the next claim meets the error too, and reports it
             return False
 
     def _check_running(self) -> None:

@@ -20,7 +20,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TypeVar
 
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import Options
@@ -29,8 +28,6 @@ from allsource.node.admission.pipeline import UserAdmission
 from allsource.node.http.connection_context import ConnectionContext
 from allsource.node.http.subscriptions.feed import FeedService, ServiceFeed
 from allsource.storage.model.reads.subscriptions import EventSource, Selection, Span
-
-_T = TypeVar("_T")
 
 
 class MemberMemory(ConnectionContext):
@@ -43,7 +40,7 @@ class MemberMemory(ConnectionContext):
         self.lent = 0
         """The bytes of the pages that members have borrowed."""
 
-    async def work(self, size: int, run: Callable[[], _T]) -> _T:
+    async def work[T](self, size: int, run: Callable[[], T]) -> T:
         return await self._work(size, run)
 
     def hold_page(self, size: int) -> bool:

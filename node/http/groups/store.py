@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterable
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from allsource.client.errors import ClientClosed
 from allsource.client.unpacking import PartitionEvents
@@ -50,8 +50,6 @@ from allsource.storage.subscriptions.subscription import Subscription
 PAGE_EVENTS = 200
 """The largest page. A request reads one page of every partition at a time."""
 
-_R = TypeVar("_R", AppendResult, MarkState, MemberShare, PartitionPage, StreamPage, StreamsPage, Lag)
-
 
 class EventPage(NamedTuple):
     """An unpacked page of a stream. `next_from` is 0 on the last page."""
@@ -86,7 +84,9 @@ class ServiceStore:
         self._ends: dict[int, int] = {}
         """The newest positions, which all groups of a list share."""
 
-    async def ask(self, asked: AppendRequest | ReadRequest, kind: type[_R]) -> _R:
+    async def ask[R: (AppendResult, MarkState, MemberShare, PartitionPage, StreamPage, StreamsPage, Lag)](
+        self, asked: AppendRequest | ReadRequest, kind: type[R]
+    ) -> R:
         """Admit and submit a request, and return its result."""
         left_ms = self._left_ms()
         if left_ms < 0:
@@ -177,7 +177,7 @@ class ServiceStore:
         backward: bool = False,
         types: Iterable[str] = (),
         page: int = PAGE_EVENTS,
-    ) -> AsyncGenerator[Event, None]:
+    ) -> AsyncGenerator[Event]:
         """The stream's events, up to the version that it had at the first page."""
         limit, end = min(page, PAGE_EVENTS), 0
         while True:
@@ -231,7 +231,9 @@ class MemberStore(ServiceStore):
     def _left_ms(self) -> int:
         return TIMEOUT_MS
 
-    async def ask(self, asked: AppendRequest | ReadRequest, kind: type[_R]) -> _R:
+    async def ask[R: (AppendResult, MarkState, MemberShare, PartitionPage, StreamPage, StreamsPage, Lag)](
+        self, asked: AppendRequest | ReadRequest, kind: type[R]
+    ) -> R:
         if isinstance(asked, AppendRequest):
             seen_us = self._seen_us
             try:

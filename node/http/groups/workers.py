@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 from urllib.parse import quote
 
 import aiohttp
@@ -88,7 +88,6 @@ _PARAMETERS = (
 )
 _ERRORS: Errors = (MemberGone, NoOwner, OutcomeUnknown, *WITH_BODY)
 _NOTE = "If the cluster has a users file, only the user who joined may send this request."
-_B = TypeVar("_B", shapes.CurrentBatch, shapes.FailedBatch)
 
 
 class _Target(NamedTuple):
@@ -328,8 +327,8 @@ class WorkerRoutes:
         self.admission.check(user, GroupHeartbeat(group, self.node))
         return _Target(_node_of(name, user), group, name, await read_ahead(request, BODY_BYTES_MAX))
 
-    async def _act(
-        self, request: web.Request, kind: type[_B], act: Callable[[Batches, _B], object]
+    async def _act[B: (shapes.CurrentBatch, shapes.FailedBatch)](
+        self, request: web.Request, kind: type[B], act: Callable[[Batches, B], object]
     ) -> web.Response:
         """Serve a request about a batch, whose body has the type `kind`."""
         target, body = await self._target_of(request), await read_object(request, kind, BODY_BYTES_MAX)
@@ -421,7 +420,7 @@ def _node_of(name: str, user: User) -> str:
     node, nonce = match.groups()
     if not user.is_superuser and name != member_name(node, nonce, user.name):
         raise AccessDenied(f"member {name} belongs to another user than {user.name}", role="consume")
-    return node
+    return str(node)
 
 
 def _joined(request: web.Request, node: str, nonce: str, lease_ms: int) -> web.Response:
@@ -455,7 +454,7 @@ async def _fetch(request: web.Request, wait_s: float, seen_us: int, member: Host
     return answer(await context.work(size // 2, partial(events_body, form, fields, events)), form)
 
 
-async def _without_quotations(batches: Batches, body: _B) -> _B:
+async def _without_quotations[B: (shapes.CurrentBatch, shapes.FailedBatch)](batches: Batches, body: B) -> B:
     """Without an index, only the error of a batch with one event is stored."""
     if isinstance(body, shapes.FailedBatch) and body.error and body.index is not UNSET:
         with suppress(BatchLost):  # the request may be a repetition

@@ -237,7 +237,7 @@ def _grant_in(text: str) -> int | None:
     """The number in `{"grant": N}`; None for anything else."""
     try:
         message = json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     more = message.get("grant") if isinstance(message, dict) and len(message) == 1 else None
     return more if type(more) is int and 1 <= more <= GRANT_MAX else None

@@ -17,7 +17,6 @@ keeps the polling rate low.
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable
-from typing import TypeVar
 
 from allsource.cluster.protocol.requests import ReadPartition, ReadStream, ReadTag
 from allsource.node.requests.context import Consensus, ReadContext, RequestSource
@@ -49,7 +48,6 @@ _ENTRIES_INSPECTED_MAX = 256
 _STREAM, _TAG, _PARTITION = range(3)
 Interest = tuple[int, str]
 """What a read waits for: events of a stream, of a tag, or of the whole partition."""
-_K = TypeVar("_K")
 
 
 class WaiterLimit:
@@ -284,7 +282,7 @@ def _named(partition: int) -> str:
     return f"partition {partition}; try another node"
 
 
-def _remove(table: dict[_K, dict[ReadContext, None]], key: _K, context: ReadContext) -> None:
+def _remove[K](table: dict[K, dict[ReadContext, None]], key: K, context: ReadContext) -> None:
     del table[key][context]
     if not table[key]:
         del table[key]

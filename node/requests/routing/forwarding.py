@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from allsource.cluster.membership.router import HERE, Forward, RequestRouter
 from allsource.cluster.protocol.requests import OnBehalf, PassOn, Request, Result
@@ -37,7 +37,6 @@ ANSWER_MS_MAX = 500
 """The peer's timeout is shorter by a tenth, but by at most 500 ms. The peer knows what happened to the
 request, so its response must arrive before this node has to report an unknown outcome."""
 
-_K = TypeVar("_K")
 
 _TRY_ANOTHER = frozenset((NotOwner, NoOwner, ShuttingDown, Unavailable))
 """Errors that mean only "not here, not now". `Unavailable` can also come from the link to the peer."""
@@ -169,7 +168,7 @@ class _PeerLoad:
         self.rate = ServiceRate()
 
 
-def _remove(table: dict[_K, dict[RequestContext, None]], key: _K, context: RequestContext) -> bool:
+def _remove[K](table: dict[K, dict[RequestContext, None]], key: K, context: RequestContext) -> bool:
     """Remove the request from the table, and return whether it was there."""
     contexts = table.get(key)
     if contexts is None or context not in contexts:

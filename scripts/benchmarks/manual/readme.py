@@ -107,7 +107,7 @@ def _replay(page: str) -> str:
     """The rate for single appends, or that for batches if the page has no other."""
     try:
         name, rows, shape = "replay", rows_of(block(page, "replay")), "single labelled appends"
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         name, rows, shape = "subscriptions", rows_of(block(page, "subscriptions")), "batches"
     return _line(page, name, f"A subscription to three nodes replays {shape} at {rows[0]['result']}")
 

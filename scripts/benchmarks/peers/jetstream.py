@@ -122,7 +122,11 @@ class JetStream(System):
     async def append_batch(
         self, worker: int, stream: str, version: int, kinds: Sequence[str], data: Sequence[bytes]
     ) -> int:
-        subject, batch, payloads = f"events.{stream}", os.urandom(8).hex(), list(map(_payload, kinds, data))
+        subject, batch, payloads = (
+            f"events.{stream}",
+            os.urandom(8).hex(),
+            list(map(_payload, kinds, data, strict=False)),
+        )
         headers = [
             {"Nats-Batch-Id": batch, "Nats-Batch-Sequence": str(row + 1)} for row in range(len(payloads))
         ]

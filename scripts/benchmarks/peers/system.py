@@ -14,7 +14,7 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from allsource.cli.control.cluster import READY_TIMEOUT_S
 from allsource.cli.control.processes import NodeProcess
@@ -22,8 +22,6 @@ from allsource.cli.control.processes import NodeProcess
 SERVERS = 3
 WORKERS_MAX = 1024
 PEER_TOOLS = "run `scripts/peer-tools DIRECTORY`, and source its env.sh"
-
-_T = TypeVar("_T")
 
 
 class Unavailable(Exception):
@@ -157,9 +155,9 @@ class Servers:
             raise RuntimeError(f"{name} failed{self._last_lines()}")
         del self.processes[name]
 
-    async def until(
-        self, attempt: Callable[[], Awaitable[_T]], what: str, timeout_s: float = READY_TIMEOUT_S
-    ) -> _T:
+    async def until[T](
+        self, attempt: Callable[[], Awaitable[T]], what: str, timeout_s: float = READY_TIMEOUT_S
+    ) -> T:
         """Repeat `attempt` until it returns a true value. Errors are expected while the servers start."""
         deadline, last = time.monotonic() + timeout_s, None
         while time.monotonic() < deadline and all(one.running for one in self.processes.values()):

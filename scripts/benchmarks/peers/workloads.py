@@ -175,7 +175,7 @@ class Round:
             await self._system.kill_leader()
             killed = True
         limits = [len(events) + failed for events, failed in zip(written, failures, strict=True)]
-        await asyncio.gather(*map(self._verify, range(WRITERS), streams, written, limits))
+        await asyncio.gather(*map(self._verify, range(WRITERS), streams, written, limits, strict=False))
         return longest * 1e3
 
 

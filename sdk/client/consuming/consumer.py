@@ -19,7 +19,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import compress
 from math import inf
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from allsource.client.consuming.attempts import LastAttempt
 from allsource.client.consuming.failures import record_failure
@@ -90,7 +90,6 @@ _OVERLAPS = "the batch overlaps an earlier one, so its events are handled singly
 LEAVING_S = 2.0
 """The timeout of the last heartbeat. If it is lost, the other members wait for the session to expire."""
 
-_H = TypeVar("_H", bound=Callable[..., Any])
 
 OnCall = Callable[[float, bool], None]
 """Takes the duration of a handler's call, and whether the call has returned."""
@@ -261,7 +260,7 @@ def _new_name() -> str:
     return f"{socket.gethostname()[:60]}-{os.getpid()}-{os.urandom(3).hex()}"
 
 
-class Consumer(Generic[_H]):
+class Consumer[H: Callable[..., Any]]:
     """A handler and its group. `await run()` runs until `stop()` is called or the task is cancelled.
 
     Calling the consumer calls the handler, which is useful in tests.
@@ -271,7 +270,7 @@ class Consumer(Generic[_H]):
         self,
         access: Access,
         options: Options,
-        handler: _H,
+        handler: H,
         *,
         positions_of: Callable[[Options, ProbedConnections | None], Positions] = mark_positions,
     ) -> None:
@@ -479,7 +478,7 @@ class Consumer(Generic[_H]):
                 share = await self._beat(check, confirms=confirms)
             except ClientClosed:
                 raise
-            except (Unavailable, OutcomeUnknown):  # no coordinator: keep the current partitions
+            except Unavailable, OutcomeUnknown:  # no coordinator: keep the current partitions
                 share = share._replace(partitions=self.partitions)
                 check.lost_contact()
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Coroutine, Sequence
-from typing import Any, Literal, NamedTuple, Protocol, TypeAlias, runtime_checkable
+from typing import Any, Literal, NamedTuple, Protocol, runtime_checkable
 
 from allsource.client.consuming.prefetch import PREFETCH_BYTES
 from allsource.storage.model.arguments import describe_value, flag, is_async, seconds, whole_number
@@ -34,9 +34,9 @@ class Backoff(NamedTuple):
         return backoff_s(attempt, self.first_s, self.most_s)
 
 
-Poison: TypeAlias = Literal["stop", "wait", "park"]
-OnEmptyTable: TypeAlias = Literal["replay", "raise"]
-OnErased: TypeAlias = Callable[[Notice, Any], Any] | Literal["keep"]
+type Poison = Literal["stop", "wait", "park"]
+type OnEmptyTable = Literal["replay", "raise"]
+type OnErased = Callable[[Notice, Any], Any] | Literal["keep"]
 
 
 class Context(NamedTuple):
@@ -265,5 +265,5 @@ class Options(NamedTuple):
             raise InvalidRequest(f'on_erased must be {allowed}"keep", not {describe_value(self.on_erased)}')
 
 
-Handle: TypeAlias = Callable[[list[Event], Context], Coroutine[Any, Any, None]]
+type Handle = Callable[[list[Event], Context], Coroutine[Any, Any, None]]
 """Either kind of handler, adapted to take a list."""

@@ -574,7 +574,7 @@ class PartitionWorker:
         """See `ClaimPosition.note_deleted`."""
         await self._position.note_deleted()
 
-    async def _spans_until_release(self, events: Subscription) -> AsyncGenerator[Span, None]:
+    async def _spans_until_release(self, events: Subscription) -> AsyncGenerator[Span]:
         """One task ends the wait for all spans. `unless_given_up` would start two for each."""
 
         async def close_at_release() -> None:
@@ -774,7 +774,7 @@ class PartitionWorker:
                 for stream in [wanted] if wanted else list(self.parking.by_stream):
                     await self._begin(self._replay_stream(stream), work)
 
-    async def _replay_requests(self, links_read: int) -> AsyncGenerator[Event, None]:
+    async def _replay_requests(self, links_read: int) -> AsyncGenerator[Event]:
         """The links after this version that ask for a replay."""
         source = EventSource("stream", partition_of(self._links), self._links)
         links = self._store.subscribe(stream=self._links, after=write_cursor({source: links_read + 1}))

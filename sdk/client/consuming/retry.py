@@ -6,14 +6,11 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from math import inf
-from typing import TypeVar
 
 from allsource.client.consuming.log import LOG
 from allsource.client.errors import ClientClosed
 from allsource.storage.model.backoff import backoff_s
 from allsource.storage.model.errors import OutcomeUnknown, Unavailable
-
-_T = TypeVar("_T")
 
 FIRST_S, MOST_S = 0.05, 2.0
 
@@ -23,7 +20,7 @@ class RetryAbandoned(Exception):
     work is left to the next member."""
 
 
-async def persist(call: Callable[[], Awaitable[_T]], given_up: asyncio.Event | None = None) -> _T:
+async def persist[T](call: Callable[[], Awaitable[T]], given_up: asyncio.Event | None = None) -> T:
     """Make an idempotent call, and retry it after `Unavailable` and `OutcomeUnknown` unless the client is
     closed.
 
@@ -46,7 +43,7 @@ async def persist(call: Callable[[], Awaitable[_T]], given_up: asyncio.Event | N
                 await pause(wait_s, given_up)
 
 
-async def persist_for(limit_s: float, call: Callable[[], Awaitable[_T]]) -> _T:
+async def persist_for[T](limit_s: float, call: Callable[[], Awaitable[T]]) -> T:
     """Like `persist`, but no attempt begins later than `limit_s` after the first failure. It then raises
     the last error, or `OutcomeUnknown` if any attempt may have had an effect."""
     now = asyncio.get_running_loop().time
@@ -70,7 +67,7 @@ async def persist_for(limit_s: float, call: Callable[[], Awaitable[_T]]) -> _T:
         await asyncio.sleep(wait_s)
 
 
-async def unless_given_up(waiting: Awaitable[_T], given_up: asyncio.Event) -> _T | None:
+async def unless_given_up[T](waiting: Awaitable[T], given_up: asyncio.Event) -> T | None:
     """The result of a wait that is safe to cancel, or None once `given_up` is set."""
     coming = asyncio.ensure_future(waiting)
     enough = asyncio.ensure_future(given_up.wait())

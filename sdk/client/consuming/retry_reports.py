@@ -131,7 +131,7 @@ class RetryReports:
         call, is_interrupted = object(), False
         try:
             yield partial(self._failed, call)
-        except (RetryAbandoned, asyncio.CancelledError):
+        except RetryAbandoned, asyncio.CancelledError:
             is_interrupted = call in self._failing and self._failing[call].delay is not None
             raise
         finally:
@@ -190,7 +190,7 @@ class RetryReports:
                 continue
             try:
                 await self._write(oldest)
-            except (MarkRefused, PartitionLost, Unavailable):  # the last means that the client is closed
+            except MarkRefused, PartitionLost, Unavailable:  # the last means that the client is closed
                 return
             except AllsourceError as error:
                 LOG.get().warning("group %s: a retry was not recorded: %r", self._group, error)

@@ -159,6 +159,6 @@ async def _page(store: ConsumerStore, stream: str, low: int, high: int) -> list[
     """The first events from `low` to `high` that are not deleted."""
     try:
         page = await store.read_stream(stream, from_version=low, limit=min(_PAGE, high - low + 1))
-    except (NotFound, StreamDeleted):
+    except NotFound, StreamDeleted:
         return []
     return [event for event in page.events if event.version <= high]

@@ -7,7 +7,6 @@ import json
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
 
 from allsource.client.consuming.database_errors import is_timeout, kind_of
 from allsource.client.consuming.log import LOG
@@ -35,7 +34,6 @@ from allsource.storage.model.history import Lineage, common_end, founding_of, li
 
 WATCH_S = 1.0
 """How often a claim looks at what its member knows of a database with an outage."""
-_T = TypeVar("_T")
 
 
 class RetryingTable:
@@ -254,18 +252,18 @@ class RetryingTable:
             return False
         return await self.position(context.row, context.partition) == context.position
 
-    async def _with_retries(self, call: Callable[[], Awaitable[_T]], group: str, partition: int) -> _T:
+    async def _with_retries[T](self, call: Callable[[], Awaitable[T]], group: str, partition: int) -> T:
         with self._reports.retrying() as report:
             return await self._repeat(call, group, partition, report)
 
-    async def _repeat(
-        self, call: Callable[[], Awaitable[_T]], group: str, partition: int, report: Report
-    ) -> _T:
+    async def _repeat[T](
+        self, call: Callable[[], Awaitable[T]], group: str, partition: int, report: Report
+    ) -> T:
         attempt, allowance = 1, Allowance()
         while True:
             try:
                 return await call()
-            except (AllsourceError, RetryAbandoned):
+            except AllsourceError, RetryAbandoned:
                 raise
             except Exception as error:  # whatever the database's library raises
                 what = f"group {group!r}: the table failed in partition {partition}"

@@ -142,7 +142,7 @@ class _Database:
             raise conflict
 
     @types.coroutine
-    def _steps(self, call: _Call) -> Generator[Any, None, None]:
+    def _steps(self, call: _Call) -> Generator[Any]:
         thrown: BaseException | None = None
         while True:
             while self._owner is not None and self._owner is not call:

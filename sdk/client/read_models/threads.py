@@ -15,7 +15,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import TypeVar
 
 from allsource.storage.concurrency.threads import Starter, in_own_thread
 
@@ -27,8 +26,6 @@ CLOSE_S = 2.0
 START_GREENLET: ContextVar[Starter | None] = ContextVar("start_greenlet", default=None)
 """Under gevent, calls are greenlets in the thread that runs the consumer, because the application's
 connections belong to that thread."""
-
-_T = TypeVar("_T")
 
 
 class Threads:
@@ -53,7 +50,7 @@ class Threads:
         """The threads that accept calls."""
         self._idle = 0
 
-    def call(self, function: Callable[[], _T]) -> asyncio.Future[_T]:
+    def call[T](self, function: Callable[[], T]) -> asyncio.Future[T]:
         """Run a function. Cancelling the future does not stop it."""
         start = START_GREENLET.get()
         return in_own_thread(partial(self._call, function, keeps=start is None), start or self._submit)
@@ -71,7 +68,7 @@ class Threads:
         for thread in self.retire():
             thread.join(max(0.0, end - time.monotonic()))
 
-    def _call(self, function: Callable[[], _T], *, keeps: bool) -> _T:
+    def _call[T](self, function: Callable[[], T], *, keeps: bool) -> T:
         try:
             return function()
         except BaseException:

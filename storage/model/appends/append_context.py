@@ -98,7 +98,7 @@ def members_of(metadata: bytes) -> dict[str, msgspec.Raw] | None:
     """The JSON text of each value in the metadata, by key; None if it is not a JSON object."""
     try:
         return _decode_members(metadata) if metadata and metadata != b"null" else {}
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 

@@ -6,7 +6,7 @@ been deleted for the deduplication window."""
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from typing import Annotated, NamedTuple, TypeVar
+from typing import Annotated, NamedTuple
 from uuid import UUID
 
 from msgspec import Meta
@@ -24,7 +24,6 @@ IDS_MAX = 1000
 _STREAMS_MAX = 2048
 """A page ends once its appends list this many streams."""
 
-Id = TypeVar("Id", bound=bytes | UUID)
 _EventId = Annotated[bytes, Meta(min_length=16, max_length=16)]
 
 
@@ -143,7 +142,7 @@ def parts_in(page: IdsPage) -> Iterator[tuple[int, StoredPart]]:
             yield at, StoredPart(first, last, result)
 
 
-async def look_up(
+async def look_up[Id: bytes | UUID](
     stream: str, ids: Iterable[Id], fetch: Callable[[LookupIds], Awaitable[IdsPage]]
 ) -> dict[Id, StoredPart]:
     """The `lookup` of a client or a repository. Raises `InvalidRequest`."""

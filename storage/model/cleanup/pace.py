@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Generator
-from typing import TypeVar, TypeVarTuple
-
-_T = TypeVar("_T")
-_Arguments = TypeVarTuple("_Arguments")
 
 
 class Pace:
     """This base class adds no pause. A node's pace follows the clock."""
 
-    def read(
-        self, attempt: Callable[[*_Arguments], _T], *arguments: *_Arguments
-    ) -> Generator[None, None, _T]:
+    def read[*Arguments, T](
+        self, attempt: Callable[[*Arguments], T], *arguments: *Arguments
+    ) -> Generator[None, None, T]:
         """Return `attempt(*arguments)`. It may yield first, and may interrupt and repeat the call, which
         must therefore have no effect before its last lookup (`storage.pacing`)."""
         yield from ()

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Generator, Iterator, Mapping
 from contextlib import suppress
 from hashlib import sha256
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 
@@ -24,8 +24,6 @@ from allsource.storage.model.recovery.forced import RESTORED
 SAVE_AFTER = 1000
 """A value is stored once its loss would repeat the work for about this many events."""
 
-_Value = TypeVar("_Value")
-
 
 class CacheStore(Protocol):
     """The part of `Storage` that the cache uses."""
@@ -37,14 +35,14 @@ class CacheStore(Protocol):
     def stage_meta(self, values: Mapping[str, bytes]) -> None: ...
 
 
-class RetentionCache(Generic[_Value]):
+class RetentionCache[Value]:
     """One policy's values of one kind, by partition. Without `saves`, it only reads them."""
 
     def __init__(
         self,
         store: CacheStore,
         name: str,
-        kind: type[_Value],
+        kind: type[Value],
         policies: Policies,
         policy: RetentionPolicy,
         pace: Pace,
@@ -60,7 +58,7 @@ class RetentionCache(Generic[_Value]):
         self._scope = (policy.age_us, policy.max_count, policy.size, nested)
         self._unsaved: Counter[int] = Counter()
 
-    def load(self, partition: int) -> Generator[None, None, tuple[int, _Value] | None]:
+    def load(self, partition: int) -> Generator[None, None, tuple[int, Value] | None]:
         """The log index that the stored value describes, and the value; None if there is no valid one."""
         stored = yield from self._read(self._store.get_meta, f"{self._key}{partition}")
         try:
@@ -71,7 +69,7 @@ class RetentionCache(Generic[_Value]):
             pass
         return None
 
-    def update(self, partition: int, index: int, value: _Value, work: int) -> Iterator[None]:
+    def update(self, partition: int, index: int, value: Value, work: int) -> Iterator[None]:
         """Count the work that led to this value, and store the value if that is due."""
         self._unsaved[partition] += work
         if self._saves and index and self._unsaved[partition] >= SAVE_AFTER:

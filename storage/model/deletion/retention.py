@@ -289,7 +289,7 @@ def policies_in(chunks: Sequence[Chunk]) -> Policies:
         ((_, event_type, data, _, encoding),) = unpack_chunk(chunk)
         if (event_type, encoding) != (POLICIES_SET, JSON):
             raise ValueError
-    except (ValueError, Corrupt):
+    except ValueError, Corrupt:
         raise InvalidRequest(
             f"stream {POLICY_STREAM!r} is reserved for retention policies; use `set_retention`"
         ) from None

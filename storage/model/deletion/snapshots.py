@@ -45,7 +45,7 @@ def source_of(event: Event) -> Source | None:
             _decode_eventsourcing(event.metadata)
             return Source(stream)
         source = _decode_source(event.metadata)
-    except (ValueError, RecursionError):  # a user can append any bytes
+    except ValueError, RecursionError:  # a user can append any bytes
         return None
     is_own = prefix_in(event.stream) in (None, *prefixes_for(source.stream))
     return source if is_own and event.type == SNAPSHOT else None

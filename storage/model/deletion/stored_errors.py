@@ -82,7 +82,7 @@ def erased_as_of(metadata: bytes) -> int:
     """The position in the metadata of a record with an error; 0 if the handler may have seen the data."""
     try:
         return _decode_metadata(metadata).erased_as_of if metadata else 0
-    except (ValueError, RecursionError, msgspec.MsgspecError):
+    except ValueError, RecursionError, msgspec.MsgspecError:
         return 0
 
 
@@ -101,7 +101,7 @@ def error_in(event_type: str, data: bytes) -> StoredError | None:
         return None
     try:
         stored = _decode(data)
-    except (ValueError, RecursionError, msgspec.MsgspecError):  # a consumer can append any bytes
+    except ValueError, RecursionError, msgspec.MsgspecError:  # a consumer can append any bytes
         return None
     # Whether the record identifies an event. Only a link needs a version for that.
     has_event = stored.position and stored.stream and (stored.version or event_type == FAILED)

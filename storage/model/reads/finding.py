@@ -16,7 +16,7 @@ import re
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from operator import itemgetter
-from typing import TYPE_CHECKING, NamedTuple, Never, TypeAlias
+from typing import TYPE_CHECKING, NamedTuple, Never
 
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event
@@ -106,7 +106,7 @@ class FoundPage(NamedTuple):
         return events_in(self.slices, self.partition, self.forward, self.labels)
 
 
-Search: TypeAlias = FindEvents | ReadTag
+type Search = FindEvents | ReadTag
 """A read by label. A `ReadTag` must have a query."""
 
 
@@ -190,7 +190,7 @@ class FindCursor(NamedTuple):
         return cls(int(match[1]), int(match[2]), int(match[3]))
 
 
-_Key: TypeAlias = tuple[int, int, int]
+type _Key = tuple[int, int, int]
 """A `FindCursor`, negated for a backward search, so that keys always ascend."""
 
 

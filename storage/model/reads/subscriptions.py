@@ -19,7 +19,7 @@ from binascii import b2a_base64
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import islice, pairwise
 from operator import attrgetter, lt
-from typing import Literal, NamedTuple, TypeAlias, TypeVar
+from typing import Literal, NamedTuple
 
 import msgpack
 from msgspec import UNSET, UnsetType
@@ -41,9 +41,8 @@ from allsource.storage.model.reads.notices import Notice, is_record
 from allsource.storage.model.reads.pages import TYPES_MAX, PageRead, ReadPartition, ReadStream, ReadTag
 from allsource.storage.model.stream_names.prefixes import Prefix, each_prefix, empty_refused, given_prefix
 
-Types: TypeAlias = Iterable[str] | None
+type Types = Iterable[str] | None
 """A filter by event type, as a caller gives it. None and the default `()` mean no filter."""
-_T = TypeVar("_T")
 Kind = Literal["partition", "stream", "tag"]
 
 EVENT_BYTES = 400
@@ -136,7 +135,7 @@ class Selection(NamedTuple):
         )
 
 
-def stated(name: str, value: _T | UnsetType) -> _T | None:
+def stated[T](name: str, value: T | UnsetType) -> T | None:
     """A subscription's source, or None if the argument was omitted. Raises `InvalidRequest` for None, which
     may come from a missing parameter of a request, and must not select every stream."""
     if value is None:
@@ -234,7 +233,7 @@ class Span(NamedTuple):
         if self.next == first and not (self.events or self.deleted):
             return
         numbers = [first - 1, *map(_NUMBER_OF[source.kind], self.events)]
-        if not all(map(lt, numbers, islice(numbers, 1, None))):
+        if not all(map(lt, numbers, islice(numbers, 1, None), strict=False)):
             before, at = next(pair for pair in pairwise(numbers) if pair[0] >= pair[1])
             raise Corrupt(f"{source}: event {at} came where {before + 1} was next")
         if numbers[-1] >= self.next:

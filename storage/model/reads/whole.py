@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar
 
 from allsource.storage.model.answers import StreamInfo
 from allsource.storage.model.arguments import NUMBER_MAX
@@ -23,7 +22,6 @@ _INSTEAD = {
     ReadPartition: "iterate with scan([partition])",
     StreamInfo: "list pages with limit= and after=",
 }
-_Item = TypeVar("_Item", Event, StreamInfo)
 
 
 class _All(int):
@@ -66,9 +64,9 @@ def read_whole_of(
     return read_whole(type(read), lambda limit: execute(read._replace(limit=limit)))
 
 
-async def read_whole(
-    kind: type[PageRead | StreamInfo], read: Callable[[int], Awaitable[list[_Item]]]
-) -> list[_Item]:
+async def read_whole[Item: (Event, StreamInfo)](
+    kind: type[PageRead | StreamInfo], read: Callable[[int], Awaitable[list[Item]]]
+) -> list[Item]:
     """Everything that `read` has. It takes a limit, and returns fewer items only at the end. A longer
     result is read again from its start, so it is as consistent as one call of `read`."""
     items = await read(limit := _FIRST_LIMIT)

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 from allsource.storage.model.appends.decision import moves
 from allsource.storage.model.chunks import check_chunks
@@ -37,7 +37,7 @@ from allsource.storage.model.recovery.placeholders import LOST
 _STREAMS = 1000
 """The page size for listing streams."""
 
-RecordSource: TypeAlias = Callable[[], Iterable[tuple[int, bytes]]]
+type RecordSource = Callable[[], Iterable[tuple[int, bytes]]]
 """Returns a new iterator over the raw log, as `(index, record)` in order."""
 
 

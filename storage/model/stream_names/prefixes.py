@@ -7,7 +7,7 @@ A request or a stored filter has two fields for them. For `order-` and `offer-`,
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Annotated, TypeAlias
+from typing import Annotated
 
 from msgspec import Meta
 
@@ -18,7 +18,7 @@ from allsource.storage.model.partition import SYSTEM_PREFIX, check_beginning
 PREFIXES_MAX = 64
 """Prefixes that one reader may name."""
 
-Prefix: TypeAlias = str | tuple[str, ...]
+type Prefix = str | tuple[str, ...]
 """One prefix, or several in ascending order of which none begins with another. `str.startswith` takes
 both."""
 Prefixes = Annotated[tuple[str, ...], Meta(max_length=PREFIXES_MAX)]

@@ -11,7 +11,7 @@ in two ways:
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.timer_state.timer_records import TimerLog, stream_mark
@@ -19,19 +19,18 @@ from allsource.storage.model.timer_state.timer_records import TimerLog, stream_m
 STEP_BYTES = 512 << 10
 """A step ends after it has read this much of the records."""
 
-_Found = TypeVar("_Found")
 
-Pausing = Generator[None, None, _Found]
+type Pausing[Found] = Generator[None, None, Found]
 """A generator that pauses after each stream, and returns its result."""
 
 
-def finished(work: Pausing[_Found]) -> _Found:
+def finished[Found](work: Pausing[Found]) -> Found:
     """Do the work without a pause, and return its result."""
     try:
         while True:
             next(work)
     except StopIteration as done:
-        result: _Found = done.value
+        result: Found = done.value
         return result
 
 
@@ -48,16 +47,16 @@ class TimerScan:
         """By question and stream: the mark that pointed to the stream's timer record, and the answer."""
         self._derived: dict[str, Any] = {}
 
-    def once(self, name: str, derive: Callable[[], _Found]) -> _Found:
+    def once[Found](self, name: str, derive: Callable[[], Found]) -> Found:
         """A value that depends only on the request, and is too costly to derive in each step."""
         if name not in self._derived:
             self._derived[name] = derive()
-        value: _Found = self._derived[name]
+        value: Found = self._derived[name]
         return value
 
-    def examine(
-        self, question: object, streams: Iterable[str], log: TimerLog, answer: Callable[[str], _Found]
-    ) -> Pausing[dict[str, _Found]]:
+    def examine[Found](
+        self, question: object, streams: Iterable[str], log: TimerLog, answer: Callable[[str], Found]
+    ) -> Pausing[dict[str, Found]]:
         """Call `answer` for each stream, and return the results by stream. Raises `StepEnds`.
 
         `question` is the cache key for `answer`, which must depend only on the stream's timer record. A
@@ -65,7 +64,7 @@ class TimerScan:
         """
         # `log.timer_bytes` is a running total of the bytes of timer records read.
         streams, bytes_limit = list(streams), log.timer_bytes + STEP_BYTES
-        answers: dict[str, _Found] = {}
+        answers: dict[str, Found] = {}
         for stream in streams:
             if (question, stream) in self._found:
                 continue

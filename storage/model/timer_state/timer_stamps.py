@@ -83,7 +83,7 @@ class Stamp(NamedTuple):
         # Without positions, the points decide. With them, this call must also begin before the other one
         # ends, in a partition where this call has events.
         return not (self.after and other.after) or any(
-            self._in_own_partitions(map(lt, self.before, other.after))
+            self._in_own_partitions(map(lt, self.before, other.after, strict=False))
         )
 
     def may_hold(self, other: Stamp) -> bool:
@@ -96,11 +96,11 @@ class Stamp(NamedTuple):
 
     def _ends_within(self, positions: tuple[int, ...]) -> bool:
         """Whether no event of the call lies after these positions. True if there are none to compare."""
-        return all(self._in_own_partitions(map(le, self.after, positions)))
+        return all(self._in_own_partitions(map(le, self.after, positions, strict=False)))
 
     def _in_own_partitions(self, by_partition: Iterator[bool]) -> Iterator[bool]:
         """The values for the partitions in which the call has events."""
-        return compress(by_partition, map(lt, self.before, self.after))
+        return compress(by_partition, map(lt, self.before, self.after, strict=False))
 
     def replacing(self, old: Stamp) -> Stamp:
         """The stamp to store when this change replaces `old` as the last one.
@@ -128,7 +128,7 @@ class Stamp(NamedTuple):
         """This stamp, extended to the events that the old one covers."""
         if self.first > old.newest:
             return self._replace(before=())
-        after = tuple(map(max, self.after, old.after))
+        after = tuple(map(max, self.after, old.after, strict=False))
         return self._replace(newest=max(self.newest, old.newest), before=(), after=after)
 
 

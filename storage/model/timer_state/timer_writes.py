@@ -113,7 +113,9 @@ def _records_of(changed: Sequence[StreamTimers], spare_bytes: int) -> tuple[Time
                 abridged[at] = _abridged(changed[at], share) or cores[at]
                 room -= len(abridged[at]) - len(cores[at])
     contents = [abridged.get(at) or pack(timers) for at, timers in enumerate(changed)]
-    return tuple(map(TimerRecord, [stream_mark(timers.stream) for timers in changed], contents))
+    return tuple(
+        map(TimerRecord, [stream_mark(timers.stream) for timers in changed], contents, strict=False)
+    )
 
 
 def _abridged(timers: StreamTimers, room: int) -> bytes | None:

@@ -76,7 +76,7 @@ def saved_progress(folder: Path) -> Progress | None:
     try:
         crc, body = msgspec.msgpack.decode((folder / _PROGRESS).read_bytes(), type=tuple[int, bytes])
         return msgspec.msgpack.decode(body, type=Progress) if checksum.crc32(body) == crc else None
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return None
 
 
@@ -173,7 +173,9 @@ class Receiver:
     def _check_rows(self, family: str, batch: Batch) -> None:
         progress, partition = self._progress, self._progress.offer.partition
         after = progress.cursor.after or keys.partition_prefix(partition)
-        if not all(map(lt, (after, *batch.keys), (*batch.keys, keys.partition_prefix(partition + 1)))):
+        if not all(
+            map(lt, (after, *batch.keys), (*batch.keys, keys.partition_prefix(partition + 1)), strict=False)
+        ):
             raise self._invalid(f"the keys of `{family}` do not ascend within the partition")
         progress.sums[family].add(batch.keys, batch.values)
         if progress.sums[family].count > progress.log.sums[family].count:

@@ -11,7 +11,7 @@ from bisect import bisect_left
 from collections.abc import Iterator
 from itertools import chain, groupby, islice
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 from rocksdict import Rdict, ReadOptions
 
@@ -40,7 +40,7 @@ _READAHEAD_BYTES = 256 << 10
 _FRAMING_BYTES = 5 * BATCH_ROWS + 8
 """The most that msgpack adds to the records of a batch."""
 
-_Column: TypeAlias = tuple[bytes, ...]
+type _Column = tuple[bytes, ...]
 
 
 class Source(RocksStorage):

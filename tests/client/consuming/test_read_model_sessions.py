@@ -379,7 +379,7 @@ class Bench:
 async def repeat_after_failure(call):
     try:
         await call()
-    except (PlannedFailure, sqlalchemy.exc.IntegrityError):
+    except PlannedFailure, sqlalchemy.exc.IntegrityError:
         await call()
 
 

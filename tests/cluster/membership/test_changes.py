@@ -227,7 +227,7 @@ def test_a_change_of_zones_moves_replicas() -> None:
 
 @pytest.mark.parametrize("place", [{"zone": "a"}, {"zone": "a", "machine": "n1"}], ids=["zone", "machine"])
 def test_a_replacement_that_starts_elsewhere_moves_replicas(place: dict[str, str]) -> None:
-    zoned = apply(founded(1, 2, 3, 4), [*map(node, (1, 2, 3, 4), "abcd")], 3)
+    zoned = apply(founded(1, 2, 3, 4), [*map(node, (1, 2, 3, 4), "abcd", strict=False)], 3)
     arrived = changed(here(4, "new disk"), **place)
     moved = join(replace(zoned, "n4", {"n1", "n2", "n3"}), arrived)
     assert not any({"n1", "n4"} <= set(moved.nodes_of(p)) for p in range(len(moved.replicas)))
@@ -246,7 +246,7 @@ def test_a_plan_says_which_replicas_go_where() -> None:
 
 
 def test_a_replacement_without_a_zone_keeps_that_of_its_member() -> None:
-    zoned = apply(founded(1, 2, 3, 4), [*map(node, (1, 2, 3, 4), "abca")], 3)
+    zoned = apply(founded(1, 2, 3, 4), [*map(node, (1, 2, 3, 4), "abca", strict=False)], 3)
     awaited = replace(zoned, "n4", {"n1", "n2", "n3"})
     joined = join(awaited, here(4, "new"))
     assert (joined.member("n4").zone, joined.replicas) == ("a", awaited.replicas)
@@ -254,14 +254,14 @@ def test_a_replacement_without_a_zone_keeps_that_of_its_member() -> None:
 
 @pytest.mark.parametrize("in_file", ["", "b"])
 def test_a_new_process_gets_the_zone_of_its_machine(in_file: str) -> None:
-    zoned = apply(founded(1, 2, 3, 4), [*map(node, (1, 2, 3, 4), "abca")], 3)
+    zoned = apply(founded(1, 2, 3, 4), [*map(node, (1, 2, 3, 4), "abca", strict=False)], 3)
     joined = join(zoned, changed(here(5), machine="n1", zone=in_file))
     assert joined.member("n5").zone == "a"
     assert all(len({joined.member(name).zone for name in joined.nodes_of(p)}) == 3 for p in range(32))
 
 
 def test_a_plan_warns_if_an_older_file_removes_zones() -> None:
-    zoned = apply(founded(1, 2, 3), [*map(node, (1, 2, 3), "abc")], 3)
+    zoned = apply(founded(1, 2, 3), [*map(node, (1, 2, 3), "abc", strict=False)], 3)
     assert Planned.of(zoned, zoned, [], 1).warnings() == []
     (warning,) = Planned.of(zoned, apply(zoned, [*map(node, (1, 2, 3))], 3), [], 1).warnings()
     assert "n1, n2, n3" in warning
@@ -269,7 +269,7 @@ def test_a_plan_warns_if_an_older_file_removes_zones() -> None:
 
 @pytest.mark.parametrize("order", [(4, 5), (5, 4)])
 def test_a_replaced_machine_is_in_one_zone_whichever_process_joins_first(order) -> None:
-    now = apply(founded(1, 2, 3, 4), [*map(node, (1, 2, 3, 4), "abcd")], 3)
+    now = apply(founded(1, 2, 3, 4), [*map(node, (1, 2, 3, 4), "abcd", strict=False)], 3)
     now = replace(now, "n4", {"n1", "n2", "n3"})
     for number in order:
         now = join(now, changed(here(number, f"new{number}"), zone="a", machine="n4"))
@@ -280,5 +280,5 @@ def test_a_replaced_machine_is_in_one_zone_whichever_process_joins_first(order) 
     ("zone", "living", "waits"), [("a", (), True), ("a", ("n4",), False), ("d", (), False), ("", (), False)]
 )
 def test_a_process_in_another_zone_waits_for_the_first_of_its_machine(zone, living, waits) -> None:
-    now = apply(founded(1, 2, 3, 4), [*map(node, (1, 2, 3, 4), "abcd")], 3)
+    now = apply(founded(1, 2, 3, 4), [*map(node, (1, 2, 3, 4), "abcd", strict=False)], 3)
     assert awaits_zone(now, changed(here(5), zone=zone, machine="n4"), living) == waits

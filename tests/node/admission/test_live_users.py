@@ -178,7 +178,7 @@ async def ending_of(call: Callable[[], Awaitable[object]]) -> AllsourceError:
         while True:
             try:
                 await call()
-            except (OutcomeUnknown, Unavailable):
+            except OutcomeUnknown, Unavailable:
                 continue
             except AllsourceError as error:
                 return error

@@ -186,7 +186,7 @@ def test_accepted_json_is_also_valid_for_python(text: str) -> None:
     try:
         json.loads(text, parse_constant=lambda name: 1 / 0)
         expected = True
-    except (ValueError, ZeroDivisionError, RecursionError):
+    except ValueError, ZeroDivisionError, RecursionError:
         expected = False
     assert is_json(text.encode()) is expected
 

@@ -175,7 +175,7 @@ def same(shown: Any, answered: Any) -> bool:
             key in VARIES or same(value, answered[key]) for key, value in shown.items()
         )
     if isinstance(shown, list) and isinstance(answered, list):
-        return len(shown) == len(answered) and all(map(same, shown, answered))
+        return len(shown) == len(answered) and all(map(same, shown, answered, strict=False))
     return bool(shown == answered)
 
 

@@ -75,7 +75,7 @@ def test_json_is_validated_alike_at_every_depth_and_for_every_pair_of_bytes(nati
     for depth in range(60, 70):
         for text in (b"[" * depth + b"1" + b"]" * depth, b'{"a":' * depth + b"[1" + b"}" * (depth + 1)):
             comparison.agree(native, "is_json", text)
-    for pair in map(int.to_bytes, range(1 << 16), [2] * (1 << 16)):
+    for pair in map(int.to_bytes, range(1 << 16), [2] * (1 << 16), strict=False):
         for text in (pair, b'"%b\x80"' % pair, b'"%b%b"' % (pair, b"x" * 16)):
             assert native.is_json(text) == kernels.twins.is_json(text), text
 

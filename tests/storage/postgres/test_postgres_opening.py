@@ -129,7 +129,7 @@ async def test_the_databases_collation_changes_no_result(own_url: str, admin: An
         await admin.execute(
             "CREATE DATABASE icu LOCALE_PROVIDER icu ICU_LOCALE 'da-u-kn-ka-shifted' TEMPLATE template0"
         )
-    except (asyncpg.FeatureNotSupportedError, asyncpg.PostgresSyntaxError):
+    except asyncpg.FeatureNotSupportedError, asyncpg.PostgresSyntaxError:
         pytest.skip("this PostgreSQL server has no ICU collations")
     names = ["A-1", "B", "a-10", "a-2", "a1", "aa", "b", "å"]
     async with PostgresEventStreamRepository(own_url.replace("/postgres?", "/icu?")) as events:

@@ -435,7 +435,7 @@ async def test_each_tag_number_has_one_winner_among_concurrent_writers(postgres_
                     expected_tag=number,
                     marks=[Mark("decided", number, 1)] if number else [],
                 )
-            except (WrongExpectedTag, MarkRefused):
+            except WrongExpectedTag, MarkRefused:
                 continue
             wins -= 1
         return tries

@@ -120,7 +120,7 @@ def node_outcome(path: Path) -> str:
     """Fails if a read returns anything but what was written."""
     try:
         storage = open_rocks(path)
-    except (Corrupt, ForeignDirectory):
+    except Corrupt, ForeignDirectory:
         return "refused"
     outcome = "intact"
     for log in logs():
@@ -145,7 +145,7 @@ async def repository_outcome(path: Path) -> str:
         async with RocksDBEventStreamRepository(path) as events:
             for stream in STREAMS:
                 assert [event.data for event in await events.read_stream(stream)] == PAYLOADS
-    except (Corrupt, ForeignDirectory):
+    except Corrupt, ForeignDirectory:
         return "refused"
     return "intact"
 

@@ -99,7 +99,7 @@ def main(scheme: str, service: str, wait_s: int, delay_s: int, processes: int = 
             silences = 0
         except ConnectionRefusedError:
             return None  # the node does not listen, so it has neither clients nor a vote
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             silences += 1
         if time.monotonic() >= deadline:
             failure = f"stopping after {wait_s} s, although a quorum may depend on this node"

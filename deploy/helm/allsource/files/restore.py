@@ -39,7 +39,7 @@ class State(NamedTuple):
     """The output of the last attempt."""
 
     @classmethod
-    def load(cls) -> "State | None":
+    def load(cls) -> State | None:
         try:
             return cls(*json.loads(STATE_FILE.read_bytes()))
         except FileNotFoundError:
@@ -73,7 +73,7 @@ def get(host: str, port: int, scheme: str = "HTTP") -> bytes | None:
         connection.request("GET", "/health/live")
         response = connection.getresponse()
         return response.read() if response.status == 200 else None
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         return None
     finally:
         connection.close()

@@ -51,7 +51,7 @@ def readable(writer):
     for stream in STREAMS:
         try:
             page = reader.read_stream(ReadStream(stream, 1, 1000), P, writer.last)
-        except (NotFound, StreamDeleted):
+        except NotFound, StreamDeleted:
             continue
         assert page.events() == [one for one in events.values() if one.stream == stream]
         assert [one.version for one in page.events()] == [
