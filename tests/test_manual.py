@@ -76,7 +76,7 @@ def test_the_index_and_the_site_list_every_page() -> None:
 
 
 def test_a_blank_line_ends_each_compound_statement_of_a_snippet() -> None:
-    """Otherwise pasting it is a syntax error at the prompt of Python 3.11 and 3.12."""
+    """Otherwise pasting it is a syntax error at Python's basic prompt."""
     joined = [
         f"{path.name}: {ast.unparse(second)}"
         for path in DOCS.glob("guides/*.md")

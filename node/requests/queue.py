@@ -13,7 +13,7 @@ because between the two steps of either operation there is one permit too few, n
 length check before the append would let two threads pass together. The permits cost two more deque
 operations per item, about 30 ns (`scripts/bench.py queue`).
 
-Free-threaded Python: `deque` is documented as thread-safe for appends and pops at both ends, and since 3.13
+Free-threaded Python: `deque` is documented as thread-safe for appends and pops at both ends, and
 it locks itself where there is no GIL. This code needs only single operations to be atomic. This has not
 been tested on a free-threaded interpreter.
 

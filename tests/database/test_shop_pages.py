@@ -146,7 +146,7 @@ def test_the_tests_of_the_shop_pass(database):
 
 
 def test_the_blocks_can_be_pasted_line_by_line():
-    """The console of Python 3.11 and 3.12 ends a compound statement at its first blank line."""
+    """Python's basic console ends a compound statement at its first blank line."""
     console = codeop.CommandCompiler()
     console.compiler.flags |= ast.PyCF_ALLOW_TOP_LEVEL_AWAIT
     pending = []

@@ -107,7 +107,7 @@ def nested(levels: int) -> bytes:
 
 
 def first_refused() -> int:
-    """The depth limit depends on the Python version: about 700 levels in 3.11, 10,000 from 3.13 on."""
+    """The depth limit is about 10,000 levels."""
 
     def is_refused(levels: int) -> bool:
         try:
