@@ -550,7 +550,7 @@ export interface components {
         /**
          * Appended
          * @description The result of an append to several streams. A retry gets the same result. If the append has no
-         *         events, `streams` is empty and `last_position` is `first_position` - 1.
+         *     events, `streams` is empty and `last_position` is `first_position` - 1.
          */
         Appended: {
             /** Format: int64 */
@@ -586,7 +586,7 @@ export interface components {
         /**
          * AppendedToStream
          * @description The result of an append to one stream. A retry gets the same result. If the append only changed
-         *         timers, both versions are 0 and `last_position` is `first_position` - 1.
+         *     timers, both versions are 0 and `last_position` is `first_position` - 1.
          */
         AppendedToStream: {
             /** Format: int64 */
@@ -634,7 +634,7 @@ export interface components {
         /**
          * Condition
          * @description The append fails with `condition_failed` if an event under its `{tag}` matches any item of `query`,
-         *         and has a tag number above `after`. An empty query matches every event.
+         *     and has a tag number above `after`. An empty query matches every event.
          */
         Condition: {
             query: components["schemas"]["Match"][];
@@ -1387,7 +1387,7 @@ export interface components {
         /**
          * RetryInProgress
          * @description A call that has been failing `since` a time. Of a batch of `events`, it names the first. `position`,
-         *         `stream` and `version` are null if no event is the cause, as when a member waits for its database.
+         *     `stream` and `version` are null if no event is the cause, as when a member waits for its database.
          */
         RetryInProgress: {
             /** Format: int64 */
@@ -1470,7 +1470,7 @@ export interface components {
         /**
          * StreamAppend
          * @description What is appended to one of several streams. Without events, it only checks `expected_version`, or
-         *         sets and cancels timers.
+         *     sets and cancels timers.
          */
         StreamAppend: {
             /**
