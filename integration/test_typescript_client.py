@@ -93,7 +93,8 @@ def test_the_package_has_its_licence_and_no_dependency(tmp_path_factory: pytest.
     uses_node = [path.name for path in (package / "dist").glob("*.js") if '"node:' in path.read_text()]
     assert uses_node == ["node.js"], "everything else must load in a browser"
     for locked in (CLIENT, Path(__file__).with_name("runtimes")):
-        assert '"resolved"' not in (locked / "package-lock.json").read_text(), "it would pin a registry"
+        packages = json.loads((locked / "package-lock.json").read_text())["packages"].values()
+        assert all(one.get("link") for one in packages if "resolved" in one), "it would pin a registry"
 
 
 @pytest.mark.parametrize("servers", ["node", SERVE_SLOW], indirect=True)

@@ -22,7 +22,7 @@ CLIENT = Path(__file__).resolve().parents[2] / "clients" / "typescript"
 TYPES = CLIENT / "src" / "api.ts"
 
 _HEADER = "// Generated from the OpenAPI document by `npm run generate`. Do not edit.\n\n"
-_GENERATOR = ("node_modules/openapi-typescript/bin/cli.js", "--default-non-nullable=false")
+_GENERATOR = ("generator/node_modules/openapi-typescript/bin/cli.js", "--default-non-nullable=false")
 
 
 def served_document() -> dict[str, Any]:

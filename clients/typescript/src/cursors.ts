@@ -2,7 +2,6 @@
 
 import { microseconds } from "./clock.js";
 import { type AllsourceError, InvalidRequestError, invalid } from "./errors.js";
-import { decodeContent, toBase64 } from "./events.js";
 import type { Schemas } from "./routes.js";
 
 type Stored = Schemas["StoredEvent"];
@@ -30,7 +29,7 @@ const UINT64 = 207;
 export function logCursorBefore(cursor: string | undefined, events: readonly Stored[], step: 1 | -1): string {
   if (cursor === undefined)
     throw invalid("the node sent no cursor for this page; pass limit to end the read");
-  const bytes = decodeContent(cursor.replaceAll("-", "+").replaceAll("_", "/"), "base64") as Uint8Array;
+  const bytes = Uint8Array.fromBase64(cursor, { alphabet: "base64url" });
   const positions = new Map<number, number>();
   for (const { partition, position } of events) {
     if (!positions.has(partition)) positions.set(partition, step > 0 ? position : position + 1);
@@ -42,7 +41,7 @@ export function logCursorBefore(cursor: string | undefined, events: readonly Sto
     moved.push(...(position === undefined ? bytes.subarray(at, end) : packed(position)));
     at = end;
   }
-  return toBase64(Uint8Array.from(moved)).replaceAll("+", "-").replaceAll("/", "_").replaceAll("=", "");
+  return Uint8Array.from(moved).toBase64({ alphabet: "base64url", omitPadding: true });
 }
 
 function packed(position: number): Uint8Array {

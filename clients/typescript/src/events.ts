@@ -71,9 +71,9 @@ export function encodeEvent(event: NewEvent): Schemas["NewEvent"] & { id: string
   return {
     id,
     type,
-    ...(data instanceof Uint8Array ? { data: toBase64(data), encoding: "base64" } : { data }),
+    ...(data instanceof Uint8Array ? { data: data.toBase64(), encoding: "base64" } : { data }),
     ...(metadata instanceof Uint8Array
-      ? { metadata: toBase64(metadata), metadata_encoding: "base64" }
+      ? { metadata: metadata.toBase64(), metadata_encoding: "base64" }
       : { metadata }),
   };
 }
@@ -98,20 +98,7 @@ export function decodeEvent<E extends EventType>(event: Schemas["StoredEvent"]):
 }
 
 export function decodeContent(value: unknown, encoding: string | undefined): unknown {
-  if (encoding !== "base64") return value;
-  const binary = atob(value as string);
-  const bytes = new Uint8Array(binary.length);
-  for (let index = 0; index < binary.length; index++) bytes[index] = binary.charCodeAt(index);
-  return bytes;
-}
-
-export function toBase64(bytes: Uint8Array): string {
-  const step = 8192; // the number of a function's arguments is limited
-  let binary = "";
-  for (let at = 0; at < bytes.length; at += step) {
-    binary += String.fromCharCode(...bytes.subarray(at, at + step));
-  }
-  return btoa(binary);
+  return encoding === "base64" ? Uint8Array.fromBase64(value as string) : value;
 }
 
 export function encodeTime(time: Time | undefined): string | undefined {

@@ -144,7 +144,7 @@ export class Worker<E extends EventType> {
     let member: Member | undefined;
     try {
       member = await this.#join(); // only this request gives up during an outage
-      for (let rejoins = 0; !this.#isStopped(); ) {
+      for (let rejoins = 0; !this.#isStopped();) {
         const current: Member = member;
         try {
           await this.#next(current);

@@ -26,14 +26,13 @@ export function derivedEventId(cause: { id: string } | string, name: string): st
   if (!UUID.test(id)) throw invalid("the cause must be an event or a UUID");
   if (typeof name !== "string" || /\p{Surrogate}/u.test(name))
     throw invalid("the name must be valid Unicode text");
-  const namespace = (id.match(/\w\w/g) ?? []).map((pair) => Number.parseInt(pair, 16));
+  const namespace = Uint8Array.fromHex(id.replaceAll("-", ""));
   return uuidOf(sha1(Uint8Array.from([...namespace, ...new TextEncoder().encode(name)])).subarray(0, 16), 5);
 }
 
 function uuidOf(bytes: Uint8Array, version: number): string {
-  const hex = Array.from(bytes, (byte, index) => {
-    const marked = index === 6 ? (byte & 0x0f) | (version << 4) : index === 8 ? (byte & 0x3f) | 0x80 : byte;
-    return marked.toString(16).padStart(2, "0");
-  });
-  return hex.join("").replace(/^(.{8})(.{4})(.{4})(.{4})/, "$1-$2-$3-$4-");
+  const marked = bytes.map((byte, index) =>
+    index === 6 ? (byte & 0x0f) | (version << 4) : index === 8 ? (byte & 0x3f) | 0x80 : byte,
+  );
+  return marked.toHex().replace(/^(.{8})(.{4})(.{4})(.{4})/, "$1-$2-$3-$4-");
 }

@@ -1,18 +1,10 @@
-/**
- * JSON that does not round integers, and does not drop values.
- *
- * Node.js 20 has neither `JSON.rawJSON` nor access to the source text in a reviver. A large integer
- * therefore passes through the built-in functions as a string with a random prefix, which no data contains.
- */
+/** JSON that does not round integers, and does not drop values. */
 
 import { AllsourceError, invalid, messageOf } from "./errors.js";
-import { newEventId } from "./ids.js";
 
-/** Every integer above 2^53 matches, and little else does. */
-const LONG_NUMBER = /(?:^|[:,[])\s*-?\d{16}/;
-/** An escape, a quote or a number. A pattern for a whole string would overflow the stack on a long one. */
-const TOKEN = /\\.|"|-?\d[\d.eE+-]*/g;
-const LONG_INTEGER = /^-?\d{16,}$/;
+/** Every integer from 2^53 matches, and little else does. A timestamp in microseconds does not. */
+const LONG_NUMBER = /(?:^|[:,[])\s*-?(?:9|\d\d)\d{15}/;
+const INTEGER = /^-?\d+$/;
 /** From here on, JavaScript writes a number with an exponent, so that no reader takes it for exact. */
 const EXPONENT_FROM = 1e21;
 /** The use of a private field, but not the call of a private method. */
@@ -23,37 +15,26 @@ const usesPrivateFields = new WeakMap<object, boolean>();
 /** Like `JSON.parse`, but an integer outside the safe range becomes a `bigint`. */
 export function parseJson(text: string): unknown {
   if (!LONG_NUMBER.test(text)) return JSON.parse(text);
-  let prefix = "";
-  let isInString = false;
-  const quoted = text.replace(TOKEN, (token) => {
-    if (token === '"') isInString = !isInString;
-    if (isInString || !LONG_INTEGER.test(token) || Number.isSafeInteger(Number(token))) return token;
-    prefix ||= newEventId();
-    return `"${prefix}${token}"`;
-  });
-  if (!prefix) return JSON.parse(text);
-  return JSON.parse(quoted, (_, value: unknown) =>
-    typeof value === "string" && value.startsWith(prefix) ? BigInt(value.slice(prefix.length)) : value,
+  return JSON.parse(text, (_, value: unknown, { source = "" }: { source?: string }) =>
+    typeof value === "number" && !Number.isSafeInteger(value) && INTEGER.test(source)
+      ? BigInt(source)
+      : value,
   );
 }
 
 /** Like `JSON.stringify`, but it writes a `bigint` as an integer, and rejects what would lose its value. */
 export function stringifyJson(root: unknown): string {
-  let prefix = "";
   function replace(this: Record<string, unknown>, key: string, value: unknown): unknown {
     const original = this[key]; // before `toJSON`, which many programs add to BigInt
-    if (typeof original === "bigint" || typeof value === "bigint") {
-      prefix ||= newEventId();
-      return `${prefix}${typeof original === "bigint" ? original : value}`;
-    }
+    if (typeof original === "bigint") return JSON.rawJSON(`${original}`);
+    if (typeof value === "bigint") return JSON.rawJSON(`${value}`);
     const problem =
       value === null && original instanceof Date ? "an invalid Date" : problemOf(value, Array.isArray(this));
     if (problem) throw invalid(`the value at ${JSON.stringify(key)} is ${problem}`);
     return value;
   }
   try {
-    const text = JSON.stringify(root, replace);
-    return prefix ? text.replace(new RegExp(`"${prefix}(-?\\d+)"`, "g"), "$1") : text;
+    return JSON.stringify(root, replace);
   } catch (error) {
     throw error instanceof AllsourceError ? error : invalid(`not JSON: ${messageOf(error)}`, error);
   }

@@ -24,7 +24,7 @@ export class Overtakers {
   /** Whether a stopped worker must go on. */
   get areAwaited(): boolean {
     const now = performance.now();
-    return [...this.#entries.values()].some(({ awaitedUntil }) => awaitedUntil > now);
+    return this.#entries.values().some(({ awaitedUntil }) => awaitedUntil > now);
   }
 
   add(event: Place, generation: number): void {

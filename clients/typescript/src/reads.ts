@@ -173,14 +173,12 @@ export class Reader<E extends EventType, Cursor> implements AsyncIterable<Record
   /** Collects the remaining events. If that fails, the cursor stays where it was. */
   async toArray(): Promise<RecordedEvent<E>[]> {
     const [at, deleted] = [{ ...this.#at }, this.deleted];
-    const events = [];
     try {
-      for await (const event of this) events.push(event);
+      return await Array.fromAsync(this);
     } catch (error) {
       [this.#at, this.deleted] = [at, deleted];
       throw error;
     }
-    return events;
   }
 }
 

@@ -1,4 +1,4 @@
-/** Parses Server-Sent Events. `EventSource` cannot send a token or change nodes, and Node.js 20 lacks it. */
+/** Parses Server-Sent Events. `EventSource` cannot send a token or change nodes. */
 
 /** A message. Unlike in `EventSource`, one with only an `id` counts, because it moves the cursor. */
 export interface Message {

@@ -56,10 +56,7 @@ export class Semaphore {
       this.#free--;
       return true;
     }
-    let grant!: () => void;
-    const granted = new Promise<void>((resolve) => {
-      grant = resolve;
-    });
+    const { promise: granted, resolve: grant } = Promise.withResolvers<void>();
     this.#waiters.add(grant);
     await within(ms, signal, granted);
     return !this.#waiters.delete(grant);

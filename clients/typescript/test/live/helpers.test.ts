@@ -22,8 +22,7 @@ describe("helpers", { concurrency: true }, () => {
     await failure(client.groupState(name), NotFoundError);
     const good = await client.append(`${name}-good`, EVENT);
     const bad = await client.append(`${name}-bad`, EVENT);
-    let started!: () => void;
-    const hasStarted = new Promise<void>((resolve) => (started = resolve));
+    const { promise: hasStarted, resolve: started } = Promise.withResolvers<void>();
     const options = { prefix: name, signal: stop.signal, concurrency: 2, onWarning() {} };
     const worker = client.consume(
       name,
