@@ -1,6 +1,6 @@
 """A Go client that oapi-codegen generates from a node's OpenAPI document, by the commands of the manual.
 
-`go/go.mod` and `go/go.sum` pin the modules. They are what the page's `go get` commands write.
+`go/go.mod` and `go/go.sum` pin the modules. The page's `go get` commands must leave them unchanged.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.timeout(900),
     needs_curl,
-    pytest.mark.skipif(not (shutil.which("javac") and shutil.which("mvn")), reason="needs a JDK and Maven"),
+    pytest.mark.skipif(not (shutil.which("javac") and shutil.which("mvn")), reason="needs JDK 25 and Maven 3.10"),
 ]
 
 FILES = Path(__file__).with_name("java")
@@ -47,19 +47,7 @@ def output_of(commands: str, programs: list[Path], node: MemoryNode, directory: 
     )
     path = os.pathsep.join(["classes", (client / "jars").read_text()])
     sources = [*(client / "src/main/java").rglob("*.java"), *programs]
-    run(
-        "javac",
-        "-parameters",
-        "-encoding",
-        "UTF-8",
-        "-cp",
-        path,
-        "-d",
-        "classes",
-        *sources,
-        cwd=client,
-        **QUICK_START,
-    )
+    run("javac", "-parameters", "-cp", path, "-d", "classes", *sources, cwd=client, **QUICK_START)
     return run("java", "-cp", path, programs[0].stem, node.http, cwd=client, **QUICK_START)
 
 

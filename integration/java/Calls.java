@@ -11,7 +11,7 @@ import org.openapitools.client.api.DefaultApi;
 import org.openapitools.client.model.*;
 
 public class Calls {
-    static final String STREAM = "{eu}/50% \u00e4?+";
+    static final String STREAM = "{eu}/50% ä?+";
     static final long LARGE = (1L << 53) + 1;
     static DefaultApi api;
 
@@ -40,7 +40,7 @@ public class Calls {
         } catch (ApiException error) {
             if (error.getCode() != 409) throw error;
             Error409 conflict = Library.parse(error.getResponseBody(), Error409.class);
-            System.out.println(conflict.getError() + " " + conflict.getExpected().getActualInstance() + " " + conflict.getActual());
+            IO.println(conflict.getError() + " " + conflict.getExpected().getActualInstance() + " " + conflict.getActual());
         }
     }
 
@@ -65,13 +65,13 @@ public class Calls {
         withNull.put("none", null);
         call("append", new Append().addStreamsItem(new StreamAppend().stream(STREAM).addEventsItem(new NewEvent().type("Null").data(withNull))));
         for (StoredEvent event : read()) {
-            System.out.println(event.getVersion() + " " + event.getStream().equals(STREAM) + " " + event.getData() + " " + event.getMetadata() + " " + event.getEncoding());
+            IO.println(event.getVersion() + " " + event.getStream().equals(STREAM) + " " + event.getData() + " " + event.getMetadata() + " " + event.getEncoding());
         }
         expectConflict("appendToStream", STREAM, one(new NewEvent().type("Late").data(1)).expectedVersion(new AppendToStreamExpectedVersion(LARGE)));
         Condition unique = new Condition().addQueryItem(new Match().addLabelsItem("unused"));
         call("appendToStream", "{eu}other", one(new NewEvent().type("Other").data("text")).failIf(unique));
-        System.out.println("timer " + Calls.<TimersOfStream>call("listStreamTimers", STREAM).getTimers().get(0).getEvent().getData());
-        System.out.println("found " + Calls.<FoundEvents>call("findEvents", List.of("a", "b c")).getEvents().size());
+        IO.println("timer " + Calls.<TimersOfStream>call("listStreamTimers", STREAM).getTimers().getFirst().getEvent().getData());
+        IO.println("found " + Calls.<FoundEvents>call("findEvents", List.of("a", "b c")).getEvents().size());
     }
 
     static void consume() throws Exception {
@@ -80,17 +80,17 @@ public class Calls {
         FetchedBatch batch;
         do batch = call("fetchBatch", "billing", member);
         while (batch.getBatch() == null);
-        StoredEvent event = batch.getEvents().get(0);
+        StoredEvent event = batch.getEvents().getFirst();
         call("acknowledgeBatch", "billing", member, new CurrentBatch().batch(batch.getBatch()));
         call("getGroup", "billing");
         call("leaveGroup", "billing", member);
         GroupDetails group = call("getGroup", "billing");
         long position = group.getPartitions().get(event.getPartition().intValue()).getPosition();
-        System.out.println("fetched " + event.getData() + " " + (position >= event.getPosition()));
+        IO.println("fetched " + event.getData() + " " + (position >= event.getPosition()));
     }
 
     static void describe() throws Exception {
-        StoredEvent event = read().get(0);
+        StoredEvent event = read().getFirst();
         call("readStream", STREAM, Map.of("asOf", OffsetDateTime.parse("2100-01-01T00:00:00+02:00"), "xAllsourceClock", "1"));
         call("readTag", "eu");
         call("readPartition", event.getPartition());
@@ -106,17 +106,17 @@ public class Calls {
 
     static void delete() throws Exception {
         call("eraseEvents", STREAM, new Erase().addVersionsItem(1L));
-        System.out.println("erased " + read().get(0).getErased());
+        IO.println("erased " + read().getFirst().getErased());
         call("eraseEvents", STREAM, new Erase().versions(null));
-        System.out.println("all erased " + read().get(3).getErased());
+        IO.println("all erased " + read().get(3).getErased());
         call("truncateStream", STREAM, new Truncate().before(2L));
         expectConflict("deleteStream", STREAM, Map.of("expectedVersion", LARGE));
         call("deleteStream", STREAM, Map.of("expectedVersion", 4L));
         call("deleteStream", "{eu}other", Map.of("expectedVersion", "exists"));
-        System.out.println("left " + Calls.<StreamList>call("listStreams", Map.of("prefix", "{eu}")).getStreams().size());
+        IO.println("left " + Calls.<StreamList>call("listStreams", Map.of("prefix", "{eu}")).getStreams().size());
     }
 
-    public static void main(String[] arguments) throws Exception {
+    void main(String[] arguments) throws Exception {
         api = Library.connect(arguments[0]);
         append();
         consume();

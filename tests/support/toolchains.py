@@ -36,16 +36,16 @@ def _program(name: str, version_argument: str, oldest: tuple[int, int]) -> str:
 
 def node() -> str:
     """The path of the program. Without it, the test is skipped, or fails in CI."""
-    return _program("node", "--version", (20, 0))
+    return _program("node", "--version", (26, 0))
 
 
 def npm() -> str:
     node()
-    return _program("npm", "--version", (9, 0))
+    return _program("npm", "--version", (11, 0))
 
 
 def go() -> str:
-    return _program("go", "version", (1, 26))
+    return _program("go", "version", (1, 27))
 
 
 def run(*command: str | Path, cwd: Path | None = None, **variables: str) -> str:
