@@ -25,7 +25,9 @@ class Images:
         self._directory = directory
         empty = self.buildah("from", "scratch")
         self.buildah("copy", empty, base / "system", "/")
-        self.buildah("config", "--env=PATH=/usr/local/bin:/usr/sbin:/usr/bin", "--cmd=sleep infinity", empty)
+        self.buildah(
+            "config", "--env=PATH=/usr/local/bin:/usr/sbin:/usr/bin", "--cmd=sleep infinity", empty
+        )
         self.buildah("commit", "--rm", empty, BASE)
 
     def buildah(self, *arguments: str | Path) -> str:

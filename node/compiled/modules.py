@@ -9,6 +9,7 @@ mypyc trusts annotations and enforces them at run time. So in these modules:
   function. Code that mypy considers unreachable fails the build, except a bare `break` or `return`.
 - A type alias inside a function is never assigned. Define it in the module.
 - A union with an `Annotated` type in a field's annotation becomes `type`. Give it an alias.
+- A subclass of `dict` with type parameters is no `dict`. Give it `Generic` as its last base instead.
 - Instances cannot be weakly referenced.
 - A generator expression is evaluated eagerly, as a list.
 - A `list.extend` that raises keeps nothing.

@@ -15,9 +15,13 @@ code. Only a miss calls `__missing__`.
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable
+from typing import Generic, TypeVar
+
+K = TypeVar("K", bound=Hashable)
+V = TypeVar("V")
 
 
-class Recent[K: Hashable, V](dict[K, V | None]):
+class Recent(dict[K, V | None], Generic[K, V]):  # noqa: UP046 (see `node.compiled.modules`)
     """A two-generation cache. `cache[key]` returns None on a miss. The other dict operations (`in`, `get`,
     `len`) see only the young generation."""
 
