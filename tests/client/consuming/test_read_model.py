@@ -129,6 +129,8 @@ async def test_a_handler_cannot_end_the_transaction(view, clients):
         if number in (6, 8):
             if not hasattr(connection, "commit"):  # asyncpg
                 return view.run(connection, "COMMIT AND CHAIN" if number == 6 else "ROLLBACK AND CHAIN")
+            if isinstance(connection, sqlite3.Connection) and connection.autocommit is True:
+                return end(number - 4, connection)  # its `commit` and `rollback` do nothing
             return connection.commit() if number == 6 else connection.rollback()
         return None
 

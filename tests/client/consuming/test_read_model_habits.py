@@ -576,7 +576,7 @@ async def test_django_writes_the_same_rows_and_runs_the_same_callbacks(app):
         with django.atomic("view"):
             app.view.run(connection, INSERT(number))
             django.on_commit(partial(app.announce, number), "view")
-        savepoint = django.savepoint("view")
+        savepoint = django.savepoint_create("view")
         app.view.run(connection, INSERT(-1))
         django.savepoint_rollback(savepoint, "view")
 

@@ -36,7 +36,7 @@ def test_no_function_is_changed_or_moved(module: str) -> None:
 @pytest.mark.parametrize("name", sorted(OPEN | INTERPRETED))
 def test_the_classes_that_are_named_exist(name: str) -> None:
     module, _, cls = name.rpartition(".")
-    assert re.search(rf"^class {cls}[(:]", source_of(module), re.MULTILINE)
+    assert re.search(rf"^class {cls}\b", source_of(module), re.MULTILINE)
 
 
 def test_interpreted_code_subclasses_only_the_open_classes() -> None:
