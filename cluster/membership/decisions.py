@@ -45,6 +45,7 @@ class Obstacle(StrEnum):
     INCOMPLETE = "another replica of each of its partitions is unavailable or moving"
     CHECKPOINTED = "checkpoints or snapshots keep its files, so a move would free nothing"
     NO_SPACE = "no member that could take them has enough disk space"
+    ALREADY_HELD = "each machine with enough space has those partitions already, or is in the wrong zone"
     OWN_SPACE = "its disk has too little free space"
     UNREACHABLE = "most members cannot reach it"
     NEEDED = "not every partition has a quorum without it"

@@ -195,9 +195,14 @@ class _Machine:
             return Relief(obstacle=Obstacle.NO_RECEIVER)
         movable = [replica for replica in voting if self._may_move(*replica)]
         if (move := self._best_move(movable)) is None:
-            return Relief(obstacle=Obstacle.NO_SPACE if movable else Obstacle.INCOMPLETE)
+            return Relief(obstacle=self._why_none_fits(movable) if movable else Obstacle.INCOMPLETE)
         exchanges.exchange(*move)
         return Relief(Decision(Action.RELIEVE, self._machine, exchanges.changed))
+
+    def _why_none_fits(self, movable: list[tuple[int, str]]) -> Obstacle:
+        roomy = self._roomy_receivers
+        is_used = roomy and not any(self._exchanges.spreading(*replica, roomy) for replica in movable)
+        return Obstacle.ALREADY_HELD if is_used else Obstacle.NO_SPACE
 
     def _best_move(self, movable: list[tuple[int, str]]) -> tuple[int, str, str] | None:
         """The largest replica that fits elsewhere, and its receiver. A copy that was given up comes last:

@@ -35,6 +35,7 @@ _TIGHT_ADVICE = {
     Obstacle.CORDONED: "Free space, enlarge its disk, or run `allsource cluster uncordon`.",
     Obstacle.CHECKPOINTED: "Remove all checkpoints, which `allsource checkpoint` lists, and any"
     " snapshots of its file system.",
+    Obstacle.ALREADY_HELD: "Free space, enlarge its disk, or add one more machine, in its zone if any.",
     Obstacle.INCOMPLETE: "Free space, or start the nodes that are down.",
 }
 _ROOM_ADVICE = "Free space, enlarge its disk, or add a machine."

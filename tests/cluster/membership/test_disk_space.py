@@ -357,3 +357,12 @@ def test_8_a_store_grows_until_no_machine_has_room_and_no_replica_returns():
                 has_room = seen.inventory.spaces[other].with_more(seen.inventory.sizes[partition]).is_roomy
                 assert not (has_room and now.member(other).zone == now.member(full[0]).zone)
         assert len(left) <= 96
+
+
+def test_5_the_status_does_not_blame_the_space_of_a_machine_that_has_every_partition():
+    now = founded(4)
+    now = changes.move(
+        now, moved={p: ["n4", *now.nodes_of(p)[:2]] for p in range(32) if "n4" not in rows(now)[p]}
+    )
+    found = relief_of(now, "n1", free=spaces(now, n1=0, n2=0, n3=0))
+    assert found == Relief(obstacle=Obstacle.ALREADY_HELD)
