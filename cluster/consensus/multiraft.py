@@ -819,10 +819,14 @@ class MultiRaft(Environment):
         their partitions, and no Ready reports them. The caller must discard their unwritten entries."""
         moved = [p for p, group in self.groups.items() if self._moves.has_moved(group)]
         for partition in moved:
-            group = self.groups[partition]
-            self._forget_group(partition)
-            self._report(RoleChange(partition, group.term, Role.FOLLOWER, group.leader))  # it may have led
+            self.release(partition)
         return moved
+
+    def release(self, partition: int) -> None:
+        """Remove one group, as `release_moved` does."""
+        group = self.groups[partition]
+        self._forget_group(partition)
+        self._report(RoleChange(partition, group.term, Role.FOLLOWER, group.leader))  # it may have led
 
     def _report(self, change: RoleChange) -> None:
         """Report the last role of a group that was removed."""

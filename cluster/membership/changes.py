@@ -302,6 +302,12 @@ def renew(now: ClusterMap, partition: int, node: str, generation: int) -> Cluste
     return _renewed(_with_members(now, now.members), node, [partition])
 
 
+def renew_all(now: ClusterMap, node: str, generations: Mapping[int, int | None]) -> ClusterMap:
+    """`renew` in one version, for several partitions that other nodes hold too."""
+    named = [p for p, number in generations.items() if now.generation_at(p, node) == number]
+    return _renewed(_with_members(now, now.members), node, named) if named else now
+
+
 def reassign(now: ClusterMap, inventory: Inventory = NOTHING_KNOWN) -> ClusterMap:
     """Redistribute the replicas over the current members."""
     following = _next(now, now.members, inventory)

@@ -6,6 +6,7 @@ before they are made. `decide` applies rule 42 to every such copy, including tha
 
 The proof is a linearizable read of all events of the partition, made while this copy serves nothing. It
 shows that the other copies have a quorum without this one, and that every event passes its checksum there.
+The same proof lets a node that cannot write replace a copy that is `oversized` (rule 57).
 A released copy needs no read while two of the copies that replaced it are up and report no damage.
 """
 

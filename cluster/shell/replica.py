@@ -18,7 +18,7 @@ A node whose disk is too full is *stuck*, and retries the write four times a sec
 on a write, so it drops messages, like a lossy network, and stops the core's clock, like a paused process.
 No work accumulates. At each retry it tells its peers that it is stuck. It still learns from heartbeats
 which nodes are alive and which lead, and its listeners forward requests to them. It also releases the
-replicas that have moved to other nodes, because their space may end the shortage (rule 57).
+replicas that have moved or are copied anew, because their space may end the shortage (rule 57).
 
 An unreadable record affects only its partition on this node (rule 17): the core gives up the group
 (`MultiRaft.quarantine`), whether a write, the core or a reader found the corruption.
@@ -304,8 +304,16 @@ class Replica:
     def _release_moved(self, unwritten: Ready) -> Outcome | None:
         """Release what a stuck node no longer needs, and discard its writes (rule 57)."""
         released, unwritten.released = [*unwritten.released, *self.core.release_moved()], []
-        if not released:
-            return None
+        return self._released(unwritten, released) if released else None
+
+    def release(self, partitions: Sequence[int]) -> Outcome:
+        """Release replicas of a stuck node that the map has replaced with new ones on it (rule 57)."""
+        assert self._unwritten is not None, "a node that can write keeps its replicas"
+        for partition in partitions:
+            self.core.release(partition)
+        return self._released(self._unwritten.ready, partitions)
+
+    def _released(self, unwritten: Ready, released: Sequence[int]) -> Outcome:
         for partition in released:
             _leave_out(unwritten, partition)
             self._applied.pop(partition, None)

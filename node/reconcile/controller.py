@@ -14,9 +14,10 @@ step after its first version.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from typing import NamedTuple
 
 from structlog.typing import FilteringBoundLogger
 
@@ -77,6 +78,16 @@ PAGE_EVENTS = 1000
 OVERLOADED_PAUSE_S = 0.5
 
 
+class StuckReplicas(NamedTuple):
+    """What the `Eraser` needs to replace the replicas of a node that cannot write its log (rule 57)."""
+
+    oversized: Callable[[], Sequence[int]]
+    """Returns the partitions to copy anew. There are none while the node can write."""
+    outcomes: Callable[[], int]
+    """Returns a number that stays the same for as long as the node serves nothing."""
+    release: Callable[[Sequence[int]], None]
+
+
 def _first(now: ClusterMap) -> ClusterMap:
     """The founding map as the first event of its stream."""
     return now if now.version else replace(changes.spread_control(now), version=1)
@@ -102,6 +113,7 @@ class Controller:
         *,
         read_bytes_per_s: int,
         watch: PlacementWatch,
+        stuck: StuckReplicas,
         locate: Callable[[Member], Endpoint] = Endpoint.of,
     ) -> None:
         """`living` returns the members that are up. `highest_generation` is the highest replica number in
@@ -123,7 +135,7 @@ class Controller:
         self._step: asyncio.Task[None] | None = None
         self._polled_at = loop.time()
         self.eraser = Eraser(
-            node_id, reconciler, groups, living, submit, self.change, read_bytes_per_s, log
+            node_id, reconciler, groups, living, submit, self.change, read_bytes_per_s, log, stuck=stuck
         )
 
     @property
@@ -304,7 +316,7 @@ class Controller:
 
 
 class Eraser:
-    """Erases this node's corrupt and released replicas, when `cluster.membership.erasure` allows it.
+    """Erases this node's corrupt, released and oversized replicas, as `cluster.membership.erasure` allows.
 
     This is the only caller of `Reconciler.erase`. It collects the evidence, and performs the read and the
     change of the map that the rule asks for. It stores nothing: after a restart, the evidence is collected
@@ -321,8 +333,11 @@ class Eraser:
         change: Callable[[Callable[[ClusterMap], ClusterMap]], Awaitable[ClusterMap]],
         bytes_per_s: int,
         log: FilteringBoundLogger,
+        *,
+        stuck: StuckReplicas,
     ) -> None:
         """`change` commits a change of the map. `bytes_per_s` limits the reads."""
+        self._stuck = stuck
         self._node_id = node_id
         self._reconciler = reconciler
         self._peers = peers
@@ -341,8 +356,12 @@ class Eraser:
             [partition for partition in verdicts if verdicts[partition] is ErasureStep.ERASE]
         )
         unread = [partition for partition in verdicts if verdicts[partition] is ErasureStep.READ]
-        if unread and (self.reading is None or self.reading.done()):
+        if self.reading is not None and not self.reading.done():
+            return
+        if unread:
             self.reading = asyncio.create_task(self._verify_all(unread), name="verify other replicas")
+        elif oversized := self._stuck.oversized():
+            self.reading = asyncio.create_task(self._copy_anew(oversized), name="replace replicas")
 
     def stop(self) -> None:
         """Cancel the reads."""
@@ -350,14 +369,19 @@ class Eraser:
             self.reading.cancel()
 
     def _verdict(self, partition: int, *, was_read: bool = False) -> ErasureStep:
-        reconciler, me = self._reconciler, self._node_id
-        successors = reconciler.unused().get(partition)
+        successors = self._reconciler.unused().get(partition)
         if successors is None:
             return ErasureStep.KEEP
+        return self._decide(partition, self._peers.leader_of(partition), successors, was_read=was_read)
+
+    def _decide(
+        self, partition: int, leader: str | None, successors: Collection[str], *, was_read: bool
+    ) -> ErasureStep:
+        reconciler, me = self._reconciler, self._node_id
         up = set(self._living()) - {me}
         return decide(
             Evidence(
-                leader=self._peers.leader_of(partition),
+                leader=leader,
                 up=up,
                 healthy={node for node in up if partition not in self._peers.damaged.get(node, ())},
                 wanted=set(reconciler.map.nodes_of(partition)) - {me},
@@ -402,6 +426,43 @@ class Eraser:
             await self._change(renew)
         if verdict() is ErasureStep.ERASE:
             self._reconciler.erase([partition])
+
+    async def _copy_anew(self, partitions: Sequence[int]) -> None:
+        """Replace these replicas together, because fewer would leave no space for their copies. They stay
+        in their groups until they are erased, so the node can use them if it gets space meanwhile."""
+        outcomes, kept = self._stuck.outcomes(), {p: self._reconciler.generation_of(p) for p in partitions}
+
+        def may_continue(*, was_read: bool) -> bool:
+            leader_of = self._peers.registry.leader_of  # a stuck group does not follow its leader
+            is_unchanged = self._stuck.outcomes() == outcomes and not self._reconciler.map.paused
+            return is_unchanged and all(
+                p in self._peers.groups
+                and self._decide(p, leader_of(p), (), was_read=was_read) is not ErasureStep.KEEP
+                for p in partitions
+            )
+
+        def renew(now: ClusterMap) -> ClusterMap:
+            if now.paused or not may_continue(was_read=True):
+                return now
+            return changes.renew_all(now, self._node_id, kept)
+
+        try:
+            for partition in partitions:
+                if not may_continue(was_read=False):
+                    return
+                await self._read_all(partition)
+            await self._change(renew)
+        except AllsourceError as error:
+            self._log.warning("keeping the replicas that hold deleted events", reason=error.message)
+            return
+        named = self._reconciler.map.generation_at
+        if may_continue(was_read=True) and all(named(p, self._node_id) != kept[p] for p in partitions):
+            self._log.warning(
+                "the disk is too full to receive deletions; copying these replicas anew",
+                partitions=sorted(partitions),
+            )
+            self._stuck.release(partitions)
+            self._reconciler.erase(partitions)
 
     async def _read_all(self, partition: int) -> None:
         """Read every event of the partition. The leader verifies each one that it returns."""

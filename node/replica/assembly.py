@@ -20,6 +20,7 @@ from allsource.cluster.membership.decisions import EmptyDisk
 from allsource.cluster.membership.domains import FailureDomains
 from allsource.cluster.membership.founding import founding_id
 from allsource.cluster.membership.inventory import Inventory
+from allsource.cluster.membership.oversized import to_copy_anew
 from allsource.cluster.membership.pauses import MEMORY_US
 from allsource.cluster.membership.recovery import highest_generation
 from allsource.cluster.membership.router import RequestRouter
@@ -34,7 +35,7 @@ from allsource.node.observe.audit import Audit
 from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.leadership import LeadershipLog
 from allsource.node.observe.pause_watch import PauseWatch
-from allsource.node.reconcile.controller import Controller
+from allsource.node.reconcile.controller import Controller, StuckReplicas
 from allsource.node.reconcile.inventory_watch import InventoryWatch
 from allsource.node.reconcile.local_replicas import DamagedPartitions, LocalReplicas
 from allsource.node.reconcile.placement_watch import PlacementWatch
@@ -440,7 +441,22 @@ def _build_controller(
         read_bytes_per_s=context.settings.storage.catch_up_bytes_per_s,
         locate=context.map_store.locate,
         watch=watch,
+        stuck=StuckReplicas(
+            lambda: _oversized(base, watch), lambda: base.driver.replica.outcomes, base.driver.release
+        ),
     )
+
+
+def _oversized(base: _Base, watch: PlacementWatch) -> list[int]:
+    replica, node, present = base.driver.replica, base.context.node_id, base.reconciler.map
+    if replica.stuck is None:
+        return []
+    inventory = watch.inventory()
+    if (space := inventory.spaces.get(present.machines().get(node, ""))) is None:
+        return []
+    voting = [p for p in range(present.partitions) if replica.hosts(p) and node in present.nodes_of(p)]
+    unused = base.context.storage.properties().get("disk_free_bytes", 0)
+    return to_copy_anew(inventory, node, voting, space, unused)
 
 
 def _build_retention(base: _Base, suspension: Suspension) -> Retention:

@@ -13,7 +13,7 @@ one dropped. Work that can wait, such as metrics, comes last.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from math import ceil
 from typing import Protocol
 
@@ -194,6 +194,10 @@ class Driver:
     def quarantine(self, partition: int, error: Corrupt) -> None:
         """Stop serving a partition in which a reader found a corrupt record."""
         self._feed(self.replica.quarantine, partition, error.message)
+
+    def release(self, partitions: Sequence[int]) -> None:
+        """Stop hosting these replicas of a stuck node (rule 57)."""
+        self._feed(lambda: self.work.act(self.replica.release(partitions)))
 
     def adopt(self, newest: ClusterMap, renewed: Collection[str]) -> None:
         """Apply a newer cluster map. `renewed`: the members that have a new data directory."""

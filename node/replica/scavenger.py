@@ -582,7 +582,7 @@ class Scavenger:
         if self._replica.stuck is not None:  # consensus has decided on writes that storage lacks
             return self._replica.stuck.message
         refusal = self._storage.pressure()
-        return refusal.reason if refusal is not None and refusal.up_to >= Priority.MEMBERSHIP else ""
+        return refusal.reason if refusal is not None and refusal.up_to >= Priority.CLUSTER_MAP else ""
 
     # -- purging
 

@@ -178,9 +178,9 @@ class Pressure:
         return max(needed, self._set_aside + self.disk_free_bytes_min) - self._free
 
     def rewritable_bytes(self) -> int:
-        """The usable space above the limit at which deletions are rejected, and a node stops scavenging."""
+        """The usable space above the floor, where rewrites are rejected."""
         self._poll_disk(self._clock())
-        return self._usable - int(_MEMBERSHIP_FLOORS * self.floor_bytes)
+        return self._usable - self.floor_bytes
 
     def once_above_floor(self, call: Callable[[], None]) -> None:
         """Make the call as soon as the floor and the working space are free, which may be now."""

@@ -404,7 +404,7 @@ class RocksStorage(RocksReader):
     @named_faults
     def needs_purge(self) -> bool:
         """See `OnLocalDisk`. Rewrites may take half of the space that the last purge has left them."""
-        left = max(REMOVED_BYTES_MIN, self._pressure.rewritable_bytes())
+        left = max(1, self._pressure.rewritable_bytes())
         self._lacks_space = max(self._rewritten_bytes, self._removed_bytes - self._purged_bytes) >= left
         return self._rewritten_bytes >= left
 

@@ -18,6 +18,7 @@ from allsource.storage.rocksdb import reclaim
 from allsource.storage.rocksdb.working_space import working_bytes
 from tests.node.copying.growing import PARTITIONS, STREAMS, Growing, Pages, response_to, until
 from tests.node.members import with_limits
+from tests.support.copying import rows_of
 from tests.support.small_disks import MIB, SmallDisks
 
 pytestmark = pytest.mark.process
@@ -179,3 +180,36 @@ async def test_10_a_nearly_full_node_purges_while_it_rewrites(tmp_path, monkeypa
         await client.erase(stream, versions=list(range(2, 122, 2)))
         await until(lambda: len(free) >= 60)
         assert min(free) >= RESERVE // 2
+
+
+async def _delete_most(nodes, client, free):
+    """Store much, leave n3 this much usable space, and delete it."""
+    async with ClusterApi(nodes.settings) as api:
+        await api.change("cancel", {"map_version": (await api.map()).version})
+    storage = nodes.storage("n3")
+    for stream in STREAMS:
+        await client.append(stream, NewEvent("T", Random(stream).randbytes(600_000), encoding=BINARY))
+    await until(lambda: all(rows_of(storage, p) == rows_of(nodes.storage("n1"), p) for p in (0, 1)))
+    for family in storage.database.families.values():
+        family.flush(wait=True)
+    await nodes.leave("n3", working_bytes(storage.database) + free)
+    await until(lambda: not any(map(nodes.member("n3").core.is_leader, range(PARTITIONS))))
+    await nodes.append_everywhere()
+    for stream in STREAMS:
+        await client.truncate(stream, 3)
+
+
+@pytest.mark.parametrize(
+    ("free", "is_copied"), [(RESERVE // 2 - MIB, True), (RESERVE * 9 // 16, False)], ids=["stuck", "nearly"]
+)
+async def test_14_deletions_make_room_on_a_full_node(tmp_path, monkeypatch, free, is_copied):
+    monkeypatch.setattr("allsource.node.replica.scavenger.ROUND_S", 0.1)
+    async with Full(tmp_path, monkeypatch) as nodes, nodes.client("n1") as client:
+        await _delete_most(nodes, client, free)
+        await until(lambda: not nodes.storage("n3").pressure())
+        await nodes.ready("n3")
+        await until(lambda: all(map(nodes.member("n3").core.votes, range(PARTITIONS))))
+        assert bool(nodes.logged("the disk is too full to receive deletions")) == is_copied
+        for stream in STREAMS:
+            await until(lambda: nodes.storage("n3").head(STREAMS.index(stream) // 8, stream).version == 3)  # noqa: B023
+        assert [fault for p in range(PARTITIONS) for fault in nodes.storage("n3").verify(p)] == []

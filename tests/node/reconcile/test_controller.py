@@ -70,6 +70,7 @@ class Case:
             highest_generation,
             read_bytes_per_s=1 << 30,
             watch=Mock(due=lambda: None),
+            stuck=Mock(oversized=list),
         )
 
     def ask(self, request: AppendRequest | ReadRequest, *, reply: Any, is_system: bool, **_: Any) -> None:

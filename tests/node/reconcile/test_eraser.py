@@ -8,7 +8,7 @@ import pytest
 import structlog
 
 from allsource.cluster.protocol.requests import PartitionPage, ReadPartition, StreamPage
-from allsource.node.reconcile.controller import PAGE_EVENTS, Eraser
+from allsource.node.reconcile.controller import PAGE_EVENTS, Eraser, StuckReplicas
 from allsource.storage.model.errors import NoOwner, NotFound
 from tests.support.reconciling import Case
 
@@ -32,8 +32,19 @@ class Node(Case):
         self.reads = []
         self.on_read = lambda: None
         log = structlog.wrap_logger(None, processors=[lambda *_: ""])
+        self.registry, self.groups = self, {partition}
+        self.oversized, self.outcomes = [], 0
+        stuck = StuckReplicas(lambda: self.oversized, lambda: self.outcomes, self.reconciler.released)
         self.eraser = Eraser(
-            "n1", self.reconciler, self, lambda: self.up, self.submit, self.change, 1 << 30, log
+            "n1",
+            self.reconciler,
+            self,
+            lambda: self.up,
+            self.submit,
+            self.change,
+            1 << 30,
+            log,
+            stuck=stuck,
         )
 
     def deal(self, *row):
@@ -163,3 +174,25 @@ async def test_a_released_replica_stays_until_its_only_successor_was_read(row, d
     assert await node.copy() == 0
     node.readable = EVENTS
     assert await node.copy() is None
+
+
+@pytest.mark.parametrize(
+    "meanwhile",
+    [
+        None,
+        lambda node: setattr(node, "outcomes", 1),
+        lambda node: setattr(node, "readable", PAGE_EVENTS),
+        lambda node: setattr(node, "leader", "n1"),
+        lambda node: node.up.discard("n3"),
+        lambda node: node.damaged.update(n2=[0]),
+        lambda node: setattr(node.reconciler, "map", replace(node.reconciler.map, paused=True)),
+    ],
+    ids=["nothing", "it writes", "a read fails", "it leads", "a peer is down", "damage", "a pause"],
+)
+async def test_an_oversized_replica_is_replaced_only_if_the_others_do_without_it(meanwhile):
+    node = Node(0, "n1", "n2", "n3")
+    node.oversized, node.on_read = [0], lambda: meanwhile and meanwhile(node)
+    number = await node.copy()
+    assert node.reads
+    assert number == node.reconciler.map.generation_at(0, "n1")
+    assert (number != 0, node.reconciler.unused()) == (meanwhile is None, {})
