@@ -19,7 +19,9 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.timeout(900),
     needs_curl,
-    pytest.mark.skipif(not (shutil.which("javac") and shutil.which("mvn")), reason="needs JDK 25 and Maven 3.10"),
+    pytest.mark.skipif(
+        not (shutil.which("javac") and shutil.which("mvn")), reason="needs JDK 25 and Maven 3.10"
+    ),
 ]
 
 FILES = Path(__file__).with_name("java")

@@ -74,6 +74,8 @@ NO_POSIX = f"""{NO_WHEELS}
 import asyncio, os, signal, socket, time
 sys.modules.update(dict.fromkeys(["fcntl", "resource", "termios", "pwd", "grp"]))
 import concurrent.futures.thread, logging, random  # these call register_at_fork if fork exists
+import shutil
+shutil.disk_usage = lambda path, usage=shutil.disk_usage("."): usage  # Windows has it without statvfs
 for module, names in [
     (os, "fork register_at_fork chown pread statvfs sysconf O_DIRECTORY O_CLOEXEC"),
     (signal, "SIGHUP SIGKILL SIGSTOP SIGCONT SIGPIPE"),

@@ -169,9 +169,10 @@ def test_missing_permissions_are_explained(tmp_path: Path, monkeypatch: pytest.M
     def refuse(*args: object) -> int:
         raise PermissionError(13, "Permission denied")
 
-    monkeypatch.setattr(directory.os, "open", refuse)
-    with pytest.raises(StorageFault, match="Permission denied; make it a directory that this user may"):
-        claim(tmp_path)
+    with monkeypatch.context() as patch:  # the removal of tmp_path opens it too
+        patch.setattr(directory.os, "open", refuse)
+        with pytest.raises(StorageFault, match="Permission denied; make it a directory that this user may"):
+            claim(tmp_path)
 
 
 def test_a_full_disk_keeps_no_lock(tmp_path: Path) -> None:
