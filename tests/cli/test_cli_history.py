@@ -133,7 +133,7 @@ def test_a_row_before_a_stored_one_of_the_same_time_is_late(cli):
 def test_a_sorted_file_can_grow_after_its_late_row_was_imported(cli):
     assert cli.load(rows(1, 5), *BY_FIELDS, "--sort")[0] == 0
     assert cli.load(rows(3), *BY_FIELDS, "--new-times", "--new-events")[0] == 0
-    assert cli.load(rows(1, 5, 6, 7), *BY_FIELDS, "--sort", "--new-times", "--new-events") == (
+    assert cli.load(rows(1, 5, 6, 7), *BY_FIELDS, "--sort", "--new-times", "--new-events", "--again") == (
         0,
         "2 events imported, 2 were there already\n",
     )

@@ -11,10 +11,10 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
 from allsource.cli.output import note
-from allsource.cli.transfer.destination import CALL_S, Destination
+from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.export_format.lines import DeletedEventsLine
 from allsource.client import AccessDenied, Client, Event
-from allsource.cluster.protocol.requests import DeletedPage, ReadDeleted
+from allsource.cluster.protocol.requests import ReadDeleted
 from allsource.storage.concurrency.tasks import for_each
 from allsource.storage.model.partition import KEPT_IDS_MARK
 from allsource.storage.model.reads.subscriptions import Cursor, EventSource, Selection
@@ -50,10 +50,10 @@ class DeletedIds:
         lines: dict[EventSource, list[DeletedEventsLine]] = {}
 
         async def read(source: EventSource) -> None:
+            request = self._request(source, start[source], end[source] - 1)
             lines[source] = [
                 DeletedEventsLine.of(stream, part)
-                for page in await self._pages(source, start[source], end[source] - 1)
-                for stream, part in page.parts
+                async for stream, part in self._cluster.deleted_parts(request)
                 if self._selects(stream, part.types) and (stream, part.first_version) not in exported
             ]
 
@@ -66,15 +66,9 @@ class DeletedIds:
         passes_filter = any((not wanted or type_ in wanted) and type_ not in unwanted for type_ in types)
         return passes_filter and stream.startswith(self._selection.prefix)
 
-    async def _pages(self, source: EventSource, first: int, last: int) -> list[DeletedPage]:
-        """Read the deleted parts of a partition or tag between two numbers, inclusive."""
+    def _request(self, source: EventSource, first: int, last: int) -> ReadDeleted:
+        """The request for the deleted parts of a partition or tag between two numbers, inclusive."""
         if source.kind == "partition":
             prefix, prefixes = prefix_fields(self._selection.prefix)
-            request = ReadDeleted(source.partition, first, last, tag="", prefix=prefix, prefixes=prefixes)
-        else:
-            request = ReadDeleted(source.partition, first, last, tag=source.name)
-        cluster, pages = self._cluster, list[DeletedPage]()
-        while request.first:  # `next_from` is 0 on the last page
-            pages.append(await cluster.retrying(cluster.client._fetch, request, DeletedPage, CALL_S))
-            request = request._replace(first=pages[-1].next_from)
-        return pages
+            return ReadDeleted(source.partition, first, last, tag="", prefix=prefix, prefixes=prefixes)
+        return ReadDeleted(source.partition, first, last, tag=source.name)

@@ -224,7 +224,7 @@ class InputCheck:
                 is_old = self._add_time(item)
             if self._in_export and is_old:
                 self._exported.add_exported(item)
-            elif self._is_cluster_used and not self._in_export:
+            elif not self._in_export:
                 self._stored.add(item, reader, fields, is_old=is_old)
         if self._rows is not None:
             self._rows.add(item, record, is_derived=reader.id_source == IdSource.DERIVED)

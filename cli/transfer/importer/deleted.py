@@ -226,8 +226,8 @@ class DeletedEvents:
         """Whether the stream had this event, which it does not have now."""
         if self.by_version and incoming.version < state.first_version:
             return True
-        if state.forever and incoming.version and not self.by_version:
-            return True  # the whole stream is gone, whichever version this exported event had in it
+        if state.forever and not self.by_version:
+            return True  # the whole stream is gone, whether or not it had this event
         if state is INTACT:
             return False
         keeps_versions = self._keeps_versions(incoming.stream)

@@ -35,7 +35,7 @@ class FirstPass:
         self.rows = CheckedRows(keep_times=options.keep_times)
         self.was_empty = False
         """Whether the cluster has never had an event."""
-        self.stored = StoredRows(options, reading.id_field)
+        self.stored = StoredRows(options, reading.id_field, reading.header_lines)
         self.has_unchecked_rows = False
         """Whether a pipe may bring rows that `stored` must still compare."""
         self.unindexed: Set[Place] = frozenset()
@@ -62,7 +62,7 @@ class FirstPass:
         the input. Returns about how many events it has; 0 if that is unknown."""
         destination, warnings = await destination_of(client), list[str]()
         newest, options = await newest_of(destination), self._options
-        self.was_empty = newest.is_unused
+        self.was_empty, self.stored.is_cluster_used = newest.is_unused, not newest.is_unused
         reader = self._reading.reader(
             warnings.append,
             keep_times=options.keep_times or options.sort,
@@ -96,7 +96,8 @@ class FirstPass:
     async def check_pipe(self, client: Client, held: HeldPipe) -> None:
         """Buffer the beginning of a pipe in `held`, and compare it with the cluster."""
         destination = await destination_of(client)
-        is_used = not (await newest_of(destination)).is_unused
+        self.stored.is_cluster_used = is_used = not (await newest_of(destination)).is_unused
+        self.has_unchecked_rows = True
         # An empty cluster has no rows to compare, and causal order sees an export's erasures in time.
         if self._options.orders_causally and not is_used:
             return
@@ -114,7 +115,6 @@ class FirstPass:
         if is_used:
             await held.check(check, destination)
         await self._look_ahead(held.batches())
-        self.has_unchecked_rows = is_used
 
     async def _check_all(self, check: InputCheck, batches: Batches, share: Callable[[int], float]) -> None:
         progress = ProgressLine("checked", "records")

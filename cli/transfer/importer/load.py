@@ -38,7 +38,11 @@ def _text_encoding(context: click.Context, option: click.Parameter, name: str | 
     is_flag=True,
     help="If a stream already has other events, append the file's events after them.",
 )
-@click.option("--again", is_flag=True, help="Check every event, even in parts imported earlier.")
+@click.option(
+    "--again",
+    is_flag=True,
+    help="Check every event, even in parts imported earlier. With --new-events, skip the stored rows.",
+)
 @click.option(
     "--partial", is_flag=True, help="Accept an export that was filtered, split or cut on purpose."
 )

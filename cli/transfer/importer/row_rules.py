@@ -15,8 +15,8 @@ from __future__ import annotations
 
 import shlex
 from collections import Counter
-from collections.abc import Container, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
 from allsource.cli.event_text.records import Place
@@ -36,7 +36,12 @@ _EDITED = (
 _WITHOUT_ID = (
     "this row has no id, and stream {stream!r} has events that may come from another input. The row may be"
     " one of them: inputs can overlap, and an edit or another option changes a row's derived id. Repeat the"
-    " options of any earlier import, or remove the rows that were imported before and pass --new-events"
+    " options of any earlier import, or remove the rows that were imported before and pass --new-events,"
+    " or --id if a field identifies them"
+)
+JOINED = (
+    "this row has no id and follows a repeated header, above which stream {stream!r} has rows too. Import"
+    " each file separately, or pass --id, or pass --new-events if the files do not overlap"
 )
 _OTHER_ID = (
     "stream {stream!r} has events that may have been imported with another --id or --type, or without an"
@@ -48,15 +53,18 @@ _ERASED = (
     " the row if so, and otherwise pass --new-events"
 )
 _SAME_BEGINNING = (
-    "up to here, the rows of stream {stream!r} equal the beginning of an earlier input, so they cannot be"
-    " stored as new events. Remove them if they were imported before, or give the rows ids with --id"
+    "this row has no id, and an earlier input began stream {stream!r} with an equal row. Pass --again to"
+    " skip such rows if they are the same events, as after an interruption. If they are new, give them ids"
+    " with --id, or a field that tells them apart"
 )
+FOREVER = "stream {stream!r} was deleted forever, and takes no events. Pass --skip-deleted to skip its rows"
 _IN_DOUBT = (
     "stream {stream!r} has deleted events, and no id shows whether they include {count} of the input from"
     " here on. Pass --assume-new {name} to store each row with an unknown id, which is right if all imports"
     " have kept ids from the same --id. --assume-deleted {name} skips as many rows as the stream has lost,"
     " even new ones. A name that ends in * is a prefix"
 )
+_WITH_ERASED = ". Some of the deleted events were erased, and --assume-new can bring their data back"
 _MAY_BE_ERASED = (
     "stream {stream!r} has lost erased events, and no id shows which rows of the input they are. Remove the"
     " rows that were imported before, and pass --assume-new {name}"
@@ -67,6 +75,8 @@ _UNKNOWN_FIELD = (
 )
 VALUE_END = b"\xff"
 """Ends each value of `--id`. No UTF-8 text has this byte."""
+_WIDTH_MAX = 20
+"""An erased row is recognized if its id was padded with zeros to at most this many digits."""
 _GENERATION_MAX = 1 << 32
 """The id of an undeleted copy ends in a version, which is below this. Other ids end in a hash."""
 
@@ -88,6 +98,8 @@ class Row(NamedTuple):
     time_us: int
     line: int
     item: int
+    type_at: int
+    """The index of its type in the input's types."""
 
     @property
     def place(self) -> Place:
@@ -108,6 +120,8 @@ class Held(NamedTuple):
     is_erased: bool
     may_be_imported: bool
     """Whether an import of such rows may have computed its id. Timers and commands also compute ids."""
+    has_id_field: bool
+    """Whether its data has the field of `--id`, so that `hashes` show which row it is."""
     contents: tuple[int, ...]
     """The digests of the rows that equal this event. Empty if it is erased, or was not compared."""
 
@@ -118,9 +132,12 @@ class Loss:
 
     unexplained: int
     """How many of them no row explains."""
-    has_erased: bool
     until_us: int
     """The time of the stream's last deletion."""
+    erased_sources: set[IdSource]
+    """Where the erased ones had their ids from. `DERIVED` also stands for an unknown id or field."""
+    erased: dict[bytes, str] = field(default_factory=dict)
+    """By id, the types of the erased ones that are none of the rows so far."""
     is_passed: bool = False
     """Whether the input is past its lost events. Only the order of derived ids and of exports shows it."""
     rest_of_part: int = 0
@@ -129,11 +146,11 @@ class Loss:
 
 class StreamRules:
     """The rules for one stream. Each of its events from before the import goes to `check_present`, `hold`
-    or `count`. Each batch of rows then goes through `match`, `deleted` if the stream has a `loss`, and
-    `check_new`. These raise `StreamMismatch` if the user must choose."""
+    or `count`. Each batch of rows then goes through `match`, `deleted` and `check_lost` if the stream has
+    a `loss`, `check_known` and `check_new`. These raise `StreamMismatch` if the user must choose."""
 
     def __init__(
-        self, stream: str, options: Options, id_field: str | None, types: Container[str], values: bytearray
+        self, stream: str, options: Options, id_field: str | None, types: Sequence[str], values: bytearray
     ) -> None:
         """`types` has the input's event types so far, and `values` the batch's values of `--id`."""
         self.stream, self.options, self._id_field = stream, options, id_field
@@ -146,15 +163,12 @@ class StreamRules:
         self._copies: dict[bytes, bytes] = {}
         """The ids of the undeleted copies, by copy key."""
         self._imported = Counter[tuple[str, bool]]()
-        """The events with computed ids, by type and by whether another `--id`, or none, has given them."""
+        """The events with computed ids, by type and by whether nothing shows their value of this `--id`."""
         self._held_hashes = Counter[int]()
         self._erased = Counter[tuple[str, bool, bool]]()
         """The erased events, by type, by whether their ids are computed, and by whether from this field."""
         self._has_same_ids = False
         """Whether an event has shown that an earlier import computed its ids like this one."""
-        self._last_present: Row | None = None
-        self.continued: set[bytes] = set()
-        """With `--new-events`, the ids after which an earlier input had another row."""
 
     def hold(self, event_id: bytes, held: Held) -> None:
         """Remember an event that may be a row of the input, or may equal one."""
@@ -169,7 +183,8 @@ class StreamRules:
         has_same_field = self._id_field is not None and is_from_field(event_id, self._id_field)
         self._has_same_ids |= has_same_field
         if held.may_be_imported:
-            self._imported[held.type, not (has_same_field or is_copy(event_id))] += change
+            is_identified = has_same_field or held.has_id_field or is_copy(event_id)
+            self._imported[held.type, not is_identified] += change
         if held.is_erased:
             self._erased[held.type, is_derived(event_id), has_same_field] += change
 
@@ -189,10 +204,10 @@ class StreamRules:
 
     def check_present(self, row: Row, held: Held) -> None:
         """Check that a row has the content of the event with its id."""
-        self._has_same_ids, self._last_present = True, row
+        self._has_same_ids = True
         is_edited = held.contents and row.content and row.content not in held.contents
         if is_edited and not self.options.skip_edited:
-            raise self._error(row, _EDITED)
+            raise self.error(row, _EDITED)
 
     def deleted(
         self,
@@ -220,6 +235,7 @@ class StreamRules:
                 loss.is_passed |= not is_undeleted and (is_exported or is_chained)
             elif rest_of_part or row.line <= imported_lines or (is_chained and at < last_known):
                 deleted.add(row.id)
+                loss.erased.pop(row.id, None)
                 loss.unexplained -= 1
                 loss.is_passed |= is_exported
                 loss.rest_of_part = max(0, rest_of_part - 1) if is_exported else 0
@@ -236,26 +252,45 @@ class StreamRules:
         assumed, sources = _assumption(self.options, self.stream), {row.source for row in in_doubt}
         if assumed == "new":
             return []
-        if keeps_ids and IdSource.DERIVED not in sources and not loss.has_erased:
+        has_erased = bool(loss.erased_sources)
+        has_other_erased = has_erased and len(sources | loss.erased_sources) > 1
+        if keeps_ids and IdSource.DERIVED not in sources and not has_other_erased:
             if IdSource.FIELD in sources:  # the store may know these rows by another field
-                self.relies_on_field = self._error(in_doubt[0], _UNKNOWN_FIELD)
+                self.relies_on_field = self.error(in_doubt[0], _UNKNOWN_FIELD)
             return []
         # `--undelete` stores a row either way, but a row with an id of its own must keep it if it is new.
         is_harmless = self.options.undelete and sources <= {IdSource.DERIVED, IdSource.EXPORT}
-        if assumed is None and (loss.has_erased or not is_harmless):
-            raise self._error(in_doubt[0], _IN_DOUBT, count=pluralize(len(in_doubt), "event"))
-        if loss.has_erased and len(in_doubt) > loss.unexplained and IdSource.EXPORT not in sources:
-            raise self._error(in_doubt[0], _MAY_BE_ERASED)
+        if assumed is None and (has_erased or not is_harmless):
+            message = _IN_DOUBT + _WITH_ERASED * has_erased
+            raise self.error(in_doubt[0], message, count=pluralize(len(in_doubt), "event"))
+        if has_erased and len(in_doubt) > loss.unexplained and IdSource.EXPORT not in sources:
+            raise self.error(in_doubt[0], _MAY_BE_ERASED)
         lost = in_doubt[: loss.unexplained]
         if self.options.undelete:  # they will be stored, and may have come back under other ids
             self.check_new(lost)
         loss.unexplained -= len(lost)
         return lost
 
-    def check_new(self, rows: Iterable[Row], *, is_last: bool = False) -> None:
+    def check_lost(self, rows: Iterable[Row], lost: Container[bytes]) -> None:
+        """Check that none of these missing rows is a lost event under another id. `lost` has those of
+        their `respelled` ids that belong to deleted events which the input lacks."""
+        erased = self.loss.erased if self.loss else {}
+        types, hashes = set(erased.values()), set(map(hash, erased))
+        for row in rows:
+            if row.other_id in hashes or self._had_type(row, types, erased):
+                raise self.error(row, _ERASED)
+            if lost and any(id_ in lost for id_ in self.respelled(row)):
+                raise self.error(row, _OTHER_ID)
+
+    def check_known(self, rows: Iterable[Row]) -> None:
+        """Check present or deleted rows. If the user calls them new, a derived id proves nothing."""
+        if self.options.new_events and not self.options.again:
+            for row in rows:
+                if row.source == IdSource.DERIVED:
+                    raise self.error(row, _SAME_BEGINNING)
+
+    def check_new(self, rows: Iterable[Row]) -> None:
         """Check that none of these missing rows can be an unmatched event."""
-        if (last := self._last_present) and last.id in self.continued and (is_last or any(rows)):
-            raise self._error(last, _SAME_BEGINNING)
         if self.options.new_events or not (self._unmatched or self._imported or self._erased):
             return
         imported, erased = +self._imported, +self._erased
@@ -267,23 +302,35 @@ class StreamRules:
             is_stored = any(each and self._held_hashes[each] for each in row.hashes)
             if row.source == IdSource.DERIVED:
                 if imported or is_stored or unknown:
-                    raise self._error(row, _WITHOUT_ID if imported or is_stored else _ERASED)
+                    raise self.error(row, _WITHOUT_ID if imported or is_stored else _ERASED)
             elif row.source != IdSource.EXPORT:
                 # If a row's own id has the derived form, such events may be earlier rows of its source.
                 is_distinct = row.source == IdSource.FIELD or not is_derived(row.id)
                 if is_stored or (has_other_ids and is_distinct):
-                    raise self._error(row, _OTHER_ID)
-                if row.source == IdSource.FIELD and (any(unknown) or self._had_type(row, erased_types)):
-                    raise self._error(row, _ERASED)
+                    raise self.error(row, _OTHER_ID)
+                is_unknown = row.source == IdSource.FIELD and any(unknown)
+                if is_unknown or self._had_type(row, erased_types, self._unmatched):
+                    raise self.error(row, _ERASED)
 
-    def _had_type(self, row: Row, types: Iterable[str]) -> bool:
-        """Whether an unmatched event has the id that the row would get with one of these types."""
-        field, start = self._id_field or "", row.value_at
+    def _had_type(self, row: Row, types: Iterable[str], ids: Container[bytes]) -> bool:
+        """Whether the row would get one of these ids with one of these types, in any usual spelling."""
+        others = (id_ for type_ in types for id_ in self._ids(row, type_, _WIDTH_MAX))
+        return row.source == IdSource.FIELD and any(id_ in ids for id_ in others)
+
+    def respelled(self, row: Row) -> Iterator[bytes]:
+        """The row's other ids if its `--id` is a whole number: those of `7` and `7.0`."""
+        ids = self._ids(row, self._types[row.type_at], 0) if row.source == IdSource.FIELD else []
+        return (id_ for id_ in ids if id_ != row.id)
+
+    def _ids(self, row: Row, type_: str, width_max: int) -> list[bytes]:
+        start = row.value_at
         value = self._values[start : self._values.index(VALUE_END, start)].decode(errors="surrogatepass")
-        ids = (field_id(self.stream, type_, field, one) for type_ in types for one in {value, plain(value)})
-        return any(id_ in self._unmatched for id_ in ids)
+        number, values = plain(value), {value}
+        if number.isdigit():
+            values.update(map(number.zfill, range(width_max + 1)), [f"{number}.0"])
+        return [field_id(self.stream, type_, self._id_field or "", each) for each in values]
 
-    def _error(self, row: Row, message: str, **values: str) -> Rejected:
+    def error(self, row: Row, message: str, **values: str) -> Rejected:
         text = message.format(stream=self.stream, name=shlex.quote(self.stream), **values)
         return at_line(row.place, StreamMismatch(text))
 

@@ -47,10 +47,14 @@ class Columns(NamedTuple):
 
 
 def as_json(
-    blocks: Iterator[bytes], columns: Columns, bytes_max: int, warn: Callable[[str], object]
+    blocks: Iterator[bytes],
+    columns: Columns,
+    bytes_max: int,
+    warn: Callable[[str], object],
+    on_header: Callable[[int], object] = lambda _: None,
 ) -> Iterator[bytes]:
     """Yield the text as JSON lines if it is CSV, and otherwise unchanged. Raises `InvalidRequest` after the
-    rows before the invalid one."""
+    rows before the invalid one. `on_header` gets the line of each repeated header."""
     start = b""
     while len(start) < _SEARCHED_MAX and not start.strip(_BLANK) and (block := next(blocks, b"")):
         start += block
@@ -73,7 +77,9 @@ def as_json(
     rows = csv.reader(lines, delimiter=header.delimiter, skipinitialspace=header.is_padded, strict=True)
     try:
         for cells in rows:
-            text += table.object_of(cells) + b"\n" * (rows.line_num - written)
+            if (row := table.object_of(cells)) is None:
+                on_header(header.line + rows.line_num)
+            text += (row or b"") + b"\n" * (rows.line_num - written)
             written, source.row_bytes = rows.line_num, 0
             if source.would_wait or len(text) >= _SEARCHED_MAX:
                 yield bytes(text)
@@ -162,6 +168,7 @@ class _Table:
 
     def __init__(self, header: _Header, columns: Columns, warn: Callable[[str], object]) -> None:
         self._header, self._warn = header.cells, warn
+        self._lower_names = {cell.lower() for cell in header.cells if cell}
         self._index = header.names[: len([*takewhile(not_, header.cells)])]
         self._names = [cell and name for cell, name in zip(header.cells, header.names, strict=True)]
         if twice := [name for name, count in Counter(self._names).items() if name and count > 1]:
@@ -171,11 +178,11 @@ class _Table:
         self._has_data = dict.fromkeys(self._wanted, True)
         """Whether a column of the index has no row numbers. Its first value decides, or an option."""
 
-    def object_of(self, cells: list[str]) -> bytes:
-        """The row as a JSON object; nothing for an empty row, or the header of a concatenated file."""
+    def object_of(self, cells: list[str]) -> bytes | None:
+        """The row as a JSON object; empty for an empty row, and None for a repeated header."""
         stripped = list(map(str.strip, cells))
         if not any(stripped) or stripped == self._header:
-            return b""
+            return None if any(stripped) else b""
         row = dict(zip(self._names, cells, strict=False))
         if len(cells) != len(self._names) or "" in row:
             row.pop("", None)
@@ -191,10 +198,19 @@ class _Table:
             raise InvalidRequest(
                 f"the row lacks a name in {' or '.join(map(repr, self._naming))}. {NO_EVENT}"
             )
+        if naming and naming[-1].lower() in self._lower_names:
+            self._check_no_header(stripped)
         if "data" not in row:
             return _encode(row)
         given = ((name, cell) for name, cell in row.items() if cell or name not in _OPTIONAL)
         return _encode({name: cell if name in self._wanted else _typed(name, cell) for name, cell in given})
+
+    def _check_no_header(self, cells: list[str]) -> None:
+        """Raise `InvalidRequest` if the row has most of the header's names, in any order or letter case."""
+        if 2 * len(self._lower_names.intersection(map(str.lower, cells))) > len(self._lower_names):
+            raise InvalidRequest(
+                "the row is a header that differs from the first: import each file separately"
+            )
 
     def _nameless(self, cells: list[str]) -> Iterator[tuple[str, str]]:
         """The index without row numbers. Raises `InvalidRequest` for other values without a name."""

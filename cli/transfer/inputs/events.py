@@ -96,17 +96,6 @@ def derived_id(previous: bytes, text: bytes) -> bytes:
     return bytes(raw)
 
 
-def follows(event: Event, previous: bytes) -> bool:
-    """Whether an input has had this event, without a time or a version, directly after that id."""
-    names = {"stream": event.stream, "type": event.type, "labels": event.labels}
-    fields = {key: msgspec.json.encode(value) for key, value in names.items()} | {"data": event.data}
-    with suppress(ValueError):  # it is not JSON
-        # The id does not cover metadata that `--schema-version` has added.
-        texts = (text_for_id(fields | {"metadata": each or b"null"}) for each in {event.metadata, b""})
-        return any(derived_id(previous, text) == event.id for text in texts)
-    return False
-
-
 def is_derived(event_id: bytes) -> bool:
     """Whether the id may be a derived one: it is a UUID of version 8."""
     return event_id[6] >> 4 == 8
@@ -255,9 +244,9 @@ class EventReader:
         field = self.id_field
         if field and self.id_source == IdSource.FIELD and (value := plain(self.id_value)) != self.id_value:
             return field_id(row.stream, row.event.type, field, value)
-        if "id" in fields and self._names is not None:
+        if "id" in fields and (field or self._names is not None):
             with suppress(InvalidRequest):
-                if self._names.wraps:
+                if self.type_field:
                     return id_in(fields) or b""
                 if self.id_source == IdSource.OWN and field is not None:
                     return field_id(row.stream, row.event.type, field, id_value(fields, field))

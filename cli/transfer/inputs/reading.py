@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import re
+from bisect import insort
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from functools import partial
 from io import BufferedReader
 from itertools import filterfalse
 from typing import NamedTuple
@@ -69,7 +72,8 @@ class FieldOptions(NamedTuple):
         return FieldNames(paths, self.time_format, self.stream_name)
 
 
-class Reading(NamedTuple):
+@dataclass(frozen=True)
+class Reading:
     """How the input's text becomes events."""
 
     encoding: str | None = None
@@ -79,6 +83,8 @@ class Reading(NamedTuple):
     schema_version: int | None = None
     version_field: str | None = None
     id_field: str | None = None
+    header_lines: list[int] = field(default_factory=list)
+    """The lines that repeat a CSV header, and so begin another file. `texts` adds them while it reads."""
 
     @property
     def has_version(self) -> bool:
@@ -95,7 +101,7 @@ class Reading(NamedTuple):
         # drops it unless it is in `wanted`.
         if self.id_field and self.id_field.startswith("Unnamed: "):
             wanted.append(self.id_field)
-        return as_json(blocks, Columns(wanted, naming), bytes_max, warn)
+        return as_json(blocks, Columns(wanted, naming), bytes_max, warn, partial(insort, self.header_lines))
 
     def splitter(self, bytes_max: int, warn: Callable[[str], object] = lambda _: None) -> Splitter:
         return Splitter(bytes_max, self.under, warn)

@@ -88,7 +88,8 @@ def test_reordered_and_rejected_appends_change_nothing(start, monkeypatch, seed)
     cluster.write(rows)
     counts = intercept(monkeypatch, disturb)
     monkeypatch.setattr("allsource.cli.transfer.importer.storing.CHAIN_MAX", 8)
-    while "busy" in (printed := cluster.run("import", cluster.file, "--keep-times", "--new-events")[1]):
+    options = "--keep-times", "--new-events", "--again"
+    while "busy" in (printed := cluster.run("import", cluster.file, *options)[1]):
         assert stored(cluster) == expected(earlier + rows)[: len(stored(cluster))], f"seed {seed}"
     assert stored(cluster) == expected(earlier + rows), f"seed {seed}: {printed}"
 

@@ -216,8 +216,10 @@ def test_a_new_id_column_needs_an_input_without_the_imported_rows(cli, earlier, 
 
 def test_later_rows_can_have_the_option(cli):
     load(cli, table(1, 2), *NAMES, "--time=day")
-    load(cli, table(3, 4), *BY_NO, "--time=day", "--new-events")
-    load(cli, table(4, 5), *BY_NO, "--time=day", "--new-events")
+    assert "--new-events" in refused(cli, table(2, 3, 4), *BY_NO, "--time=day")
+    load(cli, table(3, 4), *BY_NO, "--time=day")
+    load(cli, table(4, 5), *BY_NO, "--time=day")
+    assert "--new-events" in refused(cli, table(2, 6).replace(b"T,2", b"T,9"), *BY_NO)
     assert stored(cli) == [1, 2, 3, 4, 5]
 
 
@@ -318,6 +320,51 @@ def test_a_nightly_import_needs_no_assumption_under_retention(cli):
         expire(cli, night + 1)
         load(cli, table(night, night + 1), *BY_NO, "--skip-deleted")
         assert stored(cli) == [night + 1]
+
+
+def spelled(value, kind="T"):
+    return table(7, kind=kind).replace(b"\n7,", f"\n{value},".encode())
+
+
+@pytest.mark.parametrize("options", [[], ["--skip-deleted", "--assume-new=*"]], ids=["plain", "nightly"])
+@pytest.mark.parametrize(("first", "second"), [("7", "7.0"), ("7", "007"), ("7.0", "7")])
+def test_a_deleted_row_does_not_return_in_another_spelling(cli, first, second, options):
+    load(cli, spelled(first), *BY_NO)
+    load(cli, table(8), *BY_NO)
+    expire(cli, 2)
+    assert "--new-events" in refused(cli, spelled(second), *BY_NO, *options)
+    both = spelled(first) + spelled(second)
+    assert "1 event imported, 1 skipped" in load(cli, both, *BY_NO, "--skip-deleted")
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+@pytest.mark.parametrize("later", [("007", "U"), ("7", "T"), ("7.0", "U")], ids=str)
+def test_the_nightly_command_brings_no_erased_row_back(cli, later, is_deleted):
+    load(cli, spelled("007"), *BY_NO)
+    remove(cli, "erase")
+    if is_deleted:
+        expire(cli, 2)
+    assert "erased" in refused(cli, spelled(*later), *BY_NO, "--skip-deleted", "--assume-new=*")
+
+
+@pytest.mark.parametrize("options", [[], ["--assume-deleted=s"]], ids=str)
+@pytest.mark.parametrize("has_uuids", [False, True])
+def test_new_rows_follow_an_erased_row_that_has_expired(cli, has_uuids, options):
+    def rows(*numbers):
+        return (with_uuids(numbers), *NAMES) if has_uuids else (table(*numbers), *BY_NO)
+
+    load(cli, *rows(1, 2))
+    remove(cli, "erase", [1])
+    expire(cli, 3)
+    assert load(cli, *rows(3, 4), *options) == "2 events imported\n"
+    assert "1 event imported, 1 skipped" in load(cli, *rows(1, 5), "--skip-deleted", *options)
+
+
+def test_the_doubt_names_an_erasure(cli):
+    load(cli, table(1), *NAMES)
+    remove(cli, "erase")
+    expire(cli, 2)
+    assert "erased" in refused(cli, table(1), *BY_NO)
 
 
 def test_another_type_field_stores_no_row_twice(cli):

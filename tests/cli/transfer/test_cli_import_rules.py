@@ -209,7 +209,8 @@ def test_rows_are_recognized_however_their_json_is_written(cli):
     refused(cli, rewritten(orders(1)), *NAMED)
     assert cli.load(objects("abcd"), *NAMED, "--new-events")[0] == 0
     refused(cli, rewritten(objects("bcde")), *NAMED)
-    assert (cli.load(rewritten(objects("abcde")), *NAMED, "--new-events")[0], len(cli.events())) == (0, 8)
+    assert cli.load(rewritten(objects("abcde")), *NAMED, "--new-events", "--again")[0] == 0
+    assert len(cli.events()) == 8
 
 
 @pytest.mark.parametrize("first", [(), ("--new-times",)], ids=["kept times", "new times"])
@@ -401,14 +402,66 @@ def test_a_row_without_an_id_cannot_change_its_type(cli, rows, options):
 @pytest.mark.parametrize("later", ["a", "ac"])
 def test_new_events_cannot_begin_like_an_earlier_input(cli, more, later):
     assert cli.load(undated("a", **more) + undated("b", type="Ü", **more))[0] == 0
-    assert "give the rows ids" in refused(cli, undated(later, **more), "--new-events")
+    assert "--again" in refused(cli, undated(later, **more), "--new-events")
     assert cli.pipe(undated(later, **more), "--new-events")[0] == 1
 
 
 def test_two_files_without_ids_can_grow_in_one_stream(cli):
     for text in ("a", "x", "ab", "xy", "ab", "abc"):
-        assert cli.load(undated(text), "--new-events")[0] == 0
+        assert cli.load(undated(text), "--new-events", "--again")[0] == 0
     assert cli.data() == list("axbyc")
+
+
+@pytest.mark.parametrize("removal", [None, "erase", "delete"])
+@pytest.mark.parametrize("later", ["a", "ab"])
+def test_a_new_event_that_equals_an_earlier_inputs_only_row_is_not_dropped(cli, later, removal):
+    assert cli.load(undated("a"))[0] == 0
+    if removal:
+        remove(cli, removal)
+    text = lines(event(0, "t")) + undated(later)
+    assert "--again" in refused(cli, text, "--new-events", "--skip-deleted")
+    printed = cli.load(text, "--new-events", "--skip-deleted", "--again")[1]
+    assert printed.startswith(f"{len(later)} event"), printed
+
+
+def table(*rows, header="no,who,what"):
+    return "\n".join([header, *rows, ""]).encode()
+
+
+@pytest.mark.parametrize("load", ["load", "pipe"])
+@pytest.mark.parametrize("is_erased", [False, True])
+def test_concatenated_tables_without_ids_may_overlap(cli, load, is_erased):
+    first, second = table("1,s,T", "2,s,T"), table("2,s,T", "3,s,T")
+    if is_erased:
+        assert cli.load(first, *NAMED)[0] == 0
+        remove(cli, "erase", [2])
+    before = cli.events()
+    status, printed = getattr(cli, load)(first + second, *NAMED)
+    assert (status, "line 5" in printed, "header" in printed, cli.events()) == (1, True, True, before)
+    assert getattr(cli, load)(first + second, *NAMED, "--new-events", "--again")[0] == 0
+    assert getattr(cli, load)(first + second, *NAMED) == (0, "0 events imported, 4 were there already\n")
+
+
+def test_concatenated_tables_with_ids_are_merged(cli):
+    assert (cli.pipe(table("1,s,T") + table("1,s,T", "2,s,T"), *BY_NUMBER)[0], len(cli.events())) == (0, 2)
+
+
+@pytest.mark.parametrize("header", ["No,Who,What", "who,no,what", "what,who,no", "nr,who,what"])
+def test_a_second_header_that_differs_is_no_row(cli, header):
+    printed = refused(cli, table("1,s,T") + table("2,s,T", header=header), *BY_NUMBER)
+    assert ("line 3" in printed, "header" in printed) == (True, True)
+    assert cli.load(table("1,s,What", "2,who,T"), *BY_NUMBER) == (0, "2 events imported\n")
+
+
+@pytest.mark.parametrize("options", [NAMED, BY_NUMBER], ids=["derived", "field"])
+def test_rows_for_a_stream_that_is_deleted_forever_are_refused_or_skipped(cli, options):
+    assert cli.load(table("1,s,T"), *options)[0] == 0
+    with cli.node.blocking_client() as client:
+        client.delete("s", forever=True)
+    text = table("2,t,T", "1,s,T", "3,s,T", "4,t,T")
+    assert "--skip-deleted" in refused(cli, text, *options)
+    status, printed = cli.load(text, *options, "--skip-deleted")
+    assert (status, "2 skipped" in printed, len(cli.events("t"))) == (0, True, 2), printed
 
 
 @pytest.mark.parametrize("header", ['who,what,"sum\n(EUR)"', 'who,"sum\r\n(EUR)",what'])
