@@ -8,6 +8,7 @@
   join            a node asks to join, with its data directory
   leave           drain a member: the others take over its replicas
   take_out        remove a dead member immediately
+  bar             part of each change: a wiped member that is removed may not join by itself
   replace         a member's data directory is lost: a new one may take its node id
   lose            the same, without the safety checks
   cordon          a member is to lead nothing, or to lead again
@@ -164,7 +165,7 @@ def join(
             f"the data directory of {node.id} was removed from the cluster in version {version} of the "
             "cluster map, and cannot rejoin: start the node with an empty one"
         )
-    if is_wiped and known is None:
+    if known is None and (is_wiped or (node.machine or node.id) in now.barred):
         raise InvalidRequest(
             f"{node.id} was removed from the cluster while it waited for its replacement. To add it again,"
             " run `allsource cluster apply` with a file that names it, and start it",
@@ -223,6 +224,13 @@ def take_out(
     member = _member(now, node)
     _check_dead(now, member, living, voters, "drain it instead: allsource cluster remove")
     return _next(now, _without(now, node), inventory, removed=[member])
+
+
+def bar(following: ClusterMap, wiped: Collection[str]) -> ClusterMap:
+    """The same version, in which those `wiped` nodes that do not stay are `barred`, and no member that
+    stays is."""
+    staying = {member.id for member in following.members if member.state is not MemberState.LEAVING}
+    return changed(following, barred=tuple(sorted({*following.barred, *wiped} - staying, key=by_id)))
 
 
 def replace(

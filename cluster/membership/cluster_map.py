@@ -85,6 +85,9 @@ class ClusterMap:
     take it (rule 52)."""
     paused: bool = False
     """An operator has stopped all copies and all automatic changes."""
+    barred: tuple[str, ...] = field(default_factory=tuple)
+    """The machines whose first node was removed with an empty disk. Each start may bring another empty
+    directory, so `removed` cannot keep them out. They join again only after `apply` has named them."""
 
     @property
     def new_generation(self) -> int:

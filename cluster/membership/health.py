@@ -38,8 +38,10 @@ from allsource.cluster.membership.status import (
 )
 from allsource.storage.model.printable import describe_partitions, pluralize
 
-_EMPTY_DISK, _DISK_HANGS, _LOG_STOPPED, _DAMAGED = "empty disk", "disk hangs", "log stopped", "damaged"
+LOG_STOPPED = "log stopped"
+_EMPTY_DISK, _DISK_HANGS, _OUTAGE, _DAMAGED = "empty disk", "disk hangs", "database outage", "damaged"
 _WATCH = "`allsource cluster status --watch`"
+_CHECK_DATABASE = "Check the PostgreSQL server and the network to it."
 
 
 def assessed[View: ClusterView](view: View) -> View:
@@ -97,13 +99,26 @@ def _of_unjoined[View: ClusterView](view: View) -> View:
 # -- partitions and disks
 
 
-def _fault_of(node: NodeView) -> str:
-    """Why none of the node's replicas counts for a quorum; empty if they do."""
-    if node.empty_disk:
+def fault_of(*, is_down: bool, empty_disk: bool, disk_hangs: bool, outage: bool, is_stuck: bool) -> str:
+    """Why none of a node's replicas counts for a quorum; empty if they do. A node that `is_stuck` reports
+    that it cannot write its log. The timeline records the result too."""
+    if empty_disk:
         return _EMPTY_DISK
-    if node.disk_hangs:
+    if disk_hangs:
         return _DISK_HANGS
-    return DOWN if node.state == DOWN else _LOG_STOPPED if node.full else ""
+    if is_down and not is_stuck:
+        return DOWN
+    return _OUTAGE if outage else LOG_STOPPED if is_stuck else ""
+
+
+def _fault_of(node: NodeView) -> str:
+    return fault_of(
+        is_down=node.state == DOWN,
+        empty_disk=node.empty_disk or node.was_empty,
+        disk_hangs=node.disk_hangs,
+        outage=node.outage,
+        is_stuck=node.full,
+    )
 
 
 def _partition(
@@ -119,12 +134,15 @@ def _partition(
             faults[node] = fault
         elif part.partition in nodes[node].damaged or (node == observer and part.damaged):
             faults[node] = _DAMAGED
-    owner = part.owner if node_faults.get(part.owner or "", DOWN) in ("", _LOG_STOPPED) else None
+    owner = part.owner if node_faults.get(part.owner or "", DOWN) in ("", LOG_STOPPED, _OUTAGE) else None
     working = [node for node in holders if node not in faults]
-    if owner is None:
-        availability = NO_LEADER if 2 * len(working) > len(holders) else NO_QUORUM
-    else:
+    waiting = [node for node in faults if faults[node] == _OUTAGE]
+    if owner is not None:
         availability = NO_STORAGE if all(nodes[node].yields for node in working or [owner]) else WRITABLE
+    elif 2 * len(working) > len(holders):
+        availability = NO_LEADER
+    else:
+        availability = NO_STORAGE if 2 * len(working + waiting) > len(holders) else NO_QUORUM
     return replace(part, owner=owner, availability=availability, faults=faults)
 
 
@@ -190,18 +208,25 @@ def _liveness(node: NodeView, view: ClusterView, without_quorum: Sequence[int]) 
 
 
 def _down(node: NodeView, view: ClusterView, without_quorum: Sequence[int]) -> StatusCondition:
-    name, label, steps = node.id, DOWN, []
-    if without_quorum:
+    name, label, reason, steps = node.id, DOWN, f"{node.id} is down", []
+    wait_s = node.reassign_in_s if _has_receiver(node, view) else None
+    if node.was_empty:
+        label += ", disk was empty"
+        reason += ", and last ran with an empty disk"
+        steps.append("An empty disk counts for no quorum.")
+    elif without_quorum:
         label += ", needed for a quorum"
         steps.append(
             f"Keep its data: it has a replica of {describe_partitions(without_quorum)} without a quorum."
         )
-    if node.reassign_in_s is not None:
-        label += f", replicas move {_when(node.reassign_in_s)}"
+    if wait_s is not None:
+        label += f", replicas move {_when(wait_s)}"
         which = "its other replicas" if without_quorum else "its replicas"
-        steps.append(f"Unless it returns, {which} move to other nodes {_when(node.reassign_in_s)}.")
+        steps.append(f"Unless it returns, {which} move to other nodes {_when(wait_s)}.")
     if node.refused:
         steps.append(f"Its version is refused: {node.refused}.")
+    elif node.was_empty:
+        steps.append(f"If its old directory exists, put it back, and start the node: {_start(name)}.")
     else:
         steps.append(f"Start it again, and it catches up by itself: {_start(name)}.")
     if _all_are_led(view):
@@ -212,11 +237,18 @@ def _down(node: NodeView, view: ClusterView, without_quorum: Sequence[int]) -> S
         kind=DOWN,
         level=WARN,
         label=label,
-        reason=f"{name} is down",
-        deadline_s=node.reassign_in_s,
+        reason=reason,
+        deadline_s=wait_s,
         steps=tuple(steps),
         fails_check=True,
     )
+
+
+def _has_receiver(node: NodeView, view: ClusterView) -> bool:
+    """A replica moves only from a partition that has a quorum, and only to a node that runs."""
+    running = {each.id for each in view.nodes if each.state != DOWN}
+    held = [part for part in view.partitions if node.id in (*part.replicas, *part.wanted)]
+    return any(part.availability != NO_QUORUM and running - {*part.replicas} for part in held)
 
 
 def _empty_disk(node: NodeView, warnings: Collection[ClusterWarning]) -> StatusCondition:
@@ -256,9 +288,9 @@ def _storage(node: NodeView, view: ClusterView) -> Iterator[StatusCondition]:
         yield StatusCondition(
             kind="outage",
             level=WARN,
-            label="database outage",
+            label=_OUTAGE,
             reason=f"{name} has a database outage",
-            steps=("Check the PostgreSQL server and the network to it. The node reconnects by itself.",),
+            steps=(f"{_CHECK_DATABASE} The node reconnects by itself.",),
             fails_check=True,
         )
     elif _lacks_space(node) or (is_below_reserve and node.state != DOWN):
@@ -268,7 +300,7 @@ def _storage(node: NodeView, view: ClusterView) -> Iterator[StatusCondition]:
         yield StatusCondition(
             kind="disk_full",
             level=WARN,
-            label=f"disk full, {_LOG_STOPPED}" if node.full else "disk full",
+            label=f"disk full, {LOG_STOPPED}" if node.full else "disk full",
             reason=f"{name} has a full disk",
             steps=(
                 f"{effect} Where another replica has free space, that one leads.",
@@ -327,7 +359,9 @@ def _loss(node: NodeView, view: ClusterView) -> Iterator[StatusCondition]:
         if _all_are_led(view)
         else "Keep its data: a partition that has no leader may need it for a quorum."
     )
-    steps = () if node.empty_disk else ("Its replicas move, as far as other nodes can take them.", advice)
+    if node.empty_disk or (node.was_empty and not _all_are_led(view)):
+        advice = ""
+    steps = ("Its replicas move, as far as other nodes can take them.", advice) if advice else ()
     yield StatusCondition(kind="lost", level=INFO, label="lost", reason=f"{name} is lost", steps=steps)
 
 
@@ -402,7 +436,7 @@ def _outages(view: ClusterView) -> Iterator[StatusCondition]:
     for part in view.partitions:
         numbers[part.availability].append(part.partition)
     down = {node for node, fault in _faults_without_quorum(view) if fault == DOWN}
-    lacking = "storage" if any(node.outage for node in view.nodes) else "free space"
+    has_outage = any(_fault_of(node) == _OUTAGE for node in view.nodes)
     texts = {
         NO_QUORUM: (
             "no quorum",
@@ -410,7 +444,9 @@ def _outages(view: ClusterView) -> Iterator[StatusCondition]:
             " majority is back.",
             *(f"Start {node} again, or repair the network to it: {_start(node)}." for node in sorted(down)),
         ),
-        NO_STORAGE: (f"no {lacking}", "Every working replica rejects appends. Reads continue."),
+        NO_STORAGE: ("no storage", f"Appends fail until the database is back. {_CHECK_DATABASE}")
+        if has_outage
+        else ("no free space", "Every working replica rejects appends. Reads continue."),
         NO_LEADER: (
             "no leader",
             "Appends wait for an election. If this lasts, check the network between the nodes,"
@@ -440,7 +476,7 @@ def _pause(view: ClusterView) -> Iterator[StatusCondition]:
 
 
 def _last_resort(view: ClusterView) -> Iterator[StatusCondition]:
-    if any(fault != _LOG_STOPPED for _, fault in _faults_without_quorum(view)):
+    if any(fault not in (LOG_STOPPED, _OUTAGE) for _, fault in _faults_without_quorum(view)):
         yield StatusCondition(
             kind="last_resort",
             level=INFO,

@@ -30,10 +30,13 @@ def replacements(now: ClusterMap, seen: Observations) -> dict[str, Replacement]:
     return {
         member.id: _replacement(now, seen, member, disk)
         for member in now.members
-        if (disk := seen.empty_disks.get(member.id))
-        and not is_awaited(member)
-        and member.replica_id != disk.replica_id
+        if (disk := seen.empty_disks.get(member.id)) and is_wiped(member, disk)
     }
+
+
+def is_wiped(member: Member, disk: EmptyDisk) -> bool:
+    """Whether the empty directory at the member's address stands where its own should be."""
+    return not is_awaited(member) and member.replica_id != disk.replica_id
 
 
 def to_be_replaced(now: ClusterMap, seen: Observations) -> set[str]:

@@ -98,6 +98,24 @@ def test_a_wiped_node_has_an_empty_disk_and_a_deadline_everywhere(page: Page, th
     expect(banner).to_contain_text(re.compile("3 nodes up.*via n1"))
 
 
+def test_a_console_on_a_wiped_node_finds_a_member_that_is_not_ready(
+    page: Page, three_of_four: Nodes
+) -> None:
+    cluster, banner = three_of_four, page.get_by_role("banner")
+    wipe(cluster, "n1")
+    page.goto(cluster.url(node="n2"))
+    expect(banner).to_contain_text("n1: empty disk")
+    cluster.kill("n3")
+    expect(banner).to_contain_text("no quorum")
+    page.goto(cluster.url(node="n1"))
+    expect(banner).to_contain_text(re.compile("no quorum.*via n2"))
+
+    cluster.kill("n2")
+    expect(banner).to_contain_text(re.compile("n1: empty disk.*via n1"))
+    expect(page.get_by_role("group", name="Leader unknown").get_by_role("link")).to_have_count(4)
+    expect(page.get_by_role("main")).not_to_contain_text(re.compile("No leader|Leads nothing|no_owner"))
+
+
 def test_without_a_quorum_nothing_is_promised_and_the_dead_lead_nothing(page: Page, tmp_path: Path) -> None:
     with running(tmp_path, 4, partitions=4) as cluster:
         page.goto(cluster.url())

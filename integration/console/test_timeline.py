@@ -5,6 +5,12 @@ from itertools import pairwise
 
 from playwright.sync_api import expect
 
+DOWN_BUT_RUNNING = {
+    "full": {"state": "down", "full": True},
+    "outage": {"state": "down", "fault": "database outage"},
+    "hang": {"state": "down", "fault": "disk hangs"},
+}
+
 
 def incidents(page, text):
     return page.get_by_role("region", name="Incidents").get_by_role("link", name=re.compile(text))
@@ -121,7 +127,7 @@ def report(*changes, node="n3", since=0, now=100_000, leaders=("n1", "n1", "n2",
         "initial": {"leaders": list(leaders), "nodes": dict.fromkeys(["n1", "n2", "n3"], "up"), "full": []},
         "changes": [
             {"time_ms": time, "kind": "node", "node": subject}
-            | ({"state": "down", "full": True} if value == "full" else {"state": value})
+            | DOWN_BUT_RUNNING.get(value, {"state": value})
             if isinstance(subject, str)
             else {"time_ms": time, "kind": "leader", "partition": subject, "leader": value, "term": 2}
             for time, subject, value in changes
@@ -166,6 +172,14 @@ HISTORIES = {
     ),
     "a full disk": (
         [report((1000, "n1", "full"), *KILL[1:], *RETURN)],
+        [LOSS, BACK],
+    ),
+    "an outage of the database is no graceful stop": (
+        [report((1000, 2, None), (1005, 2, "n3"), (1200, "n2", "outage"))],
+        [["loss", "n2", [], 0, False]],
+    ),
+    "a hung disk explains the silence before it": (
+        [report(*KILL, (5000, "n1", "hang"), *RETURN)],
         [LOSS, BACK],
     ),
     "a removal": ([report((1000, "n2", "removed"))], [["removal", "n2", [], 0, False]]),

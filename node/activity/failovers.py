@@ -13,19 +13,15 @@ by undoing the later ones, and so stays right when old changes are dropped.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection
+from collections.abc import Callable
 from itertools import islice
-from typing import Final, Literal, NamedTuple
+from typing import NamedTuple
 
 from allsource.cluster.membership.liveness import DOWN, UP, FailureDetector
 from allsource.cluster.membership.registry import NodeRegistry
-from allsource.node.activity.report import NodeState
 
-FULL: Final = "full"
-"""The state of a node that runs, but is down for consensus because its disk is full."""
-EMPTY: Final = "empty"
-"""The state of a node that runs, but is down for consensus because its data directory is empty."""
-State = NodeState | Literal["full", "empty"]
+State = str
+"""A `NodeState`, or the fault of a node that runs (`health.fault_of`)."""
 
 STARTUP_TIMEOUTS = 4
 """For this many suspicion timeouts after the start, a missing leader may only be unknown to this node."""
@@ -168,10 +164,9 @@ class FailoverWatch:
             and now - self._looked_at <= self._overdue_us
         )
 
-    def poll(self, now: int, full: Collection[str] = (), empty: Collection[str] = ()) -> list[str]:
-        """Record what has changed since the last call. `full` are the nodes that cannot write their logs
-        for lack of space, and `empty` those that have lost their data. Returns the nodes that are no longer
-        members."""
+    def poll(self, now: int, fault_of: Callable[[str], str] = lambda node: "") -> list[str]:
+        """Record what has changed since the last call. `fault_of` returns a member's `health.fault_of`.
+        Returns the nodes that are no longer members."""
         timeline, registry = self.timeline, self._registry
         if (
             now - self._looked_at > self._suspicion_us
@@ -179,7 +174,7 @@ class FailoverWatch:
             self._pause = self._looked_at, now
             timeline.set_state(self._detector.self_id, DOWN, self._looked_at)
         self._looked_at, self._detector_version = now, self._detector.version
-        removed = self._look_at_nodes(now, full, empty)
+        removed = self._look_at_nodes(now, fault_of)
         has_changed, self._version = registry.version != self._version, registry.version
         for partition in range(registry.partition_count) if has_changed else sorted(self._unheard):
             self._look_at_partition(partition, now)
@@ -192,12 +187,10 @@ class FailoverWatch:
             self._is_starting = is_early and None in timeline.leaders
         return removed
 
-    def _look_at_nodes(self, now: int, full: Collection[str], empty: Collection[str]) -> list[str]:
+    def _look_at_nodes(self, now: int, fault_of: Callable[[str], str]) -> list[str]:
         timeline, members = self.timeline, self._registry.all_nodes()
         for node in members:
-            state: State = FULL if node.id in full else self._detector.state(node.id)
-            if state == DOWN and node.id in empty:
-                state = EMPTY
+            state = fault_of(node.id) or self._detector.state(node.id)
             before = timeline.states.get(node.id)
             if state != before:
                 timeline.set_state(

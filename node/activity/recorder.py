@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import partial
 from itertools import accumulate
 from operator import attrgetter, sub
 
@@ -16,9 +17,10 @@ from structlog.typing import FilteringBoundLogger
 
 from allsource.cluster.consensus.messages import Heartbeat
 from allsource.cluster.membership.clocks import ClusterClock
+from allsource.cluster.membership.health import LOG_STOPPED, fault_of
 from allsource.cluster.membership.liveness import DOWN
 from allsource.cluster.shell.replica import Replica
-from allsource.node.activity.failovers import EMPTY, FULL, FailoverWatch, LeaderRecord, Record, State
+from allsource.node.activity.failovers import FailoverWatch, LeaderRecord, Record, State
 from allsource.node.activity.lag import ReplicaLag
 from allsource.node.activity.report import (
     ClusterActivity,
@@ -60,16 +62,18 @@ class ActivityRecorder:
         steady_us: Callable[[], int],
         wall_us: Callable[[], int],
         log: FilteringBoundLogger,
-        empty_nodes: Callable[[], Collection[str]] = tuple,
+        empty_nodes: Callable[[], Collection[str]],
+        disk_hangs: Callable[[str], bool],
     ) -> None:
         """`properties` returns those of the node's storage, and `empty_nodes` the members that run on an
-        empty data directory instead of their own."""
+        empty data directory instead of their own. `disk_hangs` returns whether a member's disk hangs."""
         core, now = replica.core, steady_us()
         self._replica = replica
         self._node_id = core.node_id
         self._instruments = instruments
         self._properties = properties
         self.empty_nodes = empty_nodes
+        self._disk_hangs = disk_hangs
         self._cluster_clock = cluster_clock
         self._steady_us = steady_us
         self._wall_us = wall_us
@@ -127,16 +131,23 @@ class ActivityRecorder:
     def poll(self) -> None:
         """Record the changes of leaders and node states since the last call."""
         try:
-            for node in self._failovers.poll(self._steady_us(), self._full_nodes(), self.empty_nodes()):
+            fault_of_node = partial(self._fault_of, self.empty_nodes())
+            for node in self._failovers.poll(self._steady_us(), fault_of_node):
                 self._traffic.forget(node)
                 self._lag.forget(node)
         except Exception:
             self._failed()
 
-    def _full_nodes(self) -> list[str]:
-        core = self._replica.core
-        peers = [peer for peer in core.stuck_peers if not core.newest_beats[peer].outage]
-        return peers if self._replica.stuck is None or core.outage else [*peers, self._node_id]
+    def _fault_of(self, empty_nodes: Collection[str], node: str) -> str:
+        core, is_own = self._replica.core, node == self._node_id
+        beat = core.newest_beats.get(node)
+        return fault_of(
+            is_down=core.detector.state(node) == DOWN,
+            empty_disk=node in empty_nodes,
+            disk_hangs=self._disk_hangs(node),
+            outage=core.outage if is_own else beat is not None and beat.outage,
+            is_stuck=self._replica.stuck is not None if is_own else node in core.stuck_peers,
+        )
 
     def tick(self) -> None:
         """Take a sample or close a row if that is due. Call this once per heartbeat interval."""
@@ -246,8 +257,8 @@ class ActivityRecorder:
         changes = sorted(map(self._change, records), key=attrgetter("time_ms"))
         now_ms, since_ms = self._ms(now), self._ms(timeline.since)
         initial_ms = since_ms if seen is None else changes[0].time_ms if changes else now_ms
-        full = [node for node, state in states.items() if state == FULL]
-        empty = [node for node, state in states.items() if state == EMPTY]
+        full = [node for node, state in states.items() if state == LOG_STOPPED]
+        faults = {node: state for node, state in states.items() if state != _reported(state)}
         rows = [] if redacted else self._traffic.after(rows_seen)
         return ClusterActivity(
             node=self._node_id,
@@ -259,7 +270,7 @@ class ActivityRecorder:
             redacted=redacted,
             samples=[TrafficSample(self._ms(row.at), row.nodes) for row in rows],
             initial=InitialState(
-                initial_ms, leaders, {node: _reported(states[node]) for node in states}, full, empty
+                initial_ms, leaders, {node: _reported(states[node]) for node in states}, full, faults
             ),
             changes=changes,
             lag=[] if redacted else self.lags(timeline.leaders),
@@ -301,8 +312,9 @@ class ActivityRecorder:
         time_ms = self._ms(max(record.at, self._failovers.timeline.since))
         if isinstance(record, LeaderRecord):
             return LeaderChange(time_ms, record.partition, record.leader, record.term)
-        state = record.state
-        return NodeChange(time_ms, record.node, _reported(state), state == FULL, state == EMPTY)
+        state = _reported(record.state)
+        fault = "" if record.state == state else record.state
+        return NodeChange(time_ms, record.node, state, fault == LOG_STOPPED, fault)
 
     def _ms(self, at: int) -> int:
         return (at + self._offset_us) // 1000
@@ -310,7 +322,7 @@ class ActivityRecorder:
 
 def _reported(state: State) -> NodeState:
     match state:
-        case "full" | "empty":
-            return DOWN
-        case _:
+        case "up" | "suspect" | "removed":
             return state
+        case _:
+            return DOWN

@@ -50,7 +50,7 @@ class NodeChange(Struct, tag="node", tag_field="kind", gc=False):
     node: str
     state: NodeState
     full: Annotated[bool, Meta(description="It is `down` only because its disk is full.")] = False
-    empty_disk: Annotated[bool, Meta(description="It is `down` only because its disk is empty.")] = False
+    fault: Annotated[str, Meta(description="Why it is `down` although it runs. Usually empty.")] = ""
 
 
 class InitialState(Struct):
@@ -62,8 +62,8 @@ class InitialState(Struct):
     full: Annotated[list[str], Meta(description="Those that are `down` only for a full disk.")] = field(
         default_factory=list
     )
-    empty_disk: Annotated[list[str], Meta(description="Those that are `down` only for an empty disk.")] = (
-        field(default_factory=list)
+    faults: Annotated[dict[str, str], Meta(description="By node that has one, its `fault`.")] = field(
+        default_factory=dict
     )
 
 

@@ -13,6 +13,7 @@ import msgspec
 from aiohttp import web
 
 from allsource.cluster.membership.health import why_silent
+from allsource.cluster.membership.status import StatusCondition
 from allsource.cluster.sockets.http import why_no_response
 from allsource.config.schema import Limits
 from allsource.node.admission.authorization import MissingGrant, denied
@@ -89,9 +90,9 @@ class TopRoutes:
         load.nodes.sort(key=lambda node: (len(node.id), node.id))
         if not (caller.user.is_superuser or caller.user.has("admin")):
             load = load.without_stream_names()
-        return respond(
-            request, msgspec.to_builtins(load.limited_to(limit)) | {"findings": findings_in(load)}
-        )
+        states = {n["id"]: msgspec.convert(n["conditions"], list[StatusCondition]) for n in view["nodes"]}
+        findings = findings_in(load, states)
+        return respond(request, msgspec.to_builtins(load.limited_to(limit)) | {"findings": findings})
 
     async def _ask(self, node: dict[str, Any], timeout_s: float) -> ClusterLoad:
         """A peer's report, or the reason why it is missing."""

@@ -5,8 +5,9 @@ The limits are lower than those of `activity.slowness`, because the reader is al
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 
+from allsource.cluster.membership.status import WARN, StatusCondition
 from allsource.node.load.report import ClusterLoad, LoadRow, NodeLoad
 from allsource.storage.model.printable import printable
 
@@ -23,17 +24,21 @@ _IDLE_APPENDED = 5
 _MOST = 0.5
 
 
-def findings_in(load: ClusterLoad) -> list[str]:
-    """The findings about the nodes, and then those about their callers."""
-    found = [finding for node in load.nodes for finding in _of_node(node)]
+def findings_in(load: ClusterLoad, states: Mapping[str, Sequence[StatusCondition]]) -> list[str]:
+    """The findings about the nodes, and then those about their callers. `states` has each node's
+    `conditions`."""
+    found = [finding for node in load.nodes for finding in _of_node(node, states.get(node.id, ()))]
     return list(map(printable, [*found, *_of_links(load.nodes), *_of_callers(load)]))
 
 
-def _of_node(node: NodeLoad) -> Iterator[str]:
+def _of_node(node: NodeLoad, conditions: Sequence[StatusCondition]) -> Iterator[str]:
     if node.error:
         yield f"{node.id} and its clients are not counted: {node.error}."
+    problems = [each for each in conditions[1:] if each.level == WARN]  # the first says whether it runs
+    yield from (f"{each.reason}." for each in problems)
+    is_stalled = any(each.kind in ("outage", "disk_hangs") for each in problems)
     delay_ms, sync_ms = node.loop_delay_ms or 0, node.sync_now_ms or node.sync_p50_ms or 0
-    if sync_ms >= _SLOW_SYNC_MS + _WAITS_FOR_LOOP * delay_ms:
+    if not is_stalled and sync_ms >= _SLOW_SYNC_MS + _WAITS_FOR_LOOP * delay_ms:
         yield f"{node.id} has a slow disk: a sync takes {sync_ms:,.0f} ms."
     if (node.loop_load or 0) >= _BUSY_LOOP:
         yield f"{node.id} is busy: its event loop uses {node.loop_load:.0%} of a core."

@@ -158,6 +158,7 @@ class Controller:
         Raises `MapChanged` if that version is no longer the newest, and `InvalidRequest` if the new
         addresses would cut off a majority. Errors of `make` and of the append propagate.
         """
+        wiped = self.watch.wiped()
         for _ in range(ATTEMPTS_MAX):
             newest = await self._newest()
             if expected is not None and not self._is_as_planned(newest, expected):
@@ -170,6 +171,8 @@ class Controller:
             changed = await self._computed(make, base)
             if changed == base:
                 return newest
+            machines = base.machines()
+            changed = changes.bar(changed, [node for node in wiped if machines.get(node) == node])
             self._check_addresses(base, changed)
             with suppress(WrongExpectedVersion):
                 await self._append(changed, newest.version)

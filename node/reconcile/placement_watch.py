@@ -19,7 +19,7 @@ from allsource.cluster.membership.inventory import Inventory
 from allsource.cluster.membership.registry import Readiness
 from allsource.cluster.membership.relief import BackOff, Relief, reliefs
 from allsource.cluster.membership.repair import Outlook, outlooks, with_overdue
-from allsource.cluster.membership.replacement import Replacement, replacements
+from allsource.cluster.membership.replacement import Replacement, is_wiped, replacements
 from allsource.cluster.membership.status import ClusterWarning
 from allsource.node.observe.audit import Audit
 from allsource.node.reconcile.placement_warnings import (
@@ -78,6 +78,8 @@ class PlacementWatch:
         self._log = log
         self._polled_at = steady_us()
         self._absences = Absences()
+        self._wiped: set[tuple[str, str]] = set()
+        """Each member and its data directory, if an empty one was the last at its address."""
         self._up_us: dict[str, int] = {}
         self._report = RepairReport(reassign_after_us)
         self._back_off = BackOff()
@@ -96,9 +98,12 @@ class PlacementWatch:
         self._polled_at, self._verdicts = now, None
         unheard = [member for member in present.members if not self._hears(member.id, now)]
         empty_disks = self._empty_disks()
+        self._wiped &= {(member.id, member.replica_id) for member in unheard}
         for member in unheard:
             if disk := empty_disks.get(member.id):
                 self._absences.runs_empty(member, disk.running_us)
+                if is_wiped(member, disk):
+                    self._wiped.add((member.id, member.replica_id))
         counts = self._absences.advance(unheard, self._peer_reports(now).values(), elapsed_us)
         self._up_us = {
             node: self._up_us.get(node, -elapsed_us) + elapsed_us
@@ -168,6 +173,10 @@ class PlacementWatch:
     def replacements(self) -> dict[str, Replacement]:
         """See `replacement.replacements`."""
         return self._judged().replacements
+
+    def wiped(self) -> set[str]:
+        """The members that run on an empty directory, or did so before they stopped."""
+        return {*self.replacements(), *(node for node, _ in self._wiped)}
 
     def due(self) -> Decision | None:
         """The decision to apply to the map in use, if any. Missing replicas get space first."""

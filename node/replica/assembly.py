@@ -12,7 +12,6 @@ from allsource.cluster.budgets.time_slices import TimeSlices, YieldingTimeSlices
 from allsource.cluster.consensus.multiraft import ConsensusConfig, MultiRaft
 from allsource.cluster.consumer_groups.host import GroupHost
 from allsource.cluster.membership.addresses import Endpoint
-from allsource.cluster.membership.changes import is_awaited
 from allsource.cluster.membership.clocks import ClusterClock
 from allsource.cluster.membership.cluster_map import ClusterMap, Member
 from allsource.cluster.membership.copy_plan import capacity_of
@@ -23,6 +22,7 @@ from allsource.cluster.membership.inventory import Inventory
 from allsource.cluster.membership.oversized import to_copy_anew
 from allsource.cluster.membership.pauses import MEMORY_US
 from allsource.cluster.membership.recovery import highest_generation
+from allsource.cluster.membership.replacement import is_wiped
 from allsource.cluster.membership.router import RequestRouter
 from allsource.cluster.membership.space import RESERVES_KEPT, CopySpace, DiskSpace
 from allsource.cluster.protocol.incarnations import LogEnd
@@ -245,7 +245,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
     controller = _build_controller(base, states, _build_placement_watch(base, hung_disks, inventory_watch))
     suspension = Suspension(base.context.storage, base.driver.replica.core, base.service.submit)
     retention, timers = _build_retention(base, suspension), _build_timers(base, suspension)
-    activity = _build_activity(base)
+    activity = _build_activity(base, hung_disks)
     moves = MoveWatch(driver.replica, lambda: reconciler.map, inventory_watch.inventory, activity, log)
     stored_errors, snapshots = _build_stored_errors(base), _build_snapshots(base)
     last_backup = LastBackup(
@@ -520,12 +520,12 @@ def _build_timers(base: _Base, suspension: Suspension) -> Timers:
     )
 
 
-def _build_activity(base: _Base) -> ActivityRecorder:
+def _build_activity(base: _Base, hung_disks: HungDisks) -> ActivityRecorder:
     context = base.context
 
     def empty_nodes() -> list[str]:
-        members = map(base.reconciler.map.member, context.empty_disks())
-        return [member.id for member in members if member is not None and not is_awaited(member)]
+        found = ((base.reconciler.map.member(node), disk) for node, disk in context.empty_disks().items())
+        return [member.id for member, disk in found if member is not None and is_wiped(member, disk)]
 
     def properties() -> dict[str, int]:
         """With the free space that the status shows, which is less than that of the file system."""
@@ -543,6 +543,7 @@ def _build_activity(base: _Base) -> ActivityRecorder:
         wall_us=context.clocks.wall,
         log=context.log,
         empty_nodes=empty_nodes,
+        disk_hangs=hung_disks.hangs,
     )
 
 

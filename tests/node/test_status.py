@@ -15,6 +15,7 @@ from allsource.cluster.membership.cluster_map import Member
 from allsource.cluster.protocol.requests import AppendResult, GroupHeartbeat
 from allsource.node import group_states
 from allsource.node import status as module
+from allsource.node.activity.report import NodeChange
 from allsource.node.compiled import loading
 from allsource.node.reconcile.local_replicas import DamagedPartitions
 from allsource.node.status import STATUS_CACHE_US, shared
@@ -411,6 +412,13 @@ async def test_a_node_without_its_database_says_so_and_is_not_dialled_again(monk
             assert ("n1", "n3") not in cluster.renewed[renewed:]
             for view in cluster.views.values():
                 assert node_rows(ClusterStatus.read(view.describe()))[2][1] == "up, database outage"
+            for member in cluster.members.values():
+                changes = [
+                    each
+                    for each in member.monitors.activity.report().changes
+                    if isinstance(each, NodeChange)
+                ]
+                assert [each.fault for each in changes if each.node == "n3"][-1] == "database outage"
             assert not cluster.views["n1"].describe()["nodes"][2]["full"]
             assert ["n3 can store" in why for why in cluster.views["n1"].stop_waits_for()] == [True]
         await until(lambda: n1.core.detector.is_up("n3") and not n1.core.stuck_peers)

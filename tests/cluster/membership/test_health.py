@@ -10,6 +10,7 @@ from allsource.cluster.membership.health import assessed
 from tests.support.status import status_of
 
 DOWN = {"state": "down"}
+OUTAGE = {"yields": True, "outage": True}
 ELECTED = {3: {"owner": "n1"}}
 """The partition that n4 would lead."""
 
@@ -54,6 +55,40 @@ def test_nodes_that_a_quorum_needs_lead_nothing_and_must_be_started() -> None:
         (down,) = node.conditions
         assert f"allsource node --id {node.id}" in str(down.steps)
         assert "allsource cluster" not in str(down.steps), "it must be neither replaced nor removed"
+
+
+def test_no_move_is_promised_without_a_quorum_and_a_receiver() -> None:
+    """A node of the previous release counts down regardless."""
+    down = DOWN | {"reassign_in_s": 1200}
+    view = assessed(status_of(4, {"n3": down, "n4": down, 1: {"owner": None}}))
+    assert [node.conditions[0].deadline_s for node in view.nodes[2:]] == [None, None]
+    assert "move" not in str(view.nodes)
+
+
+def test_a_wiped_node_that_has_stopped_is_no_remedy_for_a_lost_quorum() -> None:
+    view = assessed(status_of(4, {"n3": DOWN, "n4": DOWN | {"was_empty": True}, 1: {"owner": None}}))
+    advice = str(view.health.conditions[0].steps)
+    assert ("--id n3" in advice, "--id n4" in advice) == (True, False)
+    (down,) = view.nodes[3].conditions
+    assert (down.kind, "empty" in down.label, "needed" in down.label) == ("down", True, False)
+    assert "catches up" not in str(down.steps)
+
+
+@pytest.mark.parametrize(
+    ("n1", "n2", "availability"),
+    [
+        (OUTAGE, OUTAGE, "no_storage"),
+        ({}, DOWN, "no_storage"),
+        ({}, {}, "no_leader"),
+        (DOWN, DOWN, "no_quorum"),
+    ],
+)
+def test_no_election_is_awaited_while_a_majority_lacks_its_database(n1, n2, availability) -> None:
+    leaderless = {partition: {"owner": None} for partition in range(3)}
+    view = assessed(status_of(3, {"n1": n1, "n2": n2, "n3": OUTAGE, **leaderless}))
+    assert {part.availability for part in view.partitions} == {availability}
+    assert view.health.label == availability.replace("_", " ")
+    assert ("PostgreSQL" in str(view.health.conditions)) == (availability == "no_storage")
 
 
 def test_a_partition_takes_no_writes_only_if_all_its_working_replicas_lack_space() -> None:

@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from allsource.cli.nodes.top import lines_of
+from allsource.cluster.membership.health import assessed
 from allsource.cluster.protocol.requests import ChunkSlice, Pong, ReadStream, StreamPage
 from allsource.node.load.findings import findings_in
 from allsource.node.load.report import ClusterLoad, LoadRates, LoadRow, NodeLoad, merged
@@ -15,6 +16,7 @@ from allsource.node.load.sampler import SAMPLES_MAX, RequestSampler
 from allsource.storage.model.chunks import Chunk
 from allsource.storage.model.errors import InvalidRequest
 from tests.seeds import draw_seed
+from tests.support.status import status_of
 
 
 class Port:
@@ -52,8 +54,8 @@ def test_the_estimates_hold_for_a_cycle_of_requests_and_end_after_a_minute() -> 
     assert load.per_s.requests == pytest.approx(2000, rel=0.15)
     assert (load.users[0].user, load.streams[0].stream) == ("noisy", "hot")
     assert load.users[0].share == load.streams[0].share == pytest.approx(0.75, abs=0.08)
-    assert [finding.split()[1] for finding in findings_in(load)] == ["noisy", "job", "hot"]
-    assert "hot" not in str(findings_in(load.without_stream_names()))
+    assert [finding.split()[1] for finding in findings_in(load, {})] == ["noisy", "job", "hot"]
+    assert "hot" not in str(findings_in(load.without_stream_names(), {}))
     port.wait(60)
     assert port.report().users == []
 
@@ -97,11 +99,21 @@ def test_names_are_bounded_and_cannot_control_a_terminal() -> None:
     ],
 )
 def test_each_fault_of_a_node_has_one_finding(figures: dict[str, Any], expected: str) -> None:
-    [finding] = findings_in(Port().report(**figures))
+    [finding] = findings_in(Port().report(**figures), {})
     assert expected in finding
+
+
+@pytest.mark.parametrize(
+    ("observed", "sync_ms"),
+    [({"yields": True}, 1), ({"yields": True, "outage": True}, 30_000), ({"disk_hangs": True}, 30_000)],
+)
+def test_the_finding_about_a_failed_storage_is_the_state_of_the_node(observed, sync_ms) -> None:
+    conditions = assessed(status_of(1, {"n1": observed})).nodes[0].conditions
+    findings = findings_in(Port().report(sync_now_ms=sync_ms), {"n1": conditions})
+    assert findings == [f"{conditions[1].reason}."]
 
 
 def test_unnamed_clients_of_one_user_do_not_stand_for_their_whole_address() -> None:
     row = LoadRow(user="shop", client="", address="::1", share=0.7, per_s=LoadRates(70))
     load = ClusterLoad([], LoadRates(100), [], [], [row], [], [])
-    assert findings_in(load) == ["An unnamed client of shop at ::1 causes 70% of the load."]
+    assert findings_in(load, {}) == ["An unnamed client of shop at ::1 causes 70% of the load."]

@@ -69,7 +69,7 @@ class Case:
             structlog.wrap_logger(None, processors=[lambda *_: ""]),
             highest_generation,
             read_bytes_per_s=1 << 30,
-            watch=Mock(due=lambda: None),
+            watch=Mock(wiped=set, due=lambda: None),
             stuck=Mock(oversized=list),
         )
 

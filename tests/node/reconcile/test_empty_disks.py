@@ -95,9 +95,12 @@ async def test_1_and_3_the_status_tells_an_empty_disk_and_the_old_directory_retu
         assert (code, error["error"]) == (503, NoOwner.code), "the member on n1 is not gone"
 
         await swap(nodes, "n3", away="new", back="old")
-        await nodes.shows("n1", lambda view: not view["nodes"][2]["empty_disk"])
+        await nodes.shows("n1", lambda view: view["nodes"][2]["was_empty"])
+        assert node_rows(await status_of(nodes, "n1"))[2][1] == "down, disk was empty"
         await nodes.start("n3")
         await nodes.ready()
+        await nodes.shows("n1", lambda view: view["nodes"][2]["state"] == "up")
+        await until(lambda: not controller_of(nodes, "n1").watch.wiped())
         assert (await nodes.http("n3", "/v1/cluster/map"))[1] == before
 
 
@@ -173,7 +176,9 @@ async def test_a_wiped_node_that_is_removed_stays_out_until_it_is_added_again(tm
     async with three_nodes(tmp_path) as nodes, ClusterApi(nodes.settings) as api:
         await swap(nodes, "n3", away="old")
         reasons = []
-        for start in (1, 2):
+        for start in (1, 2, 3):
+            if start == 3:  # as in a container without its volume
+                shutil.rmtree(nodes.settings.node("n3").data_dir)
             nodes.running["n3"] = await start_node(
                 nodes.settings, "n3", structlog.get_logger(), left=reasons.append
             )
@@ -188,6 +193,7 @@ async def test_a_wiped_node_that_is_removed_stays_out_until_it_is_added_again(tm
         await controller_of(nodes, "n1").change(lambda now: apply(now, members_of(nodes.settings), 3))
         await nodes.start("n3")
         await nodes.ready("n3")
+        assert (await api.map()).barred == ()
 
 
 async def test_no_report_calls_a_wiped_node_down(tmp_path):

@@ -112,6 +112,11 @@ async function findNode() {
   return Boolean(found);
 }
 
+/** Continue through this member. */
+export function continueThrough(id) {
+  use(baseOf(id));
+}
+
 /** Resolves if the node runs, but does not accept this page's origin. A node accepts those of all members. */
 async function refusal(url) {
   const ask = (mode) => fetch(`${url}health/live`, { mode, signal: AbortSignal.timeout(PROBE_MS), cache: "no-store" });

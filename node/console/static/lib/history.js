@@ -10,7 +10,7 @@
  * @property {number} since
  * @property {number} now
  * @property {Track[]} leaders By partition.
- * @property {Map<string, Track>} nodes The states of the nodes. One that is down only for its disk is "log stopped" or "empty disk".
+ * @property {Map<string, Track>} nodes The states of the nodes. One that is down although it runs has its fault, such as "empty disk".
  * @property {{time_ms: number, nodes: object}[]} samples
  * @property {number} interval The time between two samples.
  * @property {object[]} lag
@@ -62,15 +62,16 @@ export function merged(history, response) {
 }
 
 function initialTracks({ initial, since_ms: time }) {
-  const valueOf = (id, state) => stateOf({ state, full: initial.full.includes(id), empty_disk: initial.empty_disk?.includes(id) });
+  const valueOf = (id, state) => stateOf({ state, full: initial.full.includes(id), fault: initial.faults?.[id] });
   return {
     leaders: initial.leaders.map((value) => [{ time, value }]),
     nodes: new Map(Object.entries(initial.nodes).map(([id, state]) => [id, [{ time, value: valueOf(id, state) }]])),
   };
 }
 
-function stateOf({ state, full, empty_disk: isEmpty }) {
-  return full ? "log stopped" : isEmpty ? "empty disk" : state;
+/** A node of the previous release sends only `full`. */
+function stateOf({ state, full, fault }) {
+  return fault || (full ? "log stopped" : state);
 }
 
 function withChanges(tracks, changes) {

@@ -31,6 +31,12 @@ const TOGETHER_MS = 1000;
 const RELATED_MS = 5000;
 /** A node that is back gets its partitions when it has caught up. */
 const CATCH_UP_MS = 120_000;
+/** By fault that explains an absence: the first sentences of its beginning and of its end. */
+const FAULTS = new Map([
+  ["log stopped", (node) => [`The disk of ${node} became so full that its log stopped.`, `${node} had disk space again`]],
+  ["disk hangs", (node) => [`The disk of ${node} hung.`, `The disk of ${node} responded again`]],
+  ["database outage", (node) => [`${node} had a database outage.`, `${node} had its database again`]],
+]);
 
 /** @returns {Outage[]} In the order of their starts. A direct change of leader is an outage of no length. */
 export function outagesOf({ leaders, now }) {
@@ -61,8 +67,8 @@ export function incidentsOf(history) {
   assign("outages", (outage) =>
     losses.find((loss) => lostLeader(loss, outage)) ?? losses.findLast((loss) => lostQuorum(loss, outage)));
   // A node that was only suspected for a moment, without consequences, is not an incident.
-  const noticed = losses.filter((loss) => loss.isDown || loss.isFull || loss.outages.length);
-  const returns = [...noticed, ...absences.filter((one) => !one.wasUp && (one.isDown || one.isFull))]
+  const noticed = losses.filter((loss) => loss.isDown || loss.outages.length);
+  const returns = [...noticed, ...absences.filter((one) => !one.wasUp && one.isDown)]
     .filter((one) => one.next === "up")
     .map((one) => ({ ...one, outages: [] }))
     .sort((a, b) => a.end - b.end);
@@ -87,19 +93,25 @@ export function closeUp({ time, outages }) {
   return { from: start - margin, to: end + margin };
 }
 
-/** The periods in which a node was suspect or down, and those in which it was full. `next` is the state that ended one. */
+/**
+ * The periods in which a node was not up. `next` is the state that ended one. A `fault` may be known only after a
+ * silence, and then explains it. A node that goes down with a fault begins another period.
+ */
 function absencesOf(node, track) {
   const found = [];
   let open = null;
   track.forEach(({ time, value }, index) => {
-    const [isSilent, isFull] = [["suspect", "down", "empty disk"].includes(value), value === "log stopped"];
-    if (open && !(open.isFull ? isFull : isSilent)) {
+    const [isAbsent, before] = [![undefined, "up", "removed"].includes(value), track[index - 1]?.value];
+    // A node that was down may start with a full disk.
+    const isAnother = open?.fault ? !FAULTS.has(value) : open?.isDown && value === "log stopped";
+    if (open && (!isAbsent || isAnother)) {
       Object.assign(open, { end: time, next: value });
       open = null;
     }
-    if (!isSilent && !isFull) return;
-    if (!open) found.push((open = { node, start: time, end: Infinity, isFull, wasUp: ["up", "log stopped"].includes(track[index - 1]?.value) }));
-    open.isDown ||= value === "down" || value === "empty disk";
+    if (!isAbsent) return;
+    if (!open) found.push((open = { node, start: time, end: Infinity, wasUp: before === "up" || FAULTS.has(before) }));
+    open.isDown ||= value !== "suspect";
+    if (FAULTS.has(value)) open.fault = value;
   });
   return found;
 }
@@ -140,21 +152,21 @@ function bursts(outages) {
   return found;
 }
 
-function lossIncident({ node, start, isDown, isFull, outages, handedOver: given, rebalanced: moved }) {
+function lossIncident({ node, start, isDown, fault, outages, handedOver: given, rebalanced: moved }) {
   const effect = [
     given.length && `It first handed over ${transferred(given)}.`,
     recovery(outages),
     moved.length && `Rebalancing then moved ${transferred(moved)}.`,
   ].filter(Boolean).join(" ");
-  if (given.length && !outages.length && !isFull) return incident("stop", start, node, given, `${node} stopped.`, effect);
-  const cause = isFull ? `The disk of ${node} became so full that its log stopped.` : `${node} ${given.length ? "stopped" : isDown ? "went down" : "did not respond for a moment"}.`;
+  if (given.length && !outages.length && !fault) return incident("stop", start, node, given, `${node} stopped.`, effect);
+  const cause = fault ? FAULTS.get(fault)(node)[0] : `${node} ${given.length ? "stopped" : isDown ? "went down" : "did not respond for a moment"}.`;
   const found = incident("loss", start, node, outages, cause, effect || "No partition changed its leader.");
   return { ...found, related: [...given, ...moved] };
 }
 
-function returnIncident({ node, start, end, wasUp, isFull, outages }) {
+function returnIncident({ node, start, end, wasUp, fault, outages }) {
   const after = wasUp ? ` after ${duration(end - start)}` : "";
-  const cause = `${node} ${isFull ? "had disk space again" : wasUp ? "was back" : "came up"}${after}.`;
+  const cause = `${fault ? FAULTS.get(fault)(node)[1] : `${node} ${wasUp ? "was back" : "came up"}`}${after}.`;
   return incident("return", end, node, outages, cause, outages.length ? `It took over ${transferred(outages)}.` : "");
 }
 

@@ -2,7 +2,7 @@
 
 import { ApiError, authenticate, get } from "./api.js";
 import { assignColors, ownColor } from "./colors.js";
-import { connection, currentBase, failOver, learnMembers, tryHome } from "./connection.js";
+import { connection, continueThrough, currentBase, failOver, learnMembers, tryHome } from "./connection.js";
 import { poll, sleep } from "./poll.js";
 
 const TOKEN_KEY = "allsource.token";
@@ -177,7 +177,8 @@ async function fetchStatus(signal) {
       return found;
     };
     const [found, base] = [await ask(), currentBase()];
-    const newest = isOutside(found) && (await failOver(base)) && currentBase() !== base ? await ask() : found;
+    if (isOutside(found) && (await failOver(base)) && currentBase() === base) await findInsider(found, signal);
+    const newest = isOutside(found) && currentBase() !== base ? await ask() : found;
     signal?.throwIfAborted();
     status = withHealth(newest);
     statusError = null;
@@ -199,6 +200,15 @@ async function fetchStatus(signal) {
 /** Whether the responding node has not joined, or may already have been removed. */
 function isOutside({ joined, node, nodes }) {
   return joined === false || nodes.find(({ id }) => id === node)?.conditions?.some(({ kind }) => kind === "drained");
+}
+
+/** While a partition has no leader, no member is ready. Only a member's status then tells whether it knows the cluster. */
+async function findInsider({ node: outsider, nodes }, signal) {
+  const ask = async ({ id }) => {
+    if (isOutside(await get("/v1/cluster", null, { node: id, signal, timeoutMs: STATUS_TIMEOUT_MS }))) throw new Error(`${id} is outside`);
+    return id;
+  };
+  await Promise.any(nodes.filter(({ id }) => id !== outsider).map(ask)).then(continueThrough, () => {});
 }
 
 /** During a rolling upgrade, the page may continue through a node of the previous release, which reports no states. */

@@ -159,6 +159,7 @@ function trafficCharts(seconds) {
 }
 
 function trafficRemark(history, error) {
+  if (!isJoined(cluster())) return null;
   if (error && !(history && error.code === "unreachable")) return errorBox(error);
   if (!history) return card(null, loading());
   return history.redacted && notice("muted", "Traffic, disk use and replica lag are hidden. They need the role ops or admin.");
@@ -181,7 +182,7 @@ function nodeTable(status, partitions, history, checks) {
     return [
       nodeLabel(node.id),
       stateBadges(node, stopBadge(stopReasonsOf(node, checks))),
-      count(partitions.filter((one) => one.owner === node.id).length),
+      count(isJoined(status) ? partitions.filter((one) => one.owner === node.id).length : null),
       count(partitions.filter((one) => one.replicas.some((replica) => replica.node === node.id)).length),
       ...(hasFigures
         ? [
@@ -199,22 +200,28 @@ function nodeTable(status, partitions, history, checks) {
   return table(columns, status.nodes.map(row));
 }
 
+/** A node that has not joined knows neither the leaders nor the history. */
+function isJoined(status) {
+  return status.joined !== false;
+}
+
 function stopBadge(reasons) {
   return reasons.length > 0 && h("span", { title: reasons.join("; ") }, badge("info", "do not stop"));
 }
 
 /** One group of partitions for each leader. A change replaces only the partitions that it affects. */
 function drawOwners(element, status, partitions) {
-  const leaders = [...(partitions.some((one) => one.owner === null) ? [null] : []), ...status.nodes.map((node) => node.id)];
+  const [none, level, nodes] = isJoined(status) ? ["No leader", "bad", status.nodes] : ["Leader unknown", "muted", []];
+  const leaders = [...(partitions.some((one) => one.owner === null) ? [null] : []), ...nodes.map((node) => node.id)];
   const groups = leaders.map((leader) => {
-    const label = leader === null ? "No leader" : `Led by ${leader}`;
-    const color = leader === null ? "var(--bad)" : nodeColor(leader);
+    const label = leader === null ? none : `Led by ${leader}`;
+    const color = leader === null ? `var(--${level})` : nodeColor(leader);
     const group = [...element.children].find((one) => one.ariaLabel === label) ??
       h("div", { role: "group", "aria-label": label, class: leader === null && "leaderless", style: { "--color": color } },
         h("h3"), h("div", { class: "partitions" }));
     const led = partitions.filter((one) => one.owner === leader);
     update(group.firstChild,
-      leader === null ? badge("bad", label) : nodeLabel(leader), h("span", { class: "hint" }, plural(led.length, "partition")));
+      leader === null ? badge(level, label) : nodeLabel(leader), h("span", { class: "hint" }, plural(led.length, "partition")));
     update(group.lastChild, led.length ? led.map(partitionTile) : h("p", { class: "hint" }, "Leads nothing"));
     return group;
   });

@@ -86,7 +86,7 @@ function zoomLinks({ from, to }) {
 }
 
 function legend() {
-  const keys = { loss: "Node down or full", decision: "Replicas reassigned", election: "Election", outage: "No writes" };
+  const keys = { loss: "Node failure", decision: "Replicas reassigned", election: "Election", outage: "No writes" };
   return h("div", { class: "timeline-legend" },
     Object.entries(keys).map(([kind, label]) => h("span", null, h("i", { class: kind }), label)));
 }
