@@ -435,7 +435,7 @@ COMMANDS = [
     Command("tail --prefix order-", READ_ORDERS),
     Command("export NEW", READ_ALL),
     Command("export NEW --prefix order-", READ_ORDERS),
-    Command("import ORDERS --again", frozenset({"importer"})),  # it compares, and moves a mark
+    Command("import ORDERS --again --new-times", frozenset({"importer"})),  # it compares, and moves a mark
     Command("import LINES", APPEND_ORDERS),
     Command("move DATABASE", NOBODY),  # it needs several roles
     Command("truncate order-1 --before 1 --yes", DELETE_ORDERS),
