@@ -6,6 +6,7 @@ import shlex
 import subprocess
 import sys
 from pathlib import Path
+from urllib.error import HTTPError
 from urllib.request import urlopen
 
 import yaml
@@ -21,7 +22,10 @@ def has_a_ready_node(prometheus):
     try:
         with urlopen(f"http://{prometheus}/api/v1/query?query=allsource_ready==1", timeout=10) as response:
             return bool(json.load(response)["data"]["result"])
-    except OSError:  # Prometheus is starting
+    except HTTPError as error:  # Prometheus is starting
+        error.close()
+        return False
+    except OSError:
         return False
 
 
