@@ -385,7 +385,7 @@ def test_a_removal_spares_the_events_that_the_page_does_not_show(page, cluster, 
     link(page, "Follow live").click()
     expect(page.get_by_role("status", name="Live view")).to_have_text("Live")
     append(cluster, stream, 1)
-    expect(rows(page).first).to_contain_text("4")
+    expect(rows(page).first.locator(".event-number")).to_have_text("4")
     button(page, "Pause").click()
     is_refused(4)
 
