@@ -41,7 +41,16 @@ def disk(base: Path, tmp_path: Path) -> Path:
     for file in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
         shutil.copy(ROOT / file, root / "src")
     install = "python -m venv /opt/allsource && /opt/allsource/bin/pip install /src"
-    run(tool("chroot"), root, "sh", "-c", install, env={"PATH": "/usr/bin"}, umask=0o022, timeout=1200)
+    run(
+        tool("chroot"),
+        root,
+        "sh",
+        "-c",
+        install,
+        env={"PATH": "/usr/local/bin:/usr/bin"},
+        umask=0o022,
+        timeout=1200,
+    )
     (root / "etc/hostname").write_text("db1\n")
     (root / "etc/hosts").write_text("127.0.0.1 localhost db1.example.com db1\n")
     (root / "etc/systemd/system/test.service").write_text(TEST_UNIT)
