@@ -10,7 +10,7 @@ founding       distinguishes one founding of a cluster from another
 recovery       keeps replica names unique across restores and forced recoveries
 departure      the notice that a drained node gives its load balancers
 erasure        when a node may erase a replica
-oversized      which replicas a node with a full disk copies anew
+oversized      which replicas a node with a full disk copies again
 inventory      where the replicas are, their bytes, and each machine's space
 copy_plan      which new replicas arrive as tables, and from which peers
 space          how full a machine is, and whether the next part of a copy fits

@@ -1,4 +1,4 @@
-"""Chooses the replicas that a node copies anew, because it cannot write its log (rule 57).
+"""Chooses the replicas that a node copies again, because it cannot write its log (rule 57).
 
 Such a node receives no deletion records, so it keeps the events that its peers have removed. A replica is
 *oversized* if it is much larger than the peers' replicas. A new copy frees the difference. The node then
@@ -16,7 +16,7 @@ _SHARE_MAX = 2 / 3
 """Two measurements of the same data can differ this much, because each may be wrong by a fifth."""
 
 
-def to_copy_anew(
+def to_copy_again(
     inventory: Inventory, node: str, partitions: Collection[int], space: Space, unused_bytes: int
 ) -> list[int]:
     """The fewest oversized replicas among the node's `partitions` whose new copies fit (rule 54), beside

@@ -18,7 +18,7 @@ A node whose disk is too full is *stuck*, and retries the write four times a sec
 on a write, so it drops messages, like a lossy network, and stops the core's clock, like a paused process.
 No work accumulates. At each retry it tells its peers that it is stuck. It still learns from heartbeats
 which nodes are alive and which lead, and its listeners forward requests to them. It also releases the
-replicas that have moved or are copied anew, because their space may end the shortage (rule 57).
+replicas that have moved or are copied again, because their space may end the shortage (rule 57).
 
 An unreadable record affects only its partition on this node (rule 17): the core gives up the group
 (`MultiRaft.quarantine`), whether a write, the core or a reader found the corruption.

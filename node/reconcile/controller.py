@@ -82,7 +82,7 @@ class StuckReplicas(NamedTuple):
     """What the `Eraser` needs to replace the replicas of a node that cannot write its log (rule 57)."""
 
     oversized: Callable[[], Sequence[int]]
-    """Returns the partitions to copy anew. There are none while the node can write."""
+    """Returns the partitions to copy again. There are none while the node can write."""
     outcomes: Callable[[], int]
     """Returns a number that stays the same for as long as the node serves nothing."""
     release: Callable[[Sequence[int]], None]
@@ -364,7 +364,7 @@ class Eraser:
         if unread:
             self.reading = asyncio.create_task(self._verify_all(unread), name="verify other replicas")
         elif oversized := self._stuck.oversized():
-            self.reading = asyncio.create_task(self._copy_anew(oversized), name="replace replicas")
+            self.reading = asyncio.create_task(self._copy_again(oversized), name="replace replicas")
 
     def stop(self) -> None:
         """Cancel the reads."""
@@ -430,7 +430,7 @@ class Eraser:
         if verdict() is ErasureStep.ERASE:
             self._reconciler.erase([partition])
 
-    async def _copy_anew(self, partitions: Sequence[int]) -> None:
+    async def _copy_again(self, partitions: Sequence[int]) -> None:
         """Replace these replicas together, because fewer would leave no space for their copies. They stay
         in their groups until they are erased, so the node can use them if it gets space meanwhile."""
         outcomes, kept = self._stuck.outcomes(), {p: self._reconciler.generation_of(p) for p in partitions}
@@ -461,7 +461,7 @@ class Eraser:
         named = self._reconciler.map.generation_at
         if may_continue(was_read=True) and all(named(p, self._node_id) != kept[p] for p in partitions):
             self._log.warning(
-                "the disk is too full to receive deletions; copying these replicas anew",
+                "the disk is too full to receive deletions; copying these replicas again",
                 partitions=sorted(partitions),
             )
             self._stuck.release(partitions)

@@ -19,7 +19,7 @@ from allsource.cluster.membership.decisions import EmptyDisk
 from allsource.cluster.membership.domains import FailureDomains
 from allsource.cluster.membership.founding import founding_id
 from allsource.cluster.membership.inventory import Inventory
-from allsource.cluster.membership.oversized import to_copy_anew
+from allsource.cluster.membership.oversized import to_copy_again
 from allsource.cluster.membership.pauses import MEMORY_US
 from allsource.cluster.membership.recovery import highest_generation
 from allsource.cluster.membership.replacement import is_wiped
@@ -456,7 +456,7 @@ def _oversized(base: _Base, watch: PlacementWatch) -> list[int]:
         return []
     voting = [p for p in range(present.partitions) if replica.hosts(p) and node in present.nodes_of(p)]
     unused = base.context.storage.properties().get("disk_free_bytes", 0)
-    return to_copy_anew(inventory, node, voting, space, unused)
+    return to_copy_again(inventory, node, voting, space, unused)
 
 
 def _build_retention(base: _Base, suspension: Suspension) -> Retention:

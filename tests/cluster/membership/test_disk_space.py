@@ -11,7 +11,7 @@ from allsource.cluster.membership import changes
 from allsource.cluster.membership.cluster_map import Member
 from allsource.cluster.membership.decisions import Action, Obstacle
 from allsource.cluster.membership.inventory import HeldReplica
-from allsource.cluster.membership.oversized import to_copy_anew
+from allsource.cluster.membership.oversized import to_copy_again
 from allsource.cluster.membership.plan import difference, space_changes
 from allsource.cluster.membership.relief import BackOff, Relief, reliefs
 from allsource.cluster.membership.repair import outlooks, with_overdue
@@ -373,16 +373,16 @@ def test_8_a_store_grows_until_no_machine_has_room_and_no_replica_returns():
         ([0.25, 0, 0], [0, 0, 0], 0.25, [0]),  # an empty store needs no working space
     ],
 )
-def test_14_a_stuck_node_copies_the_fewest_replicas_anew_that_make_room(own, elsewhere, working, copied):
+def test_14_a_stuck_node_copies_the_fewest_replicas_again_that_make_room(own, elsewhere, working, copied):
     """Sizes are in reserves, and the node has half of one."""
     known = inventory(founded(3), sizes=[int(size * RESERVE) for size in elsewhere] + [0] * 29)
     for partition, size in enumerate(own):
         known.replicas[partition]["n2"] = HeldReplica(int(size * RESERVE), leads=True, is_hosted=True)
         known.replicas[partition]["n1"] = known.replicas[partition]["n1"]._replace(leads=True)
     space, unused = Space(RESERVE // 2, RESERVE, int(sum(own) * RESERVE)), int((0.5 + working) * RESERVE)
-    assert to_copy_anew(known, "n2", range(3), space, unused) == copied
-    assert to_copy_anew(known, "n2", range(3), space._replace(is_checkpointed=True), unused) == []
-    assert to_copy_anew(replace(known, down=["n1", "n3"]), "n2", range(3), space, unused) == []
+    assert to_copy_again(known, "n2", range(3), space, unused) == copied
+    assert to_copy_again(known, "n2", range(3), space._replace(is_checkpointed=True), unused) == []
+    assert to_copy_again(replace(known, down=["n1", "n3"]), "n2", range(3), space, unused) == []
 
 
 def test_5_the_status_does_not_blame_the_space_of_a_machine_that_has_every_partition():
