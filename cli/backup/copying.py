@@ -25,7 +25,7 @@ from allsource.cli.backup.manifest import (
     Manifest,
     Segment,
     SegmentEncoder,
-    outline,
+    verified_entries,
 )
 from allsource.cli.backup.waiting import Waiting, waiting_deletions
 from allsource.cli.control.status import ClusterStatus
@@ -101,11 +101,11 @@ class Nodes:
         return [_PartitionCut(*pair) for pair in zip(cut.indexes, cut.leaders, strict=True)]
 
     async def page(self, node: str, partition: int, first: int, last: int) -> tuple[LogPage, list[Entry]]:
-        """A verified page and its `outline`. Raises `_NodeFailed`."""
+        """A verified page and its entries. Raises `_NodeFailed`."""
         body = await self._request(node, f"/logs/{partition}?from={first}&to={last}")
         try:
             page = msgspec.msgpack.decode(body, type=LogPage)
-            return page, outline(page.records)
+            return page, verified_entries(page.records)
         except (msgspec.DecodeError, Corrupt) as error:
             raise _NodeFailed(f"{node} sent a damaged page of partition {partition}: {error}") from None
 
@@ -302,7 +302,7 @@ def _history_of(page: LogPage, index: int) -> int:
 
 
 def _continuation(end: LogEnd, page: LogPage, entries: list[Entry]) -> list[Entry] | None:
-    """The page's outline as it follows a log with this end. None if the node has another history."""
+    """The page's entries as they follow a log with this end. None if the node has another history."""
     history = _history_of(page, end.index)
     if end.index and (page.previous_term, history) != (end.term, end.history):
         return None

@@ -44,5 +44,5 @@ Modules
 
 Constraints
     No asyncio, threads, sockets, files, clocks or randomness. Callers pass in times and ids; the exception
-    is `events.new_event_id`. From the rest of allsource, this package imports only `storage.kernels`.
+    is `events.new_event_id`. This package imports nothing from the rest of allsource.
 """

@@ -1,15 +1,19 @@
-"""Reformatting JSON text (one line, ASCII) preserves its value."""
+"""JSON text is validated strictly, and reformatting it (one line, ASCII) preserves its value."""
 
 from __future__ import annotations
 
 import json
+from random import Random
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from allsource.storage.model.json_text import check_json, in_ascii, is_json, one_line
+from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.events import JSON, Event
+from allsource.storage.model.json_text import all_json, check_json, in_ascii, is_json, one_line
 from tests.json_values import JSON_VALUES
+from tests.seeds import draw_seed
 
 
 @given(JSON_VALUES, st.sampled_from([None, 1, "\t"]), st.booleans())
@@ -78,3 +82,46 @@ def test_invalid_json_is_rejected(raw: bytes) -> None:
 def test_a_duplicate_key_is_json() -> None:
     assert is_json(b'{"a": 1, "a": 2}')
     check_json(b'{"a": 1, "a": 2}', "data")
+
+
+JSON_PIECES = [
+    *(bytes([byte]) for byte in b'{}[]:,"\\ \n\r\t\f\v\0-+.eE019u\x7f\x80\xbf\xc0\xc2\xff'),
+    *(b"true", b"null", b"NaN", b"-Infinity", b"1e999", b"\xef\xbb\xbf", b"[" * 70, b'{"a":' * 70),
+    *(b"\\ud800", b"\\udc00", b"\\uD83D\\uDE00", b"\\udbff\\u0041", b"\\u00g0", b"\\x"),
+    *(b"\xc1\xbf", b"\xe0\x9f\xbf", b"\xed\xa0\x80", b"\xf0\x8f\xbf\xbf", b"\xf4\x90\x80\x80", b"\xf5\x80"),
+]
+DOCUMENTS = (
+    '{"a": [1, -2.5e-3, true, null], "é\U0001f600": {"b": "x\\n\\u00e9\\ud83d\\ude00"}, "a": {}}'.encode(),
+    b"[18446744073709551616, -9223372036854775809, -0, -0.0, 0.1, 1.7976931348623157e308, 5e-324]",
+    b'"text"',
+    b"",
+)
+
+
+def refuse(constant):
+    raise ValueError(constant)
+
+
+def test_damaged_text_is_judged_and_parsed_as_the_standard_library_does() -> None:
+    random = Random(draw_seed())
+    for _ in range(5000):
+        raw = random.choice(DOCUMENTS)
+        for _ in range(random.randrange(4)):
+            at = random.randint(0, len(raw))
+            raw = raw[:at] + random.choice((b"", *JSON_PIECES)) + raw[at + random.randrange(3) :]
+        try:
+            value = json.loads(raw.decode(), parse_constant=refuse)
+        except ValueError:
+            assert (is_json(raw), all_json((b"1", raw))) == (False, False), raw
+            with pytest.raises(InvalidRequest):
+                check_json(raw, "data")
+        else:
+            check_json(raw, "data")
+            assert is_json(raw), raw
+            assert all_json((b"1", raw)) or b"\\ud" in raw.lower(), raw
+            assert repr(Event("s", 1, 0, 1, 1, bytes(16), "T", raw, b"", JSON, 0).json()) == repr(value)
+
+
+@pytest.mark.parametrize("text", ["1", bytearray(b"1"), None])
+def test_a_column_of_json_holds_only_bytes(text) -> None:
+    assert not all_json((b"1", text))
