@@ -42,6 +42,7 @@ from allsource.storage.model.deletion.erasure_receipt import (
     ErasureReceipt,
     ReceiptId,
     not_scavenged,
+    with_erased_timers,
 )
 from allsource.storage.model.errors import (
     AllsourceError,
@@ -279,6 +280,8 @@ def _replicas_of(
         return DataCopy(_REPLICAS, node, *refusal.args)
     if report["problems"]:
         return DataCopy(_REPLICAS, node, "; ".join(report["problems"]), _solve(node))
+    if total := report["erased_timers"]:  # the user may not have the right to see their streams
+        return with_erased_timers(_REPLICAS, node, total, f"the log of {node} has their names")
     return not_scavenged(_REPLICAS, node)
 
 

@@ -50,6 +50,7 @@ class ScavengeReport(TypedDict):
     requested: Annotated[int, Meta(description="The id of the newest request; 0 after a restart.")]
     finished: Annotated[int, Meta(description="The requests up to this id have ended.")]
     problems: Annotated[list[str], Meta(description="Why the last finished request is incomplete.")]
+    erased_timers: Annotated[int, Meta(description="Pending timers that keep a receipt incomplete.")]
     pending_deletions: Annotated[int, Meta(description="Deletions whose data is still in the log.")]
     rewritten_entries: Annotated[int, Meta(description="Since the node started.")]
     removed_bytes: Annotated[int, Meta(description="Since the node started.")]

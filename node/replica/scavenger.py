@@ -36,6 +36,7 @@ from allsource.node.replica.driver import Driver
 from allsource.node.replica.last_backup import LastBackup
 from allsource.node.requests.background import Background
 from allsource.node.requests.internal import SubmitSystem, call
+from allsource.node.retention.erased_timers import erased_timers
 from allsource.storage.interface import INDEX_MAX, Storage, needs_purge
 from allsource.storage.model.appends.priority import Priority
 from allsource.storage.model.cleanup.scavenge import (
@@ -45,6 +46,7 @@ from allsource.storage.model.cleanup.scavenge import (
     progress_of,
     rewritten_as_of,
 )
+from allsource.storage.model.deletion.erasure_receipt import summarized
 from allsource.storage.model.errors import AllsourceError, Corrupt, NotFound, Overloaded
 from allsource.storage.model.partition import deletions_stream
 
@@ -259,6 +261,8 @@ class Scavenger:
         """Why the newest finished request is incomplete."""
         self._unapplied: list[str] = []
         """Why the newest request could not make its own deletions."""
+        self._erased_timers = 0
+        """How many have kept the newest finished request from confirming the erasures (rule 146)."""
         self._state = "idle"
         self._pending: dict[int, int] = {}
         """By partition, the deletion records whose data is still in the log."""
@@ -315,6 +319,7 @@ class Scavenger:
             "requested": self._requested,
             "finished": 0 if is_held else self._finished,
             "problems": self._problems,
+            "erased_timers": self._erased_timers,
             "pending_deletions": sum(self._pending.values()),
             "rewritten_entries": self._rewritten_entries,
             "removed_bytes": self._removed_bytes,
@@ -374,8 +379,9 @@ class Scavenger:
             for observe in self.before_round:
                 await observe()
             if request > self._finished:
+                self._erased_timers = await self._count_erased_timers() if covering > self._coverage else 0
                 problems = [*self._unapplied, *await self._serve(request)]
-                if not problems and covering > self._coverage:
+                if not problems and not self._erased_timers and covering > self._coverage:
                     await self._confirm(covering)
             else:
                 pause_s = await self._background()
@@ -392,6 +398,14 @@ class Scavenger:
             self._log.info("finished the requested scavenge", problems=problems)
         self._task, self._state = None, "idle"
         self._timer = self._loop.call_later(0 if self._requested > request else pause_s, self._wake)
+
+    async def _count_erased_timers(self) -> int:
+        total, first = await summarized(erased_timers(self._storage, self._commits(), self.background))
+        if total:
+            self._log.warning(
+                "pending timers were set together with erased events", total=total, first=first
+            )
+        return total
 
     async def _background(self) -> float:
         """One round. Returns the pause until the next."""

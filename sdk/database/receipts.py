@@ -15,9 +15,10 @@ from allsource.storage.model.deletion.erasure_receipt import (
     ErasureReceipt,
     ReceiptId,
     not_scavenged,
+    with_erased_timers,
 )
 from allsource.storage.model.errors import InvalidRequest
-from allsource.storage.postgres.scavenging import confirmed_deletions
+from allsource.storage.postgres.scavenging import confirmed_deletions, remaining_timers
 from allsource.storage.receipts.issuing import issue
 
 _KIND = "database"
@@ -50,4 +51,6 @@ class Receipts:
         if scavenge is not None and not scavenge.cancelled() and (error := scavenge.exception()):
             step = "solve that, and run `allsource scavenge` as the role that owns the tables"
             return [DataCopy(_KIND, name, str(error), step)]
+        if (timers := await remaining_timers(self._store.fetch)).total:
+            return [with_erased_timers(_KIND, name, timers.total, ", ".join(timers.first))]
         return [not_scavenged(_KIND, name)]

@@ -16,6 +16,8 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
+import msgspec
+
 from allsource.config.schema import Limits
 from allsource.storage.embedded import scavenging
 from allsource.storage.embedded.scavenging import Run, ScavengeResult
@@ -31,12 +33,13 @@ from allsource.storage.model.cleanup.retention_plan import (
     slowest_follower,
 )
 from allsource.storage.model.deletion.deletions import DeletionState, expiry
+from allsource.storage.model.deletion.erasure_receipt import ErasedTimers, summarized
 from allsource.storage.model.deletion.retention import Policies, RetentionPolicy, policy_for
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.events import new_event_id
 from allsource.storage.model.partition import DELETIONS, PARTITION_COUNT, POLICY_STREAM
 from allsource.storage.model.times import as_datetime, as_microseconds
-from allsource.storage.postgres import deleting, group_positions, purging
+from allsource.storage.postgres import deleting, group_positions, purging, timers
 from allsource.storage.postgres.appending import Appending
 from allsource.storage.postgres.deleting import STREAM_STATES, state_in
 from allsource.storage.postgres.driver import IS_WRITABLE, Fetch
@@ -79,10 +82,9 @@ _STORE = "INSERT INTO meta VALUES ($1, $2) ON CONFLICT (name) DO UPDATE SET valu
 _UNPURGED_ERRORS = f"SELECT (SELECT value FROM meta WHERE name = '{UNPURGED}')"
 _ERRORS_PURGED = f"DELETE FROM meta WHERE name = '{UNPURGED}' AND value = $1"
 _TABLE_SIZE = "SELECT pg_total_relation_size('events')"
-_CONFIRMED = "SELECT (SELECT value FROM meta WHERE name = 'confirmed')"
-_CONFIRM = (
-    "INSERT INTO meta VALUES ('confirmed', $1) ON CONFLICT (name) DO UPDATE SET value = excluded.value"
-)
+_CONFIRMED, _ERASED_TIMERS = "confirmed", "erased-timers"
+_GET_META = "SELECT (SELECT value FROM meta WHERE name = $1)"
+_SET_META = "INSERT INTO meta VALUES ($1, $2) ON CONFLICT (name) DO UPDATE SET value = excluded.value"
 
 
 async def unpurged(fetch: Fetch) -> int:
@@ -93,8 +95,14 @@ async def unpurged(fetch: Fetch) -> int:
 
 async def confirmed_deletions(fetch: Fetch) -> int:
     """How many deletions had happened when the last complete scavenge began (rule 143)."""
-    ((confirmed,),) = await fetch(_CONFIRMED)
+    ((confirmed,),) = await fetch(_GET_META, _CONFIRMED)
     return int(confirmed or 0)
+
+
+async def remaining_timers(fetch: Fetch) -> ErasedTimers:
+    """The timers that have kept the last complete scavenge from confirming the erasures."""
+    ((found,),) = await fetch(_GET_META, _ERASED_TIMERS)
+    return msgspec.json.decode(found, type=ErasedTimers) if found else ErasedTimers()
 
 
 async def preview(fetch: Fetch, policies: Policies, now_us: int) -> list[Expired]:
@@ -178,9 +186,13 @@ class Scavenging:
     async def _run_and_confirm(self, run: Run) -> ScavengeResult:
         """The purge covers later deletions too, but the run may have missed what derives from them."""
         ((records, _),) = await self._pool.fetch(_RECORDS, DELETIONS, prefix_end(DELETIONS))
+        is_confirmed = records <= await confirmed_deletions(self._pool.fetch)
+        left = ErasedTimers() if is_confirmed else await summarized(timers.erased_timers(self._pool.fetch))
         result = await self._run(run, None)
         if records > await confirmed_deletions(self._pool.fetch):
-            await self._pool.fetch(_CONFIRM, b"%d" % records)
+            await self._pool.fetch(_SET_META, _ERASED_TIMERS, msgspec.json.encode(left))
+            if not left.total:
+                await self._pool.fetch(_SET_META, _CONFIRMED, b"%d" % records)
         return result
 
     async def _run_with_lease(self, run: Run) -> ScavengeResult:

@@ -8,14 +8,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from allsource.storage.model.deletion.deletions import Deletion
 from allsource.storage.model.entry import Append, Place
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.packing import pack
-from allsource.storage.model.timer_state.timer_labels import lacking, set_with
+from allsource.storage.model.timer_state.timer_labels import by_append, set_with
 from allsource.storage.model.timer_state.timer_records import StoredTimer, StreamTimers, placed, timers_in
+from allsource.storage.postgres.deleting import HAS_CONTENT, STREAM_STATES, state_in
 from allsource.storage.postgres.driver import Fetch
 from allsource.storage.postgres.log_tables import HAS_LABELS, RAISE_FORMAT_FOR_LABELS
 from allsource.storage.reading.timers import NEVER, DueStreams, QueuePage
@@ -30,13 +31,23 @@ EVER_USED = f"SELECT {HAS_LABELS} FROM store"
 """If it is false, the table is empty, or does not exist yet."""
 _OF_STREAMS = "SELECT record, append_position FROM timers WHERE stream_id = ANY ($1::text[])"
 _WITH_TIME = "SELECT record, append_position, changed_us FROM timers WHERE stream_id = $1"
-_PARTS = """
-    SELECT DISTINCT labels, (date_part('epoch', timestamp) * 1000000)::bigint FROM events
+_PARTS = f"""
+    SELECT labels, (date_part('epoch', timestamp) * 1000000)::bigint, max(version), bool_or({HAS_CONTENT})
+    FROM events
     WHERE partition_id = $1 AND append_position = $2 AND stream_id = $3
     AND position BETWEEN $2 AND coalesce((
         SELECT position FROM events WHERE partition_id = $1 AND position > $2 AND append_position <> $2
         ORDER BY position LIMIT 1
     ), 1::bigint << 62)
+    GROUP BY 1, 2
+"""
+_STATES = f"""
+    SELECT t.stream_id, found.partition_id, found.state FROM (
+        SELECT stream_id FROM timers WHERE stream_id > $1 AND queued_us IS NOT NULL
+        ORDER BY stream_id LIMIT 1000
+    ) t LEFT JOIN LATERAL (
+        SELECT s.partition_id, record.state FROM {STREAM_STATES} WHERE s.stream_id = t.stream_id LIMIT 1
+    ) found ON true ORDER BY t.stream_id
 """
 INSERT = "INSERT INTO timers (stream_id, queued_us, record, changed_us, append_position)"
 OR_REPLACE = """
@@ -67,33 +78,66 @@ async def records_of(fetch: Fetch, streams: Sequence[str]) -> dict[str, tuple[St
     return {timers.stream: (timers, Place(at, 0)) for timers, at in records}
 
 
+class _Part(NamedTuple):
+    """A stream's events with the same labels in one append."""
+
+    labels: list[str] | None
+    timestamp_us: int
+    last_version: int
+    has_content: bool
+
+
+async def _by_append(
+    fetch: Fetch, partition: int, stream: str, lacking: tuple[str, ...] = ()
+) -> AsyncIterator[tuple[list[StoredTimer], list[_Part], bool]]:
+    """`by_append`, with the stream's parts in each append, and whether these may be of another append:
+    releases up to 0.12 gave an append without events the place of the partition's next append."""
+    for content, position, changed_us in await fetch(_WITH_TIME, stream):
+        record = timers_in(content)
+        for (set_at, ordinal), timers in by_append(record, Place(position, 0), lacking=lacking).items():
+            rows = [] if ordinal == _WITHOUT_EVENTS else await fetch(_PARTS, partition, set_at, stream)
+            parts = [_Part(*row) for row in rows]
+            # If the newest record has this place and another time, the append with the events set no timer.
+            if record.requests and set_at == position and all(p.timestamp_us != changed_us for p in parts):
+                continue
+            yield timers, parts, bool(record.requests)
+
+
 async def timers_set_with(
     fetch: Fetch, partition: int, stream: str, labels: tuple[str, ...]
 ) -> list[StoredTimer]:
-    """The stream's pending timers that lack these labels, although their append has them.
-
-    Releases up to 0.12 gave an append without events the place of the partition's next append. Raises
-    `InvalidRequest` if a timer may be of either.
-    """
-    found = []
-    for content, position, changed_us in await fetch(_WITH_TIME, stream):
-        record = timers_in(content)
-        for (set_at, ordinal), timers in lacking(record, Place(position, 0), labels).items():
-            parts = [] if ordinal == _WITHOUT_EVENTS else await fetch(_PARTS, partition, set_at, stream)
-            # If the newest record has this place and another time, the append with the events set no timer.
-            if record.requests and set_at == position and all(at_us != changed_us for _, at_us in parts):
-                continue
-            found += set_with(labels, timers, [part_labels or () for part_labels, _ in parts])
-        if found and record.requests:
-            names = [timer.name for timer in found]
-            raise InvalidRequest(
-                f"stream {stream!r} has timers without the labels that may belong to an append with them:"
-                f" {', '.join(map(repr, names))}. Cancel these timers or set them again, and repeat the"
-                " erasure. Nothing was erased",
-                stream=stream,
-                timers=names,
-            )
+    """The stream's pending timers that lack these labels, although their append has them. Raises
+    `InvalidRequest` if a timer may be of another append."""
+    appends = [each async for each in _by_append(fetch, partition, stream, labels)]
+    found = [
+        timer
+        for timers, parts, _ in appends
+        for timer in set_with(labels, timers, [part.labels or () for part in parts])
+    ]
+    if found and any(is_uncertain for _, _, is_uncertain in appends):
+        names = [timer.name for timer in found]
+        raise InvalidRequest(
+            f"stream {stream!r} has timers without the labels that may belong to an append with them:"
+            f" {', '.join(map(repr, names))}. Cancel these timers or set them again, and repeat the"
+            " erasure. Nothing was erased",
+            stream=stream,
+            timers=names,
+        )
     return found
+
+
+async def erased_timers(fetch: Fetch) -> AsyncIterator[tuple[str, str]]:
+    """The stream and the name of each pending timer that was set together with erased events (rule 146)."""
+    ((is_used,),) = await fetch(EVER_USED)
+    after = ""
+    while is_used and (rows := await fetch(_STATES, after)):
+        for after, partition, encoded in rows:
+            if (state := state_in(encoded)).removals.erased:
+                async for timers, parts, _ in _by_append(fetch, partition, after):
+                    kept = [part for part in parts if part.last_version >= state.first_version]
+                    if kept and not any(part.has_content for part in kept):
+                        for timer in timers:
+                            yield after, timer.name
 
 
 async def may_exist(connection: Any, command: Deletion) -> bool:

@@ -12,13 +12,13 @@ from typing import NamedTuple
 
 from allsource.storage.interface import INDEX_MAX, Storage
 from allsource.storage.model.cleanup.scavenge import progress_of
-from allsource.storage.model.entry import Entry, Place
+from allsource.storage.model.entry import Entry, Part, Place
 from allsource.storage.model.errors import Corrupt, Overloaded
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.lookups import Lookups
 from allsource.storage.model.recent import Recent
 from allsource.storage.model.timer_rules.timed_append import DueStream
-from allsource.storage.model.timer_state.timer_labels import lacking, set_with
+from allsource.storage.model.timer_state.timer_labels import by_append, set_with
 from allsource.storage.model.timer_state.timer_records import (
     COUNT_MARK,
     FROM_MARK,
@@ -198,12 +198,16 @@ def timers_set_with(
     """The stream's pending timers that lack these labels, although their append has them. Raises
     `Corrupt`."""
     found = []
-    for (index, ordinal), timers in lacking(*timers_at(log, partition, stream, bound), labels).items():
-        (entry,) = log.entries_at(partition, [index])
-        appends = entry.appends[ordinal : ordinal + 1]  # scavenging may have left only a gap
-        parts = [part.labels for append in appends for part in append.parts if part.stream == stream]
-        found += set_with(labels, timers, parts)
+    for place, timers in by_append(*timers_at(log, partition, stream, bound), lacking=labels).items():
+        found += set_with(labels, timers, [part.labels for part in parts_at(log, partition, stream, place)])
     return found
+
+
+def parts_at(log: Storage, partition: int, stream: str, place: Place) -> list[Part]:
+    """The stream's parts in the append at this place. Raises `Corrupt`."""
+    (entry,) = log.entries_at(partition, [place.index])
+    appends = entry.appends[place.ordinal : place.ordinal + 1]  # scavenging may have left only a gap
+    return [part for append in appends for part in append.parts if part.stream == stream]
 
 
 class TimersAsOf(NamedTuple):

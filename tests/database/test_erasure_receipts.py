@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import json
+from datetime import timedelta
 
-from allsource import Client, NewEvent
+from allsource import Client, NewEvent, Timer
 from allsource.cli.app import run
 from allsource.storage.postgres.target import parse_target
+from tests.support.erased_timers import leave_timers
 from tests.support.postgres import sql
 from tests.waiting import DEADLINE_S
 
@@ -26,6 +28,23 @@ async def test_a_client_completes_an_erasure(own_url):
         await client.erase("customer", [2])
         assert (await client.erasure_receipt(first.receipt_id)).is_complete
         assert not (await client.erasure_receipt()).is_complete
+
+
+async def test_a_receipt_names_the_timers_that_were_set_with_erased_events(own_url):
+    async def final_receipt():
+        receipt = await client.erasure_receipt(scavenge=True)
+        while any(copy.is_in_progress for copy in receipt.copies):
+            await asyncio.sleep(0.02)
+            receipt = await client.erasure_receipt(receipt.receipt_id)
+        return receipt
+
+    async with Client(own_url, timeout_s=DEADLINE_S) as client, asyncio.timeout(DEADLINE_S):
+        await leave_timers(client, "personal")
+        (copy,) = (await final_receipt()).copies
+        assert copy.problem.endswith(": 'leaks' of stream 'order', 'wanted' of stream 'order'")
+        again = Timer("wanted", timedelta(days=1), NewEvent.json("T", 0))
+        await client.append("order", [], timers=[again], cancel_timers=["leaks"])
+        assert (await final_receipt()).is_complete
 
 
 def test_a_role_that_may_only_erase_gets_a_step_for_the_owner(own_url, capsys):

@@ -7,10 +7,12 @@ nothing is stored for it, and it can be asked for again.
 from __future__ import annotations
 
 import re
+from collections.abc import AsyncIterable
 from hashlib import blake2b
 from typing import Any, NamedTuple
 
 from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.printable import pluralize
 from allsource.storage.model.times import rfc3339
 
 _ID = re.compile(r"([0-9]{1,18})-([0-9]{1,17})-([0-9a-f]{6})")
@@ -21,7 +23,7 @@ UNSEEN = (
     "what applications and consumer groups without a table or notices have stored, logged or sent",
     "what a read model has kept from the erasures before it was given notices=True",
     "what read models and exports keep of events that were deleted, and whose stream was not erased",
-    "after an erasure by label, the events and timers that lack the label, such as the timers of 0.12",
+    "after an erasure by label, the events and timers of appends without the label",
     "rows of an outbox that are not relayed yet",
     "deleted rows of an outbox or a read model in their database's logs, statistics and unvacuumed files",
     "stream names, tags and event types, which an erasure keeps",
@@ -101,6 +103,38 @@ def not_scavenged(kind: str, name: str) -> DataCopy:
 
 START = "start a scavenge with `allsource receipt`"
 """The next step of a copy that is `not_scavenged`."""
+
+
+NAMED_TIMERS_MAX = 20
+
+
+class ErasedTimers(NamedTuple):
+    """The pending timers that were set together with erased events (rule 146)."""
+
+    total: int = 0
+    first: tuple[str, ...] = ()
+    """The descriptions of up to `NAMED_TIMERS_MAX`."""
+
+
+async def summarized(timers: AsyncIterable[tuple[str, str]]) -> ErasedTimers:
+    """Count the timers with these streams and names."""
+    total, first = 0, list[str]()
+    async for stream, name in timers:
+        if (total := total + 1) <= NAMED_TIMERS_MAX:
+            first.append(f"{name!r} of stream {stream!r}")
+    return ErasedTimers(total, tuple(first))
+
+
+def with_erased_timers(kind: str, name: str, total: int, which: str) -> DataCopy:
+    """A copy that has `ErasedTimers`. `which` names them, or says where their names are."""
+    return DataCopy(
+        kind,
+        name,
+        f"{pluralize(total, 'pending timer was', 'pending timers were')} set together with erased events,"
+        f" and may hold their data: {which}",
+        "cancel each with `allsource append STREAM --no-event --cancel-timer NAME`, or set it again"
+        " to keep it",
+    )
 
 
 def receipt_json(receipt: ErasureReceipt) -> dict[str, Any]:

@@ -13,14 +13,17 @@ from allsource.storage.model.timer_state.timer_history import NOWHERE, row_in
 from allsource.storage.model.timer_state.timer_records import StoredTimer, StreamTimers, key_of, placed
 
 
-def lacking(timers: StreamTimers, place: Place, labels: Collection[str]) -> dict[Place, list[StoredTimer]]:
-    """The pending timers without these labels, by the append that has set them. `place` is the record's."""
-    history, by_append = placed(timers, place).history, dict[Place, list[StoredTimer]]()
+def by_append(
+    timers: StreamTimers, place: Place, *, lacking: Collection[str] = ()
+) -> dict[Place, list[StoredTimer]]:
+    """The pending timers by the append that has set them, except those that have the labels `lacking`.
+    `place` is the record's."""
+    history, found = placed(timers, place).history, dict[Place, list[StoredTimer]]()
     for timer in timers.pending:
         set_at = row_in(history, key_of(timer.name)).set_at
-        if set_at != NOWHERE and not set(labels).issubset(timer.labels):
-            by_append.setdefault(set_at, []).append(timer)
-    return by_append
+        if set_at != NOWHERE and not (lacking and set(lacking).issubset(timer.labels)):
+            found.setdefault(set_at, []).append(timer)
+    return found
 
 
 def set_with(

@@ -9,13 +9,13 @@ import shlex
 import sqlite3
 from contextlib import asynccontextmanager, closing
 from dataclasses import replace
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 import aiohttp
 import pytest
 import structlog
 
-from allsource import Client, NewEvent, SqliteTable
+from allsource import Client, NewEvent, SqliteTable, Timer
 from allsource.cli.app import run
 from allsource.cli.backup.archive import Archive
 from allsource.cli.control.cluster import write_config
@@ -27,6 +27,7 @@ from allsource.storage.model.errors import AccessDenied, InvalidRequest, Storage
 from allsource.storage.repository import open_repository
 from tests.client.consuming.members import running
 from tests.node.users import grant, listed, token_of, write_users
+from tests.support.erased_timers import leave_timers
 from tests.support.nodes import Nodes
 from tests.support.s3 import FakeS3, use_endpoint
 from tests.waiting import DEADLINE_S
@@ -267,6 +268,21 @@ async def test_the_steps_work_as_typed_also_after_a_deletion_forever(shop, tmp_p
     assert await shop.run("erase", "customer", "--yes", "--wait", "--export", export) == 1
     for words in re.findall("`allsource ([^`]*)`", shop.output.out):
         assert await shop.run(*shlex.split(words), connects=False) == 0, shop.output
+    assert not shop.holders()
+
+
+async def test_a_timer_that_was_set_with_erased_events_needs_a_step(shop):
+    async with shop.client() as client:
+        await leave_timers(client, MARKER)
+        assert await shop.run("scavenge", "--wait") == 0
+        receipt = await shop.erase()
+        (problem,) = [copy["problem"] for copy in receipt["copies"]]
+        assert problem.startswith("2 pending timers")
+        assert "order" not in problem, "the user may not be allowed to see the stream"
+        assert await shop.run("append", "order", "--no-event", "--cancel-timer", "leaks") == 0
+        assert not (await shop.receipt("receipt", receipt["id"]))["complete"]
+        await client.append("order", [], timers=[Timer("wanted", timedelta(days=1), NewEvent.json("T", 0))])
+    assert (await shop.receipt("receipt", receipt["id"]))["complete"]
     assert not shop.holders()
 
 
