@@ -31,6 +31,7 @@ from allsource.cli.transfer.importer.storing import Storing
 from allsource.cli.transfer.move import moving
 from allsource.cli.transfer.move.groups import MovedGroup
 from allsource.cli.transfer.stream_state.stream_marks import stream_digest
+from allsource.client.consuming.consumer import handled_position
 from allsource.outbox import Outbox, Relay
 from allsource.outbox.schema import CREATE
 from allsource.outbox.term import _is_rejection
@@ -83,10 +84,14 @@ def move(source, cluster, *options, status=0):
 def work(store, group, handle, meanwhile=None, **options):
     """Run a member until its group has caught up, or has only parked events left."""
 
-    async def catch_up(client):
-        while (state := await client.group(group).state()).lag or not all(  # noqa: ASYNC110
-            each.member for each in state.partitions
-        ):
+    async def has_caught_up(client, consumer):
+        """The lag may be from before the claims, which move the marks back to a table's positions."""
+        state = await client.group(group).state()
+        ends = [(handled_position(consumer, partition), end) for partition, _, _, end in state.partitions]
+        return not state.lag and all(position is not None and position >= end for position, end in ends)
+
+    async def catch_up(client, consumer):
+        while not await has_caught_up(client, consumer):  # noqa: ASYNC110
             await asyncio.sleep(0.05)
         if meanwhile is not None:
             await asyncio.to_thread(meanwhile)
@@ -94,7 +99,7 @@ def work(store, group, handle, meanwhile=None, **options):
     async def main():
         async with store.node.client(timeout_s=60) as client, asyncio.timeout(DEADLINE_S):
             consumer = client.consumer(group, **options)(handle)
-            tasks = asyncio.create_task(consumer.run()), asyncio.create_task(catch_up(client))
+            tasks = asyncio.create_task(consumer.run()), asyncio.create_task(catch_up(client, consumer))
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             tasks[1].cancel()
             consumer.stop()
