@@ -94,6 +94,7 @@ class AllsourceDCBRecorder(DCBRecorder):
             return _ReadResponse([], None)
         ids = await self.sequences.notification_ids(store)
         first = ids.tracked_number(max(0, after)) + 1
+        query = query or [Match()]  # for the library, an empty query selects every event
         page = await store.read_tag(self.sequences.tag, query=query, from_number=first, limit=limit)
         events = [_sequenced(event, ids) for event in page]
         if limit is None:

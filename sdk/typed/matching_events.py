@@ -48,7 +48,7 @@ async def read_newest(
 ) -> MatchingEvents:
     """The newest `count` events of each item. The first item's read fixes the tag number at which the other
     reads begin, because a decision that stores nothing is never checked against later events."""
-    first, *others = dict.fromkeys(query or [Match()])
+    first, *others = dict.fromkeys(query)
     newest = await _newest_of(base, renames, tag, first, count, None)
     by_number = {event.tag_number: event for event in newest.events}
 

@@ -17,7 +17,7 @@ from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import EventIdConflict, InvalidRequest
 from allsource.storage.model.events import Event, NewEvent
 from allsource.storage.model.expected import Expectation
-from allsource.storage.model.labels import Condition, Match, labels_of, query_of
+from allsource.storage.model.labels import Condition, Match, labels_of, selecting_query
 from allsource.storage.model.partition import check_stream_id, tag_of
 from allsource.storage.model.reads.matching import matches
 from allsource.storage.model.reads.notices import Notice
@@ -277,7 +277,7 @@ class Typed[V]:
         side, and wait for each other after a conflict.
         """
         check_stream_id(stream)
-        tag, items = tag_of(stream), query_of("query", query)
+        tag, items = tag_of(stream), selecting_query(query)
         if not tag:
             raise InvalidRequest(f"a query applies under a {{tag}}, and stream {stream!r} has none")
         count = None if last is None else whole_number("last", last)
@@ -299,7 +299,7 @@ class Typed[V]:
         def store(decision: Decision[V], condition: Condition) -> Awaitable[AppendResult]:
             return self._store(stream, decision, command, partial(self.append, stream, fail_if=condition))
 
-        distinct = list(dict.fromkeys(items)) or [Match()]  # an empty query selects every event too
+        distinct = list(dict.fromkeys(items))
         return await update(
             self.base,
             self._runner,

@@ -98,6 +98,17 @@ def query_of(argument: str, values: Any) -> tuple[Match, ...]:
     return query
 
 
+def selecting_query(values: Any) -> tuple[Match, ...]:
+    """`query_of` for a read. An empty query may come from an empty list of ids, so it must not select
+    every event."""
+    if not (query := query_of("query", values)):
+        raise InvalidRequest(
+            "query is empty: give it an item. To select every event of the tag, pass an item without labels"
+            " and types, which is Match() in Python and {} in JSON"
+        )
+    return query
+
+
 class _ConditionFields(NamedTuple):
     query: Query
     after: Natural

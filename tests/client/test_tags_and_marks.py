@@ -9,6 +9,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from allsource import Match
 from allsource.client import (
     BlockingClient,
     Client,
@@ -43,7 +44,7 @@ def sent(cluster: FakeCluster) -> list[AppendRequest]:
 # -- tags
 
 
-@pytest.mark.parametrize("query", [None, []])
+@pytest.mark.parametrize("query", [None, [Match()]])
 async def test_a_whole_read_of_a_growing_tag_reports_no_number_beyond_its_events(
     client: Client, monkeypatch: pytest.MonkeyPatch, query: Any
 ) -> None:

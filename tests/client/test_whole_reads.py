@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from allsource import Client, InvalidRequest, NewEvent, TooLarge, open_repository
+from allsource import Client, InvalidRequest, Match, NewEvent, TooLarge, open_repository
 from allsource.storage.model.reads import whole
 from allsource.typed import EventTypes, Typed
 
@@ -49,7 +49,7 @@ async def check_reads(store, monkeypatch):
         (r"stream\(\)", lambda **limit: store.read_stream(STREAM, **limit)),
         (r"stream\(\)", lambda **limit: typed(store).read_stream(STREAM, **limit)),
         ("from_number", lambda **limit: store.read_tag("t", **limit)),
-        ("from_number", lambda **limit: store.read_tag("t", query=[], **limit)),
+        ("from_number", lambda **limit: store.read_tag("t", query=Match(), **limit)),
         ("scan", lambda **limit: store.read_partition(partition, **limit)),
     ]
 

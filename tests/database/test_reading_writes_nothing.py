@@ -15,6 +15,7 @@ import pytest
 
 from allsource import (
     Client,
+    Match,
     NewEvent,
     PostgresTable,
     RetentionPolicy,
@@ -240,7 +241,7 @@ async def test_only_a_local_read_is_stale_on_a_standby(server, monkeypatch):
                             await call_one(store, name, arguments)
                 assert (await store.stream_info(STREAM, consistency="local")).current_version == 2
                 await store.read_stream(STREAM, consistency="local", timeout_s=DEADLINE_S)
-                await store.read_tag("t", query=[], consistency="local")
+                await store.read_tag("t", query=Match(), consistency="local")
                 async with store.subscribe(stream=STREAM) as subscription:
                     await anext(aiter(subscription))
             standby.psql("SELECT pg_promote()")

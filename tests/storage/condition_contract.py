@@ -40,7 +40,7 @@ async def first_match(events: EventStreamRepository, query: Sequence[Match], aft
     with pytest.raises((ConditionFailed, WrongExpectedVersion)) as raised:
         await events.append(PROBE, new(), "exists", fail_if=Condition(query, after))
     number = raised.value.details["number"] if isinstance(raised.value, ConditionFailed) else 0
-    page = await events.read_tag("term", query=query, from_number=after + 1, limit=1)
+    page = await events.read_tag("term", query=query or Match(), from_number=after + 1, limit=1)
     assert [event.tag_number for event in page] == [number] * bool(number), (query, after)
     return number
 
@@ -60,7 +60,7 @@ class ConditionContract:
 
     async def test_a_number_of_another_history_is_detected(self, events: EventStreamRepository) -> None:
         await events.append(A, new())
-        page = await events.read_tag("term", query=[])
+        page = await events.read_tag("term", query=Match())
         assert page.history is not None
         own, event = Condition([], page.last_number, history=page.history), new()
         foreign = own._replace(history=page.history + 1)
@@ -168,7 +168,7 @@ class ConditionContract:
     async def test_one_of_simultaneous_conditional_appends_wins(
         self, events: EventStreamRepository
     ) -> None:
-        for query in ([Match(["seat:1"])], [Match(types=["Taken"])], []):
+        for query in ([Match(["seat:1"])], [Match(types=["Taken"])], [Match()]):
             condition = Condition(query, (await events.read_tag("term", query=query)).last_number)
             appends = [
                 events.append(f"{n}{{term}}", typed("Held", "Taken"), labels=["seat:1"], fail_if=condition)

@@ -124,11 +124,9 @@ class LabelContract:
                     random.sample(LABELS, random.choice([0, 1, 1, 2])),
                     random.sample(TYPES, random.randint(0, 2)),
                 )
-                for _ in range(random.randint(0, 3))
+                for _ in range(random.randint(1, 3))
             ]
-            wanted = [
-                event for event in stored if any(is_match(event, item) for item in query or [Match()])
-            ]
+            wanted = [event for event in stored if any(is_match(event, item) for item in query)]
             page = await events.read_tag("t", query=query)
             assert (page.events, page.last_number, page.next_from) == (wanted, last, 0)
             newest = await events.read_tag("t", query=query, backward=True, limit=2)
@@ -193,8 +191,9 @@ class LabelContract:
                 events.find(["red"], **options)
         for options in (
             {"query": ["red"]},
-            {"query": [], "types": ["A"]},
-            {"query": [], "not_types": ["A"]},
+            {"query": []},
+            {"query": Match(), "types": ["A"]},
+            {"query": Match(), "not_types": ["A"]},
         ):
             with pytest.raises(InvalidRequest):
                 await events.read_tag("t", **options)

@@ -96,7 +96,9 @@ class Writer:
     async def _read(self, query: list[Match]) -> int:
         """The `after` of the next append: usually the read's, and sometimes an earlier one."""
         first = max(1, self._known - _READ_BACK)
-        page = await self._until_answered(lambda: self._store.read_tag(TAG, query=query, from_number=first))
+        page = await self._until_answered(
+            lambda: self._store.read_tag(TAG, query=query or Match(), from_number=first)
+        )
         numbers = [event.tag_number for event in page.events]
         self._record.reads.append((query, first, page.last_number, numbers))
         self._known = page.last_number

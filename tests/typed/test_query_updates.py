@@ -48,7 +48,10 @@ async def test_last_passes_the_newest_events_of_each_item_in_order_and_once(orde
     assert await seen_by(orders, [A, B], last=1) == [5, 6]
     assert await seen_by(orders, [A, B, A], last=2) == [2, 5, 6]
     assert await seen_by(orders, [Match(["unused"]), A, B], last=100) == [1, 2, 3, 4, 5, 6]
-    assert await seen_by(orders, [], last=2) == [6, 7]
+    assert await seen_by(orders, Match(), last=2) == [6, 7]
+    for last in (None, 2):
+        with pytest.raises(InvalidRequest):
+            await seen_by(orders, [], last=last)
     await orders.append("{t}old", OrderPlaced(1, "EUR"), labels=["a"])
     await orders.base.erase("{t}old", [6])
     assert await seen_by(orders, Match(["a"], ["OrderPaid"]), last=1) == [5]

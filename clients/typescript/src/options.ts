@@ -31,8 +31,7 @@ export function checkSelection(call: string, options: object, known?: object): v
   for (const name of SELECTORS) {
     if (!(name in options)) continue;
     const values = [(options as Record<string, unknown>)[name]].flat();
-    const isEmpty = values.length === 0 && name !== "query"; // a condition on a whole tag has an empty query
-    if (isEmpty || values.some((value) => (value ?? "") === "")) {
+    if (values.length === 0 || values.some((value) => (value ?? "") === "")) {
       throw invalid(`${call}: ${name} is undefined or empty; give it a value, or omit the key to select all`);
     }
     if (name !== "query") continue;

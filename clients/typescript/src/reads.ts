@@ -46,7 +46,7 @@ export interface ReadStreamOptions extends PageOptions<number>, TypeFilter, Cons
 }
 
 export interface ReadTagOptions extends PageOptions<number>, TypeFilter, ConsistencyOptions {
-  /** Only events that match. It replaces `types` and `notTypes`. */
+  /** Only events that match. It replaces `types` and `notTypes`. `[{}]` matches every event. */
   query?: Query;
 }
 

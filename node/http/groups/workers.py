@@ -388,7 +388,7 @@ class WorkerRoutes:
 
 
 def _options(group: str, body: shapes.JoinGroup) -> Options:
-    # Generated clients send an empty list for a filter that was not set.
+    # Unlike elsewhere, an empty list is allowed: Java's generated client sends it for an unset filter.
     prefixes, types = body.prefixes or None, body.types or None
     return Options(
         group,

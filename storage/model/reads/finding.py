@@ -167,7 +167,7 @@ class TagEventList(list[Event]):
     if not TYPE_CHECKING:  # a type checker would accept any attribute
 
         def __getattr__(self, name: str) -> Never:
-            hint = "; pass query=, which may be []" if name in TagEventList.__annotations__ else ""
+            hint = "; pass query=, which may be Match()" if name in TagEventList.__annotations__ else ""
             raise AttributeError(f"this result of read_tag has no attribute {name!r}{hint}")
 
 

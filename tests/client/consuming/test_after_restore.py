@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 import pytest
 import structlog
 
+from allsource import Match
 from allsource.cli.app import run
 from allsource.cli.backup import choosing
 from allsource.cli.control.ports import free_ports
@@ -297,7 +298,7 @@ async def test_a_claim_overtakes_a_mark_that_has_outlasted_the_position(cluster)
     assert projection.applied == [1]
 
 
-@pytest.mark.parametrize("query", [[], None])
+@pytest.mark.parametrize("query", [[Match()], None])
 async def test_a_condition_from_before_a_restore_does_not_pass_over_new_events(cluster, query):
     async def condition():
         page = await cluster.client.read_tag("t", query=query)

@@ -154,9 +154,9 @@ async def test_a_query_reports_only_the_numbers_that_its_page_covers(shop: Shop)
 async def test_bad_requests_are_rejected(shop: Shop) -> None:
     for query in ({}, {"label": ""}, {"label": "x", "from": "7"}, {"label": list(map(str, range(33)))}):
         assert (await shop.ask("/v1/events", **query))[0] in (400, 413)
-    for text in ("{}", '[{"label": ["x"]}]', '[], "after": 1', '[{"labels": ["x"], "labels": []}]'):
+    for text in ("{}", "[]", '[{"label": ["x"]}]', '[], "after": 1', '[{"labels": ["x"], "labels": []}]'):
         assert (await shop.ask("/v1/tags/t/events", query=text))[0] == 400
-    assert (await shop.ask("/v1/tags/t/events", query="[]", type="S"))[0] == 400
+    assert (await shop.ask("/v1/tags/t/events", query="[{}]", type="S"))[0] == 400
     for body in ({}, {"labels": []}, {"labels": "x"}, {"labels": ["x"], "dryrun": True}):
         assert (await shop.ask("/v1/erasures", body))[0] == 400
     assert await shop.found() == STREAMS

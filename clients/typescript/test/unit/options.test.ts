@@ -87,7 +87,7 @@ test("a selector without a value is rejected", async () => {
   };
   for (const [name, keys] of Object.entries(selectors)) {
     for (const key of keys) {
-      for (const value of [undefined, null, "", ["a", ""], ...(key === "query" ? [] : [[]])]) {
+      for (const value of [undefined, null, "", ["a", ""], []]) {
         const call = async () => CALLS[name]?.({ [key]: value } as never);
         await assert.rejects(call, InvalidRequestError, `${name} with ${key}: ${value}`);
       }
@@ -98,6 +98,5 @@ test("a selector without a value is rejected", async () => {
   }
   client.readTag("t", { query: [{}, { labels: ["a"] }] });
   client.subscribe({ partition: 0, notTypes: [], after: undefined });
-  client.readTag("t", { query: [] });
   assert.equal(sent.length, 0);
 });
