@@ -113,8 +113,13 @@ class LogRoutes(ServiceRoutes):
         return responses.answer(body, form, headers=responses.link_header(request, form, next_from))
 
     def _share_of(self, limit: int) -> int:
-        """How many events to ask a partition for at first: twice its share of a page."""
+        """How many events to ask a partition for at once: twice its share of a page."""
         return min(limit, 2 * limit // self.partitions + 4)
+
+    def _likely_share(self, limit: int) -> int:
+        """The first read of a partition, which suffices for most. What the page does not take is wasted."""
+        mean = limit / self.partitions
+        return int(mean + 1.5 * mean**0.5) + 2
 
     async def _forward(
         self, request: web.Request, selection: Selection, after: str, limit: int, ends: float
@@ -124,7 +129,14 @@ class LogRoutes(ServiceRoutes):
         self.admission.check(caller.user, read_of(selection.sources(self.partitions)[0], 1, selection, 1))
         admission = admission_of(request, self.admission, self.service)
         context = connection_context_of(request)
-        feed = ServiceFeed(self.service, self.partitions, context, admission, selection)
+        feed = ServiceFeed(
+            self.service,
+            self.partitions,
+            context,
+            admission,
+            selection,
+            least_page=self._likely_share(limit),
+        )
         held_bytes = ordered_bytes(context.budget.bytes_max, self.partitions, len(self._feeds))
         reader = OrderedSubscription(
             feed, selection, after=after, page=self._share_of(limit), prefetch_bytes=held_bytes

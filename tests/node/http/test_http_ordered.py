@@ -16,8 +16,9 @@ from allsource.config.schema import Limits
 from allsource.node.http import log
 from allsource.node.http.connection import HttpConnection
 from allsource.node.http.submission import ServiceRoutes
-from allsource.node.http.subscriptions import heartbeat, subscribe
+from allsource.node.http.subscriptions import feed, heartbeat, subscribe
 from allsource.node.http.subscriptions.feed import ordered_bytes
+from allsource.storage.model.partition import partition_of
 from allsource.storage.model.times import as_microseconds, read_time
 from allsource.testing.node import MemoryNode
 from tests.support.followers import Follower, messages
@@ -86,6 +87,18 @@ async def test_pages_cover_the_store_in_both_directions(http, client, prefix, li
     assert numbers_in(await pages(http, prefix=prefix, **{"from": end})) == [30, 31, 32]
     followed = await messages(http, prefix=prefix, after=end, ordered="true")
     assert [message.data["data"] for message in followed if message.kind == "event"] == [30, 31, 32]
+
+
+async def test_a_page_reads_little_more_than_it_returns(http, client, prefix, monkeypatch) -> None:
+    streams = {partition_of(name, 8): name for name in (f"{prefix}{each}" for each in range(500))}
+    for _ in range(5):
+        for stream in streams.values():
+            client.append(stream, [NewEvent.json("T", number) for number in range(5)])
+    counts, span_of = [], feed.span_of
+    monkeypatch.setattr(feed, "span_of", lambda *a: counts.append(len(a[1])) or span_of(*a))
+    async with http.get("/v1/log", params={"prefix": prefix, "limit": 80}) as answer:
+        assert len((await answer.json())["events"]) == 80
+    assert 80 <= sum(counts) < 2 * 80
 
 
 async def test_pages_are_filtered_by_type_and_time(http, client, prefix) -> None:
