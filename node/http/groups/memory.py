@@ -27,6 +27,7 @@ from allsource.client.consuming.prefetch import size_of
 from allsource.node.admission.pipeline import UserAdmission
 from allsource.node.http.connection_context import ConnectionContext
 from allsource.node.http.subscriptions.feed import FeedService, ServiceFeed
+from allsource.storage.model.errors import AccessDenied, HistoryChanged, NotFound
 from allsource.storage.model.reads.subscriptions import EventSource, Selection, Span
 
 
@@ -98,6 +99,10 @@ class MemberFeed(ServiceFeed):
         """The reads that wait for room, with their partitions."""
         self._log = LOG.get()
         self._has_warned = False
+        self._histories: dict[int, int] = {}
+        """By partition, the history of the member's first read."""
+        self._last_records: dict[int, int] = {}
+        """By partition, the position of the newest deletion record that `may_have_changed` has seen."""
 
     async def follow(
         self,
@@ -115,6 +120,7 @@ class MemberFeed(ServiceFeed):
             return await follow()
         self._release(partition, lambda last: last >= first)  # the reader has dropped them
         span = await follow()
+        self._histories.setdefault(partition, history)
         self._release_handled(partition)
         if span.events and not self._has_room_for(partition):
             del span
@@ -122,6 +128,22 @@ class MemberFeed(ServiceFeed):
         if span.events and not self.closing:
             self._charge(partition, span.events[-1].position, sum(map(size_of, span.events)))
         return span
+
+    async def may_have_changed(self, partition: int, position: int) -> bool:
+        """Whether events from this position on may have been erased, deleted or lost since they were read.
+        A deletion record follows the events that it affects, so the newest one decides."""
+        if partition not in self._histories or self._last_records.get(partition, 0) >= position:
+            return True
+        try:
+            records, _ = await self.deletion_records(partition, 0, 1, self._histories[partition])
+        except NotFound:
+            return False
+        except AccessDenied, HistoryChanged:
+            return True
+        if not records:  # the user may not read the newest one
+            return True
+        self._last_records[partition] = records[0].position
+        return records[0].position >= position
 
     def _charge(self, partition: int, last: int, size: int) -> None:
         if self._must_borrow(partition):

@@ -261,6 +261,8 @@ class MemberStore(ServiceStore):
     async def still_has(self, events: list[Event], selection: Selection) -> bool:
         """Whether none of these events of one partition was erased or deleted since it was read."""
         source, first = EventSource("partition", events[0].partition), events[0].position
+        if not await self.feed.may_have_changed(source.partition, first):
+            return True
         if not selection.matches(events[0]):  # a replayed event, parked under an earlier filter
             selection = Selection(prefix=events[0].stream)
         missing = {(event.position, event.id, event.erased) for event in events}

@@ -32,6 +32,7 @@ from allsource.cluster.consumer_groups import coordinator
 from allsource.node.http.connection import HttpConnection
 from allsource.node.http.errors import BatchLost, MemberGone
 from allsource.node.http.groups import member as hosted
+from allsource.node.http.groups import store as hosted_store
 from allsource.node.http.groups import workers
 from allsource.node.http.groups.batches import Batches
 from allsource.node.http.groups.store import ServiceStore
@@ -330,6 +331,36 @@ async def test_a_fetch_returns_no_data_that_was_erased_before(client, http, orde
     if not is_fetched:
         await member.send("ack", fetched)
     assert await member.take(2) == [None, "last"]
+
+
+@pytest.mark.parametrize("has_deletions", [False, True])
+async def test_a_fetch_reads_again_only_events_that_a_deletion_follows(
+    client, http, monkeypatch, has_deletions
+):
+    read_again, read_of = [], hosted_store.read_of
+    monkeypatch.setattr(hosted_store, "read_of", lambda *a, **k: read_again.append(a) or read_of(*a, **k))
+    if has_deletions:
+        await fill(client, "s-1", "old")
+        await client.truncate("s-1", 2)
+    await fill(client, "s-1", "new")
+    member = await join(http)
+    assert data_of(await member.next()) == ["new"]
+    assert not read_again
+    await client.erase("s-1")
+    assert data_of(await member.next()) == [None]
+    assert read_again
+
+
+@pytest.mark.parametrize("deletes_hidden", [False, True])
+async def test_a_record_that_the_worker_may_not_read_hides_no_erasure(client, http, deletes_hidden):
+    await fill(client, "s{t}", "personal")
+    await fill(client, "hidden{t}", "other")
+    member = await join(http)
+    assert data_of(await member.next()) == ["personal"]
+    await client.erase("s{t}")
+    if deletes_hidden:
+        await client.delete("hidden{t}")
+    assert data_of(await member.next()) == [None]
 
 
 @pytest.mark.parametrize(("outcome", "attempts"), [("retry", 5), ("retry", 1), ("park", 5)])
