@@ -391,7 +391,7 @@ class Lease {
 
   end(): void {
     clearInterval(this.#timer);
-    this.#ended.abort();
+    if (this.#renewal) this.#ended.abort(); // an abort is costly, and most batches need no heartbeat
   }
 
   #renew(): Promise<void> {

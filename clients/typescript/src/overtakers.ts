@@ -40,6 +40,7 @@ export class Overtakers {
 
   /** Awaits those of these events that are handled. The time is limited, because their partition can move. */
   expect(events: readonly Place[], ms: number): void {
+    if (this.#entries.size === 0) return;
     for (const event of events) {
       const entry = this.#entries.get(keyOf(event));
       if (entry) entry.awaitedUntil = performance.now() + ms;
