@@ -281,5 +281,5 @@ async def test_after_a_move_errors_name_the_cluster(own_url, http, ask):
             assert error.get("error") == "store_moved", errors
             assert "shop at db1:7101" in error["message"]
         assert "db1:7101" in (await ask(server, "GET /v1/cluster"))[1]["refuses_writes"]
-        assert (await ask(server, "GET /v1/streams/a"))[1]["current_version"] == 1
+        assert (await ask(server, "GET /v1/streams/a?consistency=local"))[1]["current_version"] == 1
         await until_response(ask, server, "GET /health/ready", lambda code, _: code == 503)
