@@ -164,7 +164,8 @@ def tries() -> Iterator[tuple[str, str, str, bool]]:  # noqa: C901
                 yield from ((route, name, value, True) for value in ("0:0", "8:120"))
                 yield from ((route, name, value, False) for value in ("", "8", "8:-1", "8:120:1"))
             elif allowed == "a JSON array":
-                yield from ((route, name, value, True) for value in ("[]", '[{"labels": ["a"]}, {}]'))
+                yield from ((route, name, value, True) for value in ("[{}]", '[{"labels": ["a"]}, {}]'))
+                yield route, name, "[]", False
                 yield from ((route, name, value, False) for value in ("", "{}", '["a"]'))
             elif allowed == "a cursor":
                 yield route, name, "nonsense", False
