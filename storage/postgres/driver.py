@@ -51,6 +51,10 @@ _CA_BUNDLES = (
 _VALUE = """CASE WHEN (name, value, current_setting('synchronous_commit'))
     = ('synchronous_commit', 'on', 'remote_apply') THEN 'remote_apply' ELSE value END"""
 """The value of a setting. `remote_apply` promises more than `on`, so it stays."""
+_PREFER_LZ4 = """SELECT set_config(name, 'lz4', false) FROM pg_settings
+    WHERE name = 'default_toast_compression' AND source = 'default' AND 'lz4' = ANY (enumvals)"""
+"""The server's default, pglz, takes a third of the time of storing large events. Reading `pg_settings`
+costs too much to repeat this in each transaction behind a pooler."""
 
 
 def untraced() -> AbstractContextManager[object]:
@@ -163,7 +167,7 @@ async def dial(
     in which case neither the settings nor the SQL in `setup` are applied. `options` are for
     `asyncpg.connect`."""
     failures: list[AllsourceError] = []
-    setup = f"{set_statement(settings)}; {setup}" if settings else setup
+    setup = f"{set_statement(settings)}; {_PREFER_LZ4}; {setup}" if settings else setup
     for server in list(target.servers):
         try:
             async with asyncio.timeout(target.number("connect_timeout")):

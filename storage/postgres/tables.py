@@ -366,7 +366,8 @@ ZEROS_MAX = 1 << 18
 ZEROS_PER_BYTE = 64
 """Exponents may add `ZEROS_MAX` digits, and this many per byte of the text: enough for 64-bit floats."""
 
-_exponents = re.compile(rb"[eE][+-]?0*+([0-9]++)(?![^\s,\]}])").findall
+_exponents = re.compile(rb"e[+-]?0*+([0-9]++)(?![^\s,\]}])").findall
+"""For lower-case text. A pattern that begins with a literal scans four times as fast as one with `[eE]`."""
 _STRING = re.compile(rb'"[^"]*"')
 _STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
 _NOT_BRACKETS = bytes(set(range(256)) - set(b"[{]}"))
@@ -391,7 +392,7 @@ def fits_jsonb(text: bytes) -> bool:
 
 def _zeros(text: bytes) -> int:
     """The sum of the exponents. Ten digits of one exceed every limit."""
-    exponents = _exponents(text)
+    exponents = _exponents(text.lower())
     return sum([int(digits[:10]) for digits in exponents]) if exponents else 0
 
 

@@ -160,6 +160,17 @@ def test_a_statement_is_bounded_by_the_uncompressed_size(
     )
 
 
+@pytest.mark.parametrize("chosen", ["", "pglz"])
+async def test_large_values_get_lz4_unless_a_method_is_chosen(postgres_url: str, chosen: str) -> None:
+    methods = sql(postgres_url, "SELECT enumvals FROM pg_settings WHERE name = 'default_toast_compression'")
+    url = f"{postgres_url}&default_toast_compression={chosen}" if chosen else postgres_url
+    async with PostgresEventStreamRepository(url) as events:
+        await events.append("s", NewEvent.json("T", "x" * 10_000))
+    expected = chosen or ("lz4" if "lz4" in methods else "pglz")
+    stored = "SELECT (pg_column_compression(data), pg_column_compression(payload)) FROM events"
+    assert sql(postgres_url, stored) == (expected, expected)
+
+
 def test_what_the_servers_parser_has_no_memory_for_is_not_given_to_it() -> None:
     assert not fits_jsonb(many(b"0", JSONB_VALUES_MAX + 2))
     assert fits_jsonb(b'"%b"' % (b"x" * 2 * JSONB_VALUES_MAX))
