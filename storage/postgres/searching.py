@@ -1,5 +1,5 @@
 """A repository's reads by label. One statement returns a page and the newest number, so both come from the
-same snapshot.
+same snapshot. The same statement can search several partitions.
 
 The statement is a leapfrog join. Each step finds, for every item of the query, the furthest of its labels'
 next rows, and examines the event at the nearest of those numbers. The rarest label of each item therefore
@@ -10,7 +10,10 @@ in `event_labels`. `lookups` explains the form of the subqueries.
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from functools import cache
+from itertools import groupby
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 from allsource.storage.model.entry import NUMBERS_END
@@ -67,17 +70,41 @@ _NEXT_LABELLED_EVENT = """
         FROM unnest(item_labels) AS name))
     FROM items"""
 _NO_EVENT = "SELECT NULL::bigint"
-_IN_SCOPE = """(stream_id = ANY ($10::text[]) OR stream_id ^@ ANY ($11::text[])
-    OR tag <> '' AND (tag = ANY ($12::text[]) OR tag ^@ ANY ($13::text[])))"""
+_IN_SCOPE = """(stream_id = ANY ($11::text[]) OR stream_id ^@ ANY ($12::text[])
+    OR tag <> '' AND (tag = ANY ($13::text[]) OR tag ^@ ANY ($14::text[])))"""
 
 
 async def search(connection: Any, read: Search, *, has_label_tables: bool) -> Found:
     """One page of a search. `connection` may also be a pool."""
+    return (await search_all(connection, [read], has_label_tables=has_label_tables))[0]
+
+
+async def search_all(connection: Any, reads: Sequence[Search], *, has_label_tables: bool) -> list[Found]:
+    """A page for each read. The reads divide the lookups and the bytes of one page among them, and
+    neighbours that differ only in their partition share a statement."""
+    lookups, size = LOOKUPS_MAX // len(reads), PAGE_BYTES // len(reads)
+    pages: list[Found] = []
+    for read, alike in groupby(reads, _without_partition):
+        partitions = [_partition_of(each) for each in alike]
+        pages += await _pages(connection, read, partitions, lookups, size, has_label_tables)
+    return pages
+
+
+def _without_partition(read: Search) -> Search:
+    return read._replace(partition=0) if isinstance(read, FindEvents) else read
+
+
+def _partition_of(read: Search) -> int:
+    return read.partition if isinstance(read, FindEvents) else partition_of_tag(read.tag, PARTITION_COUNT)
+
+
+async def _pages(
+    connection: Any, read: Search, partitions: list[int], lookups: int, size: int, has_label_tables: bool
+) -> list[Found]:
     query = read.query or (Match(),)
     scope = read.scope if isinstance(read, FindEvents) else None
-    steps = (SCOPED_LOOKUPS_MAX if scope else LOOKUPS_MAX) // max(
-        1, sum(len(item.labels) for item in query)
-    )
+    lookups = min(lookups, SCOPED_LOOKUPS_MAX) if scope else lookups
+    steps = max(1, lookups // max(1, sum(len(item.labels) for item in query)))
     since_us, until_us = (read.since_us, read.until_us) if isinstance(read, FindEvents) else (0, 0)
     if all(item.labels for item in query):
         next_number = _NEXT_LABELLED_EVENT if has_label_tables else _NO_EVENT
@@ -86,7 +113,7 @@ async def search(connection: Any, read: Search, *, has_label_tables: bool) -> Fo
     source, direction = SOURCES["tag" if read.tag else "partition"], _FORWARD if read.forward else _BACKWARD
     rows = await connection.fetch(
         _statement(source, direction, next_number, labels_column(has_label_tables), bool(scope)),
-        read.partition if isinstance(read, FindEvents) else partition_of_tag(read.tag, PARTITION_COUNT),
+        partitions,
         read.tag,
         json.dumps([item._asdict() for item in query]),
         list(read.not_types),
@@ -95,17 +122,22 @@ async def search(connection: Any, read: Search, *, has_label_tables: bool) -> Fo
         as_datetime(until_us) if until_us else None,
         steps,
         read.limit,
+        size,
         *(scope or ()),
     )
-    last, step = rows[-1][:2]
+    return [_page(read, list(own), steps, size) for _, own in groupby(rows, itemgetter(0))]
+
+
+def _page(read: Search, rows: list[Any], steps: int, size: int) -> Found:
+    _, last, step = rows[-1][:3]
     if step is None:
         return Found([], last, 0)
-    events = labelled_events_of([row[3:] for row in rows])
+    events = labelled_events_of([row[4:] for row in rows])
     following = _following(read, events[-1])
-    is_full = sum([len(event.data) + len(event.metadata) for event in events]) >= PAGE_BYTES
+    is_full = sum([len(event.data) + len(event.metadata) for event in events]) >= size
     has_more = (step == steps or len(events) == read.limit or is_full) and following <= last
     matching = matching_events(read, events)
-    if scope:
+    if isinstance(read, FindEvents) and (scope := read.scope):
         matching = [event for event in matching if scope.covers(event.stream)]  # the last step's may not be
         if has_more and matching:  # the end of the page must not tell where the events of other streams are
             return Found(matching, last, _following(read, matching[-1]), matching[-1].timestamp_us)
@@ -120,14 +152,17 @@ def _following(read: Search, event: Event) -> int:
 def _statement(
     source: Source, direction: _Direction, next_number: str, labels: str, is_scoped: bool
 ) -> str:
-    """The statement for the arguments that `search` passes. It returns the matching events, and the event
-    of the last step if it has used all its steps."""
+    """The statement for the arguments that `_pages` passes. For each partition, it returns the matching
+    events, and the event of the last step if it has used all its steps, or else one empty row."""
+    source = Source._make(sql.replace("$1", "wanted.partition") for sql in source)
     key, number, head = source
     low = f"CASE WHEN $6::timestamptz IS NULL THEN 0 ELSE {last_until(key, number, '< $6')} END + 1"
     high = f"CASE WHEN $7::timestamptz IS NULL THEN last ELSE {last_until(key, number, '<= $7')} END"
     following = next_number.format(**source._asdict(), **direction._asdict())
     size = "octet_length(data) + octet_length(metadata_bytes)"
     return f"""
+        SELECT wanted.place, found.*
+        FROM unnest($1::integer[]) WITH ORDINALITY AS wanted (partition, place), LATERAL (
         WITH RECURSIVE items (item_labels, item_types) AS MATERIALIZED (
             SELECT * FROM json_to_recordset($3::text::json) AS item (labels text[], types text[])
         ), bounds AS MATERIALIZED (
@@ -151,5 +186,6 @@ def _statement(
                 AND EXISTS (
                     SELECT FROM items WHERE item_labels <@ coalesce({labels}, '{{}}')
                     AND (item_types = '{{}}' OR event_type = ANY (item_types))))
-            LIMIT $9::bigint) AS page ON earlier_bytes < {PAGE_BYTES}
+            LIMIT $9::bigint) AS page ON earlier_bytes < $10::bigint
+        OFFSET 0) AS found
     """
