@@ -17,6 +17,7 @@ import os
 import queue
 import sys
 import threading
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import copy_context
@@ -169,26 +170,46 @@ def _start_worker(work: Callable[[], None]) -> None:
         work()
 
 
-def in_own_thread[T](call: Callable[[], T], start: Starter = _start_worker) -> asyncio.Future[T]:
-    """Run a blocking function in a new daemon thread, or wherever `start` runs it. Cancelling the future
-    does not stop the function."""
-    loop = asyncio.get_running_loop()
-    future: asyncio.Future[T] = loop.create_future()
+class Completions:
+    """Passes the outcomes of calls from their threads to the running loop. Those that arrive before the
+    loop has woken share one wake-up."""
 
-    def settle(setter: Callable[[Any], None], outcome: object) -> None:
-        if not future.done():
-            setter(outcome)
+    def __init__(self) -> None:
+        self.loop = asyncio.get_running_loop()
+        self._ended: deque[tuple[asyncio.Future[Any], object, BaseException | None]] = deque()
+        self._is_due = False
 
-    def work() -> None:
+    def submit[T](self, call: Callable[[], T], start: Starter) -> asyncio.Future[T]:
+        """Let `start` run a blocking function, in a copy of the current context."""
+        future: asyncio.Future[T] = self.loop.create_future()
+        start(partial(copy_context().run, self._run, call, future))
+        return future
+
+    def _run[T](self, call: Callable[[], T], future: asyncio.Future[T]) -> None:
         try:
-            report = partial(settle, future.set_result, call())
+            self._ended.append((future, call(), None))
         except BaseException as error:
-            report = partial(settle, future.set_exception, error)
-        with suppress(RuntimeError):  # the loop is closed, so nobody waits
-            loop.call_soon_threadsafe(report)
+            self._ended.append((future, None, error))
+        if not self._is_due:
+            self._is_due = True
+            with suppress(RuntimeError):  # the loop is closed, so nobody waits
+                self.loop.call_soon_threadsafe(self._settle)
 
-    start(partial(copy_context().run, work))
-    return future
+    def _settle(self) -> None:
+        self._is_due = False  # first, so that a later outcome is either seen below or wakes the loop again
+        while self._ended:
+            future, result, error = self._ended.popleft()
+            if future.done():
+                continue
+            if error is None:
+                future.set_result(result)
+            else:
+                future.set_exception(error)
+
+
+def in_own_thread[T](call: Callable[[], T]) -> asyncio.Future[T]:
+    """Run a blocking function in a new daemon thread. Cancelling the future does not stop the function."""
+    return Completions().submit(call, _start_worker)
 
 
 async def in_thread[T](function: Callable[..., T], *arguments: Any) -> T:

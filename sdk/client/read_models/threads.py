@@ -2,6 +2,10 @@
 
 The loop's default executor is too small, is needed for DNS lookups, and accepts no work after the main
 thread has exited. It also cannot close what a thread holds, such as Django's connection.
+
+Waking a thread costs more than a short call does. So one thread is woken at a time, and it wakes the next
+before it begins a call, if further calls wait. Short calls then run one after another in one thread, while
+a call that blocks still delays no other.
 """
 
 from __future__ import annotations
@@ -16,7 +20,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
 
-from allsource.storage.concurrency.threads import Starter, in_own_thread
+from allsource.storage.concurrency.threads import Completions, Starter
 
 IDLE_S = 10.0
 """An idle thread exits after this time."""
@@ -49,11 +53,17 @@ class Threads:
         self._threads: set[threading.Thread] = set()
         """The threads that accept calls."""
         self._idle = 0
+        self._is_waking = False
+        """Whether a thread was woken or started, and has yet to look for a call."""
+        self._completions: Completions | None = None
 
     def call[T](self, function: Callable[[], T]) -> asyncio.Future[T]:
         """Run a function. Cancelling the future does not stop it."""
         start = START_GREENLET.get()
-        return in_own_thread(partial(self._call, function, keeps=start is None), start or self._submit)
+        completions = self._completions
+        if completions is None or completions.loop is not asyncio.get_running_loop():
+            completions = self._completions = Completions()
+        return completions.submit(partial(self._call, function, start is None), start or self._submit)
 
     def retire(self) -> set[threading.Thread]:
         """Have the threads exit once they are idle, and return them. A later call starts new ones."""
@@ -68,7 +78,7 @@ class Threads:
         for thread in self.retire():
             thread.join(max(0.0, end - time.monotonic()))
 
-    def _call[T](self, function: Callable[[], T], *, keeps: bool) -> T:
+    def _call[T](self, function: Callable[[], T], keeps: bool) -> T:
         try:
             return function()
         except BaseException:
@@ -89,27 +99,44 @@ class Threads:
         if self._pid != os.getpid():  # a forked child has none of the threads
             self._reset()
         with self._changed:
-            is_full = 0 < self._threads_max <= len(self._threads)
-            if len(self._calls) >= self._idle and not is_full:
-                thread = threading.Thread(target=self._work, name="consumer", daemon=True)
-                thread.start()
-                self._threads.add(thread)
+            if not self._is_waking:
+                self._wake_one()
             self._calls.append(call)
+
+    def _wake_one(self) -> None:
+        """Wake a thread, or start one if the limit allows it. Raises `RuntimeError` if none starts."""
+        if self._idle:
             self._changed.notify()
+        elif 0 < self._threads_max <= len(self._threads):
+            return
+        else:
+            thread = threading.Thread(target=self._work, name="consumer", daemon=True)
+            thread.start()
+            self._threads.add(thread)
+        self._is_waking = True
 
     def _work(self) -> None:
-        while (call := self._next()) is not None:
+        thread = threading.current_thread()
+        with self._changed:
+            self._is_waking = False
+        while (call := self._next(thread)) is not None:
             call()
             del call
         self._release_quietly()
 
-    def _next(self) -> Callable[[], object] | None:
-        thread = threading.current_thread()
+    def _next(self, thread: threading.Thread) -> Callable[[], object] | None:
         with self._changed:
-            self._idle += 1
-            self._changed.wait_for(lambda: self._calls or thread not in self._threads, IDLE_S)
-            self._idle -= 1
-            if self._calls:
-                return self._calls.popleft()
-            self._threads.discard(thread)
-            return None
+            is_needed = True
+            while not self._calls:
+                if not is_needed or thread not in self._threads:
+                    self._threads.discard(thread)
+                    return None
+                self._idle += 1
+                is_needed = self._changed.wait(IDLE_S)
+                self._idle -= 1
+                self._is_waking = False
+            call = self._calls.popleft()
+            if self._calls and not self._is_waking:
+                with suppress(RuntimeError):  # the other calls then wait for the existing threads
+                    self._wake_one()
+            return call
