@@ -267,17 +267,21 @@ async def skipped_positions(store: GroupReader, group: str, partition: int) -> r
 async def newest_deletion(store: GroupReader, links: str) -> Event | None:
     """The newest `DELETED` among a group's links, if any."""
     with suppress(NotFound):
-        async with aclosing(store.stream(links, backward=True, types=[DELETED], page=1)) as events:
-            async for deleted in events:
-                return deleted
+        return await _newest_deletion(store, links)
     return None
+
+
+async def _newest_deletion(store: GroupReader, links: str) -> Event | None:
+    """Raises `NotFound` if there are no links."""
+    async with aclosing(store.stream(links, backward=True, types=[DELETED], page=1)) as events:
+        return await anext(events, None)
 
 
 async def links_that_count(store: GroupReader, links: str) -> AsyncGenerator[Event]:
     """A group's links from the newest `DELETED` on. Another `DELETED` may arrive meanwhile."""
-    deleted = await newest_deletion(store, links)
-    first = 1 if deleted is None else deleted.version
     with suppress(NotFound):
+        deleted = await _newest_deletion(store, links)
+        first = 1 if deleted is None else deleted.version
         async with aclosing(store.stream(links, from_version=first)) as events:
             async for link in events:
                 yield link

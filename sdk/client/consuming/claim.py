@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable
+from functools import partial
 from random import SystemRandom
 from typing import NamedTuple, Protocol
 
@@ -76,10 +77,16 @@ class Claim(NamedTuple):
     """Whether the last member that made an attempt has ended without a release."""
     has_read_notices: bool = False
     """Whether the earlier claims of a group with a table are known to have passed over no notice."""
+    is_first: bool = False
+    """Whether the group has never had a position here, so that there is nothing to continue."""
 
 
 async def _accept(known: int, marked: int) -> None:
     pass
+
+
+async def _unset(partition: int, name: str) -> MarkState:
+    return MarkState(partition, name, 0, 0, 0)
 
 
 async def claim(  # noqa: C901
@@ -121,12 +128,15 @@ async def claim(  # noqa: C901
     is_forked = bool(continuations_of(lineage))
     jumps = is_forked and (await marks.read_mark(partition, restored)).index == 0
     main = await marks.read_mark(partition, mark_of_group(group))
-    deleted = await marks.read_mark(partition, deleted_mark(group))
+    # The group's other marks never move before this one. Only a restore can separate them.
+    is_first = main.index == 0 and not is_forked
+    read = partial(_unset if is_first else marks.read_mark, partition)
+    deleted = await read(deleted_mark(group))
     is_new = main.index == 0 or (deleted.index > 0 and deleted.position == main.generation)
     if only_new and not is_new:
         raise AlreadyStarted
-    tried = await marks.read_mark(partition, attempts_mark(group))
-    skipped = (await marks.read_mark(partition, skip_mark(group))).position
+    tried = await read(attempts_mark(group))
+    skipped = (await read(skip_mark(group))).position
     # A claim after the read of `main` takes this claim's generation, so the mark cannot change unnoticed.
     kind = 0 if table is None else await _kind_of_table(marks, group, partition)
     position, generation = main.position, max(main.generation, deleted.position, above) + 1
@@ -177,7 +187,8 @@ async def claim(  # noqa: C901
             await table.claim(group, partition, generation)
     if skipped:  # it applies once, and a rebuild must not inherit it
         await marks.move_marks(partition, [Mark(skip_mark(group), 0, generation)])
-    claimed = Claim(partition, generation, position, 0, 0, parking, skipped, suspect > 0, kind > HAS_TABLE)
+    flags = suspect > 0, kind > HAS_TABLE, is_first
+    claimed = Claim(partition, generation, position, 0, 0, parking, skipped, *flags)
     # A table's position is that of its last event, so it can be further before the suspect.
     if suspect <= position or (table is None and suspect > position + 1):
         return claimed

@@ -454,7 +454,6 @@ class Consumer[H: Callable[..., Any]]:
                 version = share.version
                 for worker in self._held.values():
                     worker.look_at_claim()
-            self._wakeup.clear()
             if not self._stop.is_set():
                 with suppress(RetryAbandoned):
                     if await check.update(share):  # it also creates a deleted group that has members
@@ -472,6 +471,7 @@ class Consumer[H: Callable[..., Any]]:
                 self._wakeup.set()
             is_steady = unchanged >= _STEADY_BEATS and bool(share.partitions)
             await pause(aligned(BEAT_S) if is_steady else BEAT_S, self._wakeup)
+            self._wakeup.clear()  # before the heartbeat, during which a worker may end or a stop may arrive
             self._reap_workers()
             confirms = self._owes_confirmation(share)
             try:

@@ -355,8 +355,8 @@ class _OrderedPartition(PartitionWorker):
         if not self._shared.positions.are_transactional:
             await self._owner.cut.save(self.source.partition, position)
 
-    async def _replay_when_asked(self, links_read: int, work: asyncio.TaskGroup) -> None:
-        async with aclosing(self._replay_requests(links_read)) as links:
+    async def _replay_when_asked(self, work: asyncio.TaskGroup) -> None:
+        async with aclosing(self._replay_requests()) as links:
             async for link in links:
                 self._owner.request_replay(link)
 

@@ -114,6 +114,8 @@ class Parking:
         """Positions of events that the handler must not get. They stay in `by_stream` until `forget`."""
         self._version = 0
         """The links up to here were searched for discards."""
+        self._has_parked = asyncio.Event()
+        self._requests_after = 0
 
     async def load(self) -> int:
         """Read the stored links, and return the last version of `links` that was read."""
@@ -131,7 +133,20 @@ class Parking:
         left = sum(map(len, parked.values())) + len(self.discarded)
         if count - left > STALE_LINKS_MAX and left <= REWRITE_LINKS_MAX:
             self._version = await self._rewrite_links(version)
+        if left:
+            self._expect_requests(self._version)
         return self._version
+
+    async def requests_after(self) -> int:
+        """The version after which links can ask this claim for a replay or a discard. It waits until an
+        event is parked, because earlier requests have no effect."""
+        await self._has_parked.wait()
+        return self._requests_after
+
+    def _expect_requests(self, version: int) -> None:
+        if not self._has_parked.is_set():
+            self._requests_after = version
+            self._has_parked.set()
 
     async def end_interrupted_replays(self) -> None:
         """Give the replays of earlier claims their outcome. Call it after a table has recorded the one
@@ -369,7 +384,7 @@ class Parking:
             self._mark = mark = self._mark._replace(position=self._mark.position + 1)
             append = partial(self._store.append, self.links, links, expected_version, marks=[mark])
             try:
-                await persist(append, self._given_up)
+                result = await persist(append, self._given_up)
             except MarkRefused as refused:
                 stored = refused.details
                 if stored.get("generation") != mark.generation or stored.get("position", 0) < DISCARDS_BASE:
@@ -377,4 +392,6 @@ class Parking:
                 await self.read_discards()
                 self._mark = mark._replace(position=stored["position"])
             else:
+                if self.by_stream:
+                    self._expect_requests(result.streams[0].last_version)
                 return

@@ -312,7 +312,9 @@ class PartitionWorker:
     async def _hold(self) -> None:
         options = self._options
         self._claim = await self._claimed()
-        await persist(partial(self._reports.open, self._claim.generation), self._given_up)
+        self._reports.generation = self._claim.generation
+        if not self._claim.is_first:
+            await persist(self._reports.inherit, self._given_up)
         # After the claim, because a member that widens the filter fences only the claims before it.
         read = partial(self._shared.definitions.read, self._store, self._given_up)
         stored = await persist(read, self._given_up)
@@ -328,7 +330,7 @@ class PartitionWorker:
             prefix=options.selection.prefix,
             on_deleted=options.on_deleted,
         )
-        links_read = await persist(self.parking.load, self._given_up)
+        await persist(self.parking.load, self._given_up)
         if self._access.can_move:
             prepare = partial(self._position.prepare_for_move, self._store, self._claim)
             await persist(prepare, self._given_up)
@@ -362,7 +364,7 @@ class PartitionWorker:
                 beside = [
                     idle,
                     work.create_task(self._keep_marking()),
-                    work.create_task(self._replay_when_asked(links_read, work)),
+                    work.create_task(self._replay_when_asked(work)),
                     work.create_task(self._position.watch(self._claim)),
                     work.create_task(
                         self._shared.calls.report_overdue(self.source.partition, self._reports)
@@ -762,22 +764,23 @@ class PartitionWorker:
 
     # -- parked events
 
-    async def _replay_when_asked(self, links_read: int, work: asyncio.TaskGroup) -> None:
+    async def _replay_when_asked(self, work: asyncio.TaskGroup) -> None:
         """Replay parked events whenever the stream of links requests it, including requests from before the
         claim."""
         await self._may_replay.wait()
         for stream in self.parking.replay_requested:
             await self._begin(self._replay_stream(stream), work)
-        async with aclosing(self._replay_requests(links_read)) as links:
+        async with aclosing(self._replay_requests()) as links:
             async for link in links:
                 wanted = link.json().get("stream")
                 for stream in [wanted] if wanted else list(self.parking.by_stream):
                     await self._begin(self._replay_stream(stream), work)
 
-    async def _replay_requests(self, links_read: int) -> AsyncGenerator[Event]:
-        """The links after this version that ask for a replay."""
+    async def _replay_requests(self) -> AsyncGenerator[Event]:
+        """The new links that ask for a replay. A partition without parked events does not poll for them."""
+        first = await self.parking.requests_after() + 1
         source = EventSource("stream", partition_of(self._links), self._links)
-        links = self._store.subscribe(stream=self._links, after=write_cursor({source: links_read + 1}))
+        links = self._store.subscribe(stream=self._links, after=write_cursor({source: first}))
         links.trusts_cursor = True  # read under this claim
         expect_founding(links, self.lineage)
         async with links:

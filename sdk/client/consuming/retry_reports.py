@@ -79,7 +79,7 @@ class _Failing(NamedTuple):
 
 
 class RetryReports:
-    """The failing calls of one claim. Call `open` before the handler's first call."""
+    """The failing calls of one claim. Set `generation` before the handler's first call."""
 
     def __init__(
         self, store: ConsumerStore, group: str, partition: int, partitions: int, current_text: CurrentText
@@ -101,9 +101,8 @@ class RetryReports:
         """Whether a call has failed, and is to be repeated."""
         return any(not each.is_overdue for each in self._failing.values())
 
-    async def open(self, generation: int) -> None:
-        """Begin the claim with this generation, and read what the previous claims have left."""
-        self.generation = generation
+    async def inherit(self) -> None:
+        """Read what the previous claims have left."""
         newest = await newest_retry(self._store, self._stream)
         if newest is None or (waited_ms := newest[0].waited_ms) is None:
             return

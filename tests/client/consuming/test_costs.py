@@ -4,16 +4,19 @@ import asyncio
 import gc
 import sqlite3
 import tracemalloc
+from collections import Counter
 from contextlib import closing
 
 import pytest
 
-from allsource import NewEvent, SqliteTable
+from allsource import NewEvent, Park, SqliteTable
+from allsource.client.client import partition_count
 from allsource.client.consuming import consumer, partition_worker
 from allsource.client.consuming.outages import Database
 from allsource.client.consuming.retry import aligned
 from allsource.client.feed import ClientFeed
 from allsource.client.read_models import retrying_table
+from allsource.storage.model.stream_names.groups import mark_of_group, parked_stream, stream_of_group
 from tests.client.consuming.members import caught_up, running
 from tests.simulation.plan import SECOND
 from tests.simulation.process import ProcessLoop
@@ -41,8 +44,68 @@ async def test_the_first_reads_of_a_new_group_name_the_history_of_its_store(clie
 
     monkeypatch.setattr(ClientFeed, "follow", record)
     async with running(handle):
-        await until(lambda: sum(waits for _, waits in histories) == 4)  # events and links of each partition
+        await until(lambda: sum(waits for _, waits in histories) == 2)
     assert all(history == histories[source, True] for (source, _), history in histories.items())
+
+
+async def test_a_first_claim_reads_nothing_that_only_an_earlier_claim_leaves(client, monkeypatch):
+    names, read_mark, stream = [], client.read_mark, client.stream
+
+    @client.consumer("g")
+    async def handle(event, context): ...
+
+    monkeypatch.setattr(client, "read_mark", lambda at, name: names.append(name) or read_mark(at, name))
+    monkeypatch.setattr(client, "stream", lambda name, **more: names.append(name) or stream(name, **more))
+    count = partition_count(client)
+    async with running(handle):
+        await until(lambda: sum(hasattr(worker, "attempts") for worker in handle._held.values()) == count)
+    links = [parked_stream("g", partition, count) for partition in range(count)]
+    read = Counter(name for name in names if name != stream_of_group("g"))
+    assert read == {mark_of_group("g"): len(links)} | dict.fromkeys(links, 1)
+
+
+async def test_a_partition_polls_for_replays_only_once_it_has_parked_an_event(client, monkeypatch):
+    polled, follow, calls = set(), ClientFeed.follow, []
+
+    def record(feed, source, *given, waits, history):
+        if waits:
+            polled.add((source.kind, source.partition))
+        return follow(feed, source, *given, waits=waits, history=history)
+
+    @client.consumer("g")
+    async def handle(event, context):
+        calls.append(event.stream)
+        if len(calls) == 1:
+            raise Park("not yet")
+
+    monkeypatch.setattr(ClientFeed, "follow", record)
+    events = {("partition", each) for each in range(partition_count(client))}
+    async with running(handle):
+        await until(lambda: polled >= events)
+        await client.group("g").replay()  # an earlier request does not apply to the event
+        stored = await client.append("s", NewEvent.json("T"))
+        await until(lambda: ("stream", stored.partition) in polled)
+        assert (polled - events, calls) == ({("stream", stored.partition)}, ["s"])
+        await client.group("g").replay()
+        await until(lambda: calls == ["s", "s"])
+
+
+async def test_a_stop_does_not_wait_for_the_next_heartbeat(client, monkeypatch):
+    """The workers end while the heartbeat that announces the stop is in flight."""
+
+    @client.consumer("g")
+    async def handle(event, context): ...
+
+    async def beat_slowly(*given, **more):
+        monkeypatch.setattr(consumer, "BEAT_S", 10 * DEADLINE_S)
+        if more["leaves"]:
+            await until(lambda: all(task.done() for task in handle._worker_tasks.values()))
+        return await beat(*given, **more)
+
+    beat = handle._access.beat
+    async with asyncio.timeout(DEADLINE_S), running(handle):
+        await until(lambda: handle.partitions)
+        handle._access = handle._access._replace(beat=beat_slowly)
 
 
 def test_claims_share_only_a_probe_that_begins_after_them():
