@@ -31,7 +31,7 @@ from allsource.storage.platform import require_posix
 from allsource.testing.clock import AdjustableClock, microseconds_of
 from allsource.testing.faults import Faults
 from allsource.testing.freezing import check_clock, monotonic_clock_running
-from allsource.testing.working import TIMEOUT_MAX_S, Application, Working, working
+from allsource.testing.working import TIMEOUT_MAX_S, Application, NodeControl, Working, working
 
 if TYPE_CHECKING:
     from allsource.node.running import RunningNode
@@ -121,9 +121,8 @@ class MemoryNode:
             return await self._thread.wait_async(self._advance(most_us, only_to_next=True))
 
         def run(target: object) -> AbstractAsyncContextManager[Application]:
-            return working(
-                self.client(), to_next_timer, target, relay, timeout_s, real_retries=real_retries
-            )
+            node = NodeControl(to_next_timer, lambda: self._thread.wait_async(self._ends()))
+            return working(self.client(), node, target, relay, timeout_s, real_retries=real_retries)
 
         timeout_s = seconds("timeout_s", timeout_s, TIMEOUT_MAX_S)
         return Working(run, consumers)
@@ -202,6 +201,13 @@ class MemoryNode:
         return await self._adjustable_clock.advance(
             delta_us, parts.participation.member, parts.storage, only_to_next=only_to_next
         )
+
+    async def _ends(self) -> list[int]:
+        assert self._node is not None
+        member = self._node.parts.participation.member
+        assert member is not None
+        pages, commit_index = member.requests.pages, member.replica.commit_index
+        return [pages.last_position(each, commit_index(each)) for each in range(self._partitions)]
 
     def _newest_us(self) -> int:
         member = None if self._node is None else self._node.parts.participation.member

@@ -21,10 +21,11 @@ from contextlib import (
     suppress,
 )
 from datetime import timedelta
-from typing import Any
+from typing import Any, NamedTuple
 
 from allsource.client import Client
 from allsource.client.blocking import BlockingSchedule
+from allsource.client.consuming.catching_up import CatchUp
 from allsource.client.consuming.consumer import has_group
 from allsource.client.errors import EventNotHandled, HandlerFailed, WaitTimeout
 from allsource.client.schedules import Series
@@ -35,26 +36,30 @@ from allsource.outbox.schema import HELD, READY
 from allsource.storage.concurrency.forwarding import Blocking, blocking
 from allsource.storage.concurrency.loop_thread import LoopThread
 from allsource.storage.model.errors import InvalidRequest
-from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.testing.clock import microseconds_of
 from allsource.worker.targets import Job, load, start
 
 TIMEOUT_MAX_S = 86_400
 _POLL_S = 0.005
 
-ToNextTimer = Callable[[int], Awaitable[int]]
-"""Moves the node's clock to the next due time, but by at most these microseconds. It waits until the due
-timers have fired, and returns how far it has moved."""
+
+class NodeControl(NamedTuple):
+    """What an application needs from the test's node, beyond a client."""
+
+    to_next_timer: Callable[[int], Awaitable[int]]
+    """Moves the node's clock to the next due time, but by at most these microseconds. It waits until the
+    due timers have fired, and returns how far it has moved."""
+    ends: Callable[[], Awaitable[list[int]]]
+    """The last committed position of each partition."""
 
 
 class Application:
     """The consumers and the relay that `MemoryNode.working` runs."""
 
     def __init__(
-        self, client: Client, to_next_timer: ToNextTimer, jobs: list[Job], url: str | None, timeout_s: float
+        self, client: Client, node: NodeControl, jobs: list[Job], url: str | None, timeout_s: float
     ) -> None:
-        self._client, self._feed = client, client.group("any")._access.feed
-        self._to_next_timer, self._url, self._timeout_s = to_next_timer, url, timeout_s
+        self._client, self._node, self._url, self._timeout_s = client, node, url, timeout_s
         self._jobs = [job for job in jobs if job.schedule is None]
         self._series = [(job, Series(job.schedule)) for job in jobs if job.schedule is not None]
         self._due_in_us: list[int] = []
@@ -82,7 +87,7 @@ class Application:
         left_us = microseconds_of(delta)
         await self.settle()
         while left_us:
-            left_us -= await self._to_next_timer(min([left_us, *self._due_in_us]))
+            left_us -= await self._node.to_next_timer(min([left_us, *self._due_in_us]))
             await self.settle()
 
     # -- the jobs
@@ -147,27 +152,23 @@ class Application:
             await _in_loop_of(job, series.start())
 
     async def _rounds(self) -> None:
-        before, ends = None, await self._ends()
+        before, ends = None, await self._node.ends()
         while ends != before:
             for consumer in self._consumers:
-                group = self._client.group(consumer._options.group)
-                self._waits_for = f"group {group.name!r}"
+                group = consumer._options.group
+                self._waits_for = f"group {group!r}"
                 with suppress(EventNotHandled):  # the handler has asked to park those events
-                    await group.caught_up(timeout_s=TIMEOUT_MAX_S)
+                    await CatchUp(self._client._access, group, ends).run(TIMEOUT_MAX_S)
             self._waits_for = "the relay"
             while await self._has_rows(READY):  # noqa: ASYNC110 (only the table shows that)
                 await asyncio.sleep(_POLL_S)
             self._waits_for = "the timers"
-            await self._to_next_timer(0)
+            await self._node.to_next_timer(0)
             self._waits_for = "the schedules"
             self._due_in_us = [await _in_loop_of(job, series.append_due()) for job, series in self._series]
-            before, ends = ends, await self._ends()
+            before, ends = ends, await self._node.ends()
         if self._url is not None and await self._has_rows(HELD):
             await check_none_held(self._url)
-
-    async def _ends(self) -> list[int]:
-        sources = [EventSource("partition", partition) for partition in range(self._feed.partition_count)]
-        return await asyncio.gather(*map(self._feed.newest, sources))
 
     async def _has_rows(self, state: int) -> bool:
         query = f"SELECT id FROM allsource_outbox WHERE state = {state:d} LIMIT 1"
@@ -224,7 +225,7 @@ class Working(AsyncContextDecorator):
 @asynccontextmanager
 async def working(
     client: Client,
-    to_next_timer: ToNextTimer,
+    node: NodeControl,
     target: object,
     url: str | None,
     timeout_s: float,
@@ -246,7 +247,7 @@ async def working(
         jobs = [] if target in ((), []) else await start(load(target, stack), stack, check)
         if url is not None:
             jobs.append(Job("relay", Relay(client, url)))
-        app = Application(client, to_next_timer, jobs, url, timeout_s)
+        app = Application(client, node, jobs, url, timeout_s)
         for consumer in [] if real_retries else app._consumers:
             options = consumer._options
             stack.callback(setattr, consumer, "_options", options)

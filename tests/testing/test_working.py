@@ -27,6 +27,7 @@ from allsource import (
     Timer,
     WaitTimeout,
 )
+from allsource.client.feed import ClientFeed
 from allsource.outbox import HeldRows, Outbox
 from allsource.testing.node import MemoryNode
 
@@ -251,3 +252,20 @@ async def test_a_test_can_keep_the_real_retries(
             await app.settle()
         assert calls == ["Flaky"] * 3 + ["Broken"] * 3
         assert len(await allsource_client.group("fragile").parked()) == (poison == "park")
+
+
+async def test_settle_sends_no_request_for_each_partition(
+    allsource_node: MemoryNode, allsource_client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    handled, asked, newest = [], [], ClientFeed.newest
+    monkeypatch.setattr(ClientFeed, "newest", lambda *given: asked.append(given) or newest(*given))
+
+    @allsource_client.consumer("g")
+    async def handle(event: Event, context: Context) -> None:
+        handled.append(event.stream)
+
+    async with allsource_node.working(handle) as app:
+        await allsource_client.append("s", NewEvent.json("T"))
+        await app.settle()
+        assert handled == ["s"]
+    assert [feed for feed, _ in asked if feed is not handle._access.feed] == []

@@ -11,6 +11,7 @@ pause is the only sign of that.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from itertools import count
 
 from allsource.client.consuming.retry import persist
@@ -44,11 +45,11 @@ _OBSTACLES = {
 class CatchUp:
     """One wait for a group."""
 
-    def __init__(self, access: Access, group: str) -> None:
+    def __init__(self, access: Access, group: str, ends: Sequence[int] | None = None) -> None:
+        """`ends` has the last position of each partition, if the caller has read them."""
         self._access, self._store, self._group = access, access.store, group
         self._obstacle = "unavailable"
-        self._ends: dict[int, int] | None = None
-        """The last position of each partition that has events."""
+        self._ends = ends
         self._reached: dict[int, int] = {}
         """For each partition that was seen at its end, the generation of its mark then."""
         self._checked_at: dict[int, int] = {}
@@ -71,10 +72,10 @@ class CatchUp:
         self._obstacle, feed = "unavailable", self._access.feed
         if self._ends is None:
             sources = [EventSource("partition", each) for each in range(feed.partition_count)]
-            ends = await asyncio.gather(*map(feed.newest, sources))
-            self._ends = {partition: end for partition, end in enumerate(ends) if end}
+            self._ends = await asyncio.gather(*map(feed.newest, sources))
+        ends = {partition: end for partition, end in enumerate(self._ends) if end}
         for polls in count():
-            obstacle = await self._find_obstacle(self._ends, checks_filter=polls % CHECK_EVERY == 0)
+            obstacle = await self._find_obstacle(ends, checks_filter=polls % CHECK_EVERY == 0)
             if not obstacle:
                 return
             self._obstacle = obstacle
