@@ -1,7 +1,8 @@
 """What `allsource status` reads from the nodes' HTTP ports, with the user's credentials or not at all.
 
 Only a node itself knows its certificates, its callers and the connections that it has refused. The HTTP
-port has a connection limit of its own, so it responds while the native port refuses clients.
+port has a connection limit of its own, so it responds while the native port refuses clients. aiohttp takes
+long to load, so each function imports it before its first request, and only if it sends one.
 """
 
 from __future__ import annotations
@@ -13,7 +14,6 @@ from typing import Any, NamedTuple
 
 from msgspec import to_builtins
 
-from allsource.cli.admin import AdminClient, AdminError
 from allsource.cli.control.status import (
     ClusterStatus,
     merge_warnings,
@@ -40,6 +40,9 @@ class MemberView(NamedTuple):
 
 async def ask_members(web: Web, members: Sequence[NodeView], timeout_s: float) -> list[MemberView]:
     """Ask each member for its view."""
+    if not members:
+        return []
+    from allsource.cli.admin import AdminClient, AdminError
 
     async def ask(member: NodeView) -> MemberView:
         limit_s = _DOWN_S if member.state == DOWN else None
@@ -76,6 +79,8 @@ def with_warnings_of_members(view: dict[str, Any], answers: Sequence[MemberView]
 
 async def view_over_http(addresses: Sequence[str], web: Web, timeout_s: float) -> dict[str, Any] | None:
     """The view of the first of these nodes that responds; None if none does."""
+    from allsource.cli.admin import AdminClient, AdminError
+
     async with AdminClient(web, timeout_s) as admin:
         for address in addresses:
             try:

@@ -23,7 +23,8 @@ opening                the first connection, and the check that all nodes are of
 cluster_map, monitor   which node leads each partition, and how the client finds out
 
 This package is installed in other people's services, so it imports only the protocol and the event types:
-no server code, storage backend or consensus.
+no server code, storage backend or consensus. Consumers, tables, schedules and the blocking client are
+loaded when a program imports or declares one.
 
 The client caches the partition map and sends each call straight to the leader. Any node forwards a
 misdirected call, so a stale map costs time but never correctness. An append without a response is sent
@@ -31,21 +32,13 @@ again with the same event ids until its deadline, and only then raises `OutcomeU
 or timer of its own; in return, deadlines are accurate to 20 ms.
 """
 
+from importlib import import_module
+from typing import TYPE_CHECKING
+
 from allsource.client.arguments import tls_context
 from allsource.client.asgi import ContextMiddleware
-from allsource.client.blocking import BlockingClient
 from allsource.client.client import Client
-from allsource.client.consuming.consumer import Consumer
-from allsource.client.consuming.group import (
-    ConsumerGroup,
-    DiscardedEvent,
-    GroupPartition,
-    GroupState,
-    ParkedEvent,
-    UnavailablePartition,
-)
 from allsource.client.consuming.options import Backoff, Context
-from allsource.client.consuming.running_calls import handler_time_left_s
 from allsource.client.errors import (
     ClientClosed,
     ConnectionRefused,
@@ -57,15 +50,9 @@ from allsource.client.errors import (
     UnreadableAnswer,
     WaitTimeout,
 )
-from allsource.client.read_models.blocking_tables import PsycopgTable
-from allsource.client.read_models.sqlalchemy_table import SqlAlchemyTable
-from allsource.client.read_models.tables import PostgresTable, SqliteTable
-from allsource.client.schedules import Schedule
 from allsource.client.unpacking import PartitionEvents, StreamEvents, TagEvents
 from allsource.cluster.protocol.requests import MarkState
 from allsource.storage.appending.contexts import context
-from allsource.storage.groups.group_records import GroupFailure, GroupRetry
-from allsource.storage.groups.stream_standing import StreamStanding
 from allsource.storage.model.answers import (
     AppendedStream,
     AppendResult,
@@ -113,6 +100,46 @@ from allsource.storage.model.stream_names.group_filter import GroupFilter
 from allsource.storage.model.timers import PendingTimer, Timer
 from allsource.storage.subscriptions.searches import LabelErasure
 from allsource.storage.subscriptions.subscription import Batch, Subscription
+
+if TYPE_CHECKING:
+    from allsource.client.blocking import BlockingClient
+    from allsource.client.consuming.consumer import Consumer
+    from allsource.client.consuming.group import (
+        ConsumerGroup,
+        DiscardedEvent,
+        GroupPartition,
+        GroupState,
+        ParkedEvent,
+        UnavailablePartition,
+    )
+    from allsource.client.consuming.running_calls import handler_time_left_s
+    from allsource.client.read_models.blocking_tables import PsycopgTable
+    from allsource.client.read_models.sqlalchemy_table import SqlAlchemyTable
+    from allsource.client.read_models.tables import PostgresTable, SqliteTable
+    from allsource.client.schedules import Schedule
+    from allsource.storage.groups.group_records import GroupFailure, GroupRetry
+    from allsource.storage.groups.stream_standing import StreamStanding
+
+_DEFERRED = {
+    "allsource.client.blocking": ("BlockingClient",),
+    "allsource.client.consuming.consumer": ("Consumer",),
+    "allsource.client.consuming.group": (
+        "ConsumerGroup",
+        "DiscardedEvent",
+        "GroupPartition",
+        "GroupState",
+        "ParkedEvent",
+        "UnavailablePartition",
+    ),
+    "allsource.client.consuming.running_calls": ("handler_time_left_s",),
+    "allsource.client.read_models.blocking_tables": ("PsycopgTable",),
+    "allsource.client.read_models.sqlalchemy_table": ("SqlAlchemyTable",),
+    "allsource.client.read_models.tables": ("PostgresTable", "SqliteTable"),
+    "allsource.client.schedules": ("Schedule",),
+    "allsource.storage.groups.group_records": ("GroupFailure", "GroupRetry"),
+    "allsource.storage.groups.stream_standing": ("StreamStanding",),
+}
+"""The modules that are loaded only when a program imports one of their names."""
 
 __all__ = [
     "BINARY",
@@ -203,3 +230,16 @@ __all__ = [
     "handler_time_left_s",
     "tls_context",
 ]
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})
+
+
+if not TYPE_CHECKING:  # a type checker would accept any name
+
+    def __getattr__(name: str) -> object:
+        for module, names in _DEFERRED.items():
+            if name in names:
+                return globals().setdefault(name, getattr(import_module(module), name))
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

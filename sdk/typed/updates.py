@@ -24,8 +24,7 @@ from allsource.storage.model.errors import (
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.labels import Match
 from allsource.storage.model.partition import tag_of
-from allsource.storage.model.timer_rules.timed_append import TIMERS_UNCHANGED
-from allsource.storage.model.timers import Timer
+from allsource.storage.model.timers import TIMERS_UNCHANGED, Timer
 from allsource.typed import command_queue
 from allsource.typed.bases import Base
 from allsource.typed.runners import Runner

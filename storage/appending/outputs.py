@@ -38,7 +38,7 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.expected import ANY, NEVER_MET
 from allsource.storage.model.partition import tag_of
-from allsource.storage.model.timer_rules.timed_append import TIMERS_UNCHANGED
+from allsource.storage.model.timers import TIMERS_UNCHANGED
 
 IN_BATCH_HANDLER = ContextVar("allsource.in_batch_handler", default=False)
 

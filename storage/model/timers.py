@@ -63,6 +63,9 @@ Reaches = Annotated[bytes, Meta(max_length=(KEY_BYTES + POINT_BYTES) * HISTORY_M
 """How far each consumer group has got with its cancellations: for each group and timer name, the `Point` of
 the last event whose handler has cancelled that timer."""
 
+TIMERS_UNCHANGED = "timers_unchanged"
+"""The `reason` of a conflict whose events were stored without some of its changes of timers."""
+
 
 class Timer(NamedTuple):
     """An event that the store appends to a stream, when it is due. It has these `labels`, and those of the

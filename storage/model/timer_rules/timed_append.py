@@ -44,14 +44,12 @@ from allsource.storage.model.timer_state.timer_records import StreamTimers, newe
 from allsource.storage.model.timer_state.timer_scan import Pausing, StepEnds, TimerScan, finished
 from allsource.storage.model.timer_state.timer_updates import Undated
 from allsource.storage.model.timer_state.timer_writes import Change
-from allsource.storage.model.timers import TIMER_BYTES_MAX, Firing, too_many_timer_bytes
+from allsource.storage.model.timers import TIMER_BYTES_MAX, TIMERS_UNCHANGED, Firing, too_many_timer_bytes
 
 Decision = NewAppend | DuplicateIds | ExpectationFailed | Unfinished
 """An append to write, a retry of a stored one, a rejection with the log index on which it rests, or a
 request to decide again later."""
 
-TIMERS_UNCHANGED = "timers_unchanged"
-"""The `reason` of a conflict whose events were stored without some of its changes of timers."""
 TIMER_MOVED = "timer_moved"
 """The `reason` of a conflict that repeats an append whose timer was then moved with the same event."""
 

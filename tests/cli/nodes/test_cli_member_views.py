@@ -1,6 +1,8 @@
 """`allsource status` asks the members with the user's credentials, and merges their warnings."""
 
 import asyncio
+import subprocess
+import sys
 from dataclasses import replace
 
 import pytest
@@ -88,3 +90,13 @@ async def test_the_check_fails_if_only_other_members_report_a_warning(nodes, mon
     monkeypatch.setattr(command, "_status", without_warnings)
     assert await check(nodes) == 3
     assert capsys.readouterr().out.count("REPLICATION: n1 cannot catch up") == 1
+
+
+@pytest.mark.process
+def test_a_status_without_other_members_loads_no_http_client():
+    line = (
+        "import asyncio, sys; from allsource.cli.nodes.status import ask_members;"
+        " assert asyncio.run(ask_members(None, [], 1)) == []; print(*sys.modules)"
+    )
+    loaded = subprocess.run([sys.executable, "-c", line], capture_output=True, text=True, check=True).stdout
+    assert "aiohttp" not in loaded.split()
