@@ -1,6 +1,6 @@
 """The benchmarks run against real servers, and leave nothing behind. Their figures are not checked.
 
-CI runs the headline and the comparison with the peers. It only loads the others, which are marked slow.
+CI runs a row of `interfaces`, and the comparison with a peer. It only loads the others, which are slow.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from scripts.benchmarks.peers.command import SYSTEMS
 from scripts.benchmarks.peers.report import BLOCK, CHART
 from scripts.benchmarks.peers.system import Servers, Unavailable
 from scripts.benchmarks.peers.workloads import WORKLOADS
+from tests.storage.postgres_server import BIN_VARIABLE
 from tests.support.samples import slow_after
 from tests.support.toolchains import node
 
@@ -110,6 +111,25 @@ def test_a_benchmark_loads_and_describes_its_options(name, capsys):
     assert f"usage: bench.py {name}" in capsys.readouterr().out
 
 
+def test_interfaces_are_measured_although_a_row_fails(scratch, monkeypatch):
+    monkeypatch.setenv(BIN_VARIABLE, str(scratch))  # it has no PostgreSQL
+    rows = ("plain.pg_read", "client.scan", "--scale", "0.01")
+    done = attempt(sys.executable, ROOT / "scripts/bench.py", "interfaces", *rows)
+    assert done.returncode == 1, done.stderr
+    assert [(row["row"], row["baseline"]) for row in tables(done.stdout)[0]] == [
+        ("client.scan", "plain.decode")
+    ]
+    assert (processes(scratch), list(scratch.iterdir())) == ([], [])
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)  # it needs three minutes of CPU time
+def test_every_row_of_the_interfaces_does_its_work(scratch):
+    node()
+    run(sys.executable, ROOT / "scripts/bench.py", "interfaces", "--scale", "0.01", timeout=1780)
+    assert (processes(scratch), list(scratch.iterdir())) == ([], [])
+
+
 @pytest.mark.slow
 def test_the_headline_has_a_row_for_each_store_and_form(scratch):
     options = ("--seconds", "0.2", "--batch", "100", "--store", "rocksdb", "node-rocksdb")
@@ -150,30 +170,12 @@ def test_conditional_appends_are_compared_with_plain_ones(scratch):
 
 
 @pytest.mark.slow
-def test_commands_are_compared_with_ones_by_hand(scratch):
-    options = ("--rounds", "1", "--seconds", WINDOW_S, "--callers", "2", "--long", "100")
-    table = run(sys.executable, ROOT / "scripts/bench.py", "commands", *options)
-    rates = re.findall(r"(?:short|long)\D+([\d,]+)", table)
-    assert len(rates) == 10
-    assert "0" not in rates
-    assert (processes(scratch), list(scratch.iterdir())) == ([], [])
-
-
-@pytest.mark.slow
 @pytest.mark.timeout(900)  # it needs a minute of CPU time
 def test_requests_at_their_limits_are_accepted_and_measured(scratch):
     table = run(sys.executable, ROOT / "scripts/bench.py", "stalls", "--bound-ms", "1e9", timeout=880)
     kinds = re.findall(r"^(append|timers|HTTP|subscribe|group|backup)\b.* \d+ *$", table, re.MULTILINE)
     assert len(kinds) >= 40
     assert len(set(kinds)) == 6
-    assert (processes(scratch), list(scratch.iterdir())) == ([], [])
-
-
-@pytest.mark.slow
-def test_timers_are_measured_beside_a_cluster_without_them(scratch):
-    options = ("--timers", "200", "--per-stream", "2", "--failovers", "1")
-    table = run(sys.executable, ROOT / "scripts/bench.py", "timers", *options)
-    assert len(re.findall(r"(?:appends|failovers?)(?:\W+[1-9]\d*){2}", table)) == 3
     assert (processes(scratch), list(scratch.iterdir())) == ([], [])
 
 
@@ -214,21 +216,6 @@ def test_the_maintenance_of_a_store_is_measured(scratch):
 
 
 @pytest.mark.slow
-def test_contexts_are_measured(scratch):
-    options = ("--rounds", "1", "--appends", "64", "--python", sys.executable)
-    table = run(sys.executable, ROOT / "scripts/bench.py", "contexts", *options)
-    assert len(re.findall(r"^\w.* [1-9][\d.]* +-?[\d.]+ *$", table, re.MULTILINE)) == 5
-    assert (processes(scratch), list(scratch.iterdir())) == ([], [])
-
-
-@pytest.mark.slow
-def test_imports_are_measured(scratch):
-    table = run(sys.executable, ROOT / "scripts/bench.py", "importing", "--rows", "100", "--history", "20")
-    assert len(re.findall(r"^\w.* [1-9][\d,]* +-?\d+ *$", table, re.MULTILINE)) == 5
-    assert (processes(scratch), list(scratch.iterdir())) == ([], [])
-
-
-@pytest.mark.slow
 def test_two_processes_are_compared_with_one(scratch):
     options = ("--only", "gain", "--rounds", "1", "--batch", "10", "--partitions", "4")
     table = run(sys.executable, ROOT / "scripts/bench.py", "processes", "--seconds", WINDOW_S, *options)
@@ -239,35 +226,10 @@ def test_two_processes_are_compared_with_one(scratch):
 
 
 @pytest.mark.slow
-def test_find_is_measured_in_two_stores(scratch):
-    options = ("--small", "200", "--large", "2000", "--searches", "2")
-    table = run(sys.executable, ROOT / "scripts/bench.py", "find", *options)
-    assert len(re.findall(r"label(?:\W+\d+\.\d\d){3}", table)) == 2
-    assert (processes(scratch), list(scratch.iterdir())) == ([], [])
-
-
-@pytest.mark.slow
-def test_ordered_reading_is_compared_with_unordered_reading(scratch):
-    options = ("--events", "500", "--singles", "100", "--rounds", "1", "--rate", "100", "--seconds", "0.2")
-    table = run(sys.executable, ROOT / "scripts/bench.py", "ordering", *options)
-    assert [table.count(row) for row in ("of unordered", "MiB at most", "p99", "idle")] == [2, 2, 4, 1]
-    assert (processes(scratch), list(scratch.iterdir())) == ([], [])
-
-
-@pytest.mark.slow
 def test_the_idle_cost_is_measured_with_slower_heartbeats_where_needed(scratch):
     options = ("--nodes", "3", "--seconds", "0.3", "--heartbeats-per-core", "30")
     table = run(sys.executable, ROOT / "scripts/bench.py", "idle", *options)
     assert re.search(r"\| 3 \| 32 \| [12]00 \| \d+ \| [1-9]\d+ \| [\d.]+% \|", table)
-    assert (processes(scratch), list(scratch.iterdir())) == ([], [])
-
-
-@pytest.mark.slow
-def test_the_typescript_client_is_measured_beside_the_python_client(scratch):
-    node()
-    options = ("--events", "500", "--seconds", "0.05", "--rounds", "1")
-    table = run(sys.executable, ROOT / "scripts/bench.py", "typescript", *options)
-    assert len(re.findall(r"(?:Python|nodeFetch|fetch) +[1-9][\d,]* +\d+\.\d\d ", table)) == 6 * 3
     assert (processes(scratch), list(scratch.iterdir())) == ([], [])
 
 

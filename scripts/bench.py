@@ -10,33 +10,26 @@ sys.path.append(str(Path(__file__).resolve().parents[1]))
 
 from scripts.benchmarks.shared import command_line
 
+PACKAGES = ("manual", "interfaces")
 NAMES = (
-    "manual",
+    *PACKAGES,
     "headline",
     "profiles",
     "subscriptions",
     "replay",
-    "ordering",
-    "typescript",
     "console",
     "joining",
     "retention",
-    "find",
     "conditions",
-    "commands",
-    "contexts",
-    "timers",
     "outbox",
     "database",
     "read_models",
-    "importing",
     "tls",
     "fairness",
     "processes",
     "sizing",
     "upkeep",
     "embedded",
-    "storage",
     "queue",
     "idle",
     "stalls",
@@ -47,7 +40,7 @@ def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("name", choices=NAMES)
     name = parser.parse_args(arguments[:1]).name
-    module = import_module(f"scripts.benchmarks.{'manual.command' if name == 'manual' else name}")
+    module = import_module(f"scripts.benchmarks.{name}{'.command' if name in PACKAGES else ''}")
     return command_line(module.run, arguments[1:], f"bench.py {name}")
 
 

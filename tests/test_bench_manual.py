@@ -6,7 +6,6 @@ import asyncio
 import re
 import shlex
 from functools import partial
-from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -14,12 +13,14 @@ import pytest
 from allsource.cli.app import cli
 from allsource.cli.output import markdown_table, plain_table
 from allsource.config.version import VERSION
+from scripts import bench
 from scripts.benchmarks import shared
 from scripts.benchmarks.manual import command, readme, views
 from scripts.benchmarks.manual.blocks import block, markers, replace_block
 from scripts.benchmarks.manual.page import DETAILS, MACHINE, PAGE, Page, facts
 from scripts.benchmarks.manual.sections import SECTIONS, Section
 from scripts.benchmarks.manual.tables import rows_of, tables
+from scripts.benchmarks.peers import command as peers
 from scripts.benchmarks.peers.report import Results, section
 from scripts.benchmarks.peers.workloads import WORKLOADS
 from scripts.benchmarks.shared import ROOT
@@ -131,8 +132,8 @@ def test_each_benchmark_accepts_its_options(name, size, monkeypatch):
         monkeypatch.chdir(ROOT)
         cli.get_command(None, words[0]).make_context(program, words[1:])
     else:
-        module = words.pop(0) if program == "scripts/bench.py" else "peers.command"
-        assert shared.command_line(import_module(f"scripts.benchmarks.{module}").run, words) == 0
+        main = bench.main if program == "scripts/bench.py" else partial(shared.command_line, peers.run)
+        assert main(words) == 0
 
 
 def test_a_baseline_that_another_section_measures_is_shown_as_a_ratio():
@@ -262,6 +263,16 @@ async def test_a_section_that_is_redone_names_what_differs_from_the_recorded_run
     assert manual.page.path.read_text() == replace_block(
         before, "other", block(before, "other") + paragraph
     )
+
+
+async def test_a_run_in_parts_states_one_machine(manual):
+    await manual.run()
+    manual.facts["processor"] = "6502"
+    assert await manual.run(only=["other"], begin=True) == 0
+    assert manual.page.read("subscriptions") == command.PENDING
+    assert await manual.run(only=["subscriptions"]) == 0
+    page = manual.page.path.read_text()
+    assert (page.count("6502"), page.count("Z80"), page.count("123,000")) == (1, 0, 2)
 
 
 async def test_pure_nodes_and_missing_markers_are_refused_before_the_page_changes(manual, monkeypatch):

@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from itertools import islice
 from typing import Any
 from uuid import UUID, uuid4
@@ -14,19 +15,41 @@ from eventsourcing.application import Application
 from eventsourcing.domain import Aggregate, event
 from eventsourcing.projection import ApplicationSubscription
 
+from allsource import typed
 from allsource.client import Client, Context, Event, NewEvent
 from allsource.outbox import Relay
-from scripts.benchmarks.commands import SHORT_EVENTS, UPDATE, command_of
 from scripts.benchmarks.shared import child, until_stopped
 
 CALLERS = 16
 COMMAND_CALLERS = (1, CALLERS, 64)
 DRAIN_S = 120
+SHORT_EVENTS = 20
+"""A stream is replaced at this length, so a command reads about half as many."""
 BURST_EVENTS = 128
 """A worker handles these before it is ready, so that the start of its groups is not measured."""
 
 Deliveries = list[tuple[str, float, float]]
 """For each delivery: the stream, the monotonic time that all processes share, and the worker's CPU time."""
+
+
+types: typed.EventTypes[Booked] = typed.EventTypes()
+
+
+@types.register("Booked")
+@dataclass(frozen=True)
+class Booked:
+    amount: int
+
+
+@dataclass(frozen=True)
+class Balance:
+    amount: int = 0
+
+    def after(self, event: Booked) -> Balance:
+        return Balance(self.amount + event.amount)
+
+    def book(self) -> Booked:
+        return Booked(-1 if self.amount else 1)
 
 
 class ClientSide:
@@ -35,9 +58,10 @@ class ClientSide:
 
     async def commands(self, end: float) -> list[float]:
         """Run one command after another until `end`, and return when each one ended."""
-        command, name, ended = command_of(self._client, UPDATE), uuid4(), []
+        events, name, ended = typed.Typed(self._client, types), uuid4(), []
+        balances = typed.Aggregate(events, Balance, Balance.after, schema_version=1)
         while time.monotonic() < end:
-            await command(f"{name}-{len(ended) // SHORT_EVENTS}")
+            await balances.update(f"{name}-{len(ended) // SHORT_EVENTS}", Balance.book)
             ended.append(time.monotonic())
         return ended
 

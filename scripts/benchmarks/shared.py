@@ -33,7 +33,7 @@ Main = Callable[..., Coroutine[Any, Any, int | None]]
 
 
 def command_line(main: Main, arguments: Sequence[str] | None = None, prog: str | None = None) -> int:
-    """Run `main` with an option for each of its parameters, and return the exit status.
+    """Run `main` with an option for each parameter and arguments for `*name`, and return the exit status.
 
     The default gives the type. A tuple takes several values, and a tuple of strings lists the choices. A
     number must be positive, unless its default is 0. The help is the docstring of the function's module.
@@ -41,9 +41,13 @@ def command_line(main: Main, arguments: Sequence[str] | None = None, prog: str |
     about = sys.modules[main.__module__].__doc__
     parser = argparse.ArgumentParser(prog, description=about, formatter_class=argparse.RawTextHelpFormatter)
     for name, parameter in inspect.signature(main).parameters.items():
-        parser.add_argument(f"--{name.replace('_', '-')}", **_option(parameter.default))
+        if parameter.kind is parameter.VAR_POSITIONAL:
+            parser.add_argument("*", nargs="*", metavar=name.upper())
+        else:
+            parser.add_argument(f"--{name.replace('_', '-')}", **_option(parameter.default))
+    options = vars(parser.parse_intermixed_args(arguments))
     try:
-        return run_loop(main(**vars(parser.parse_args(arguments)))) or 0
+        return run_loop(main(*options.pop("*", ()), **options)) or 0
     except KeyboardInterrupt:
         return 130
 

@@ -1,12 +1,13 @@
 """Runs the benchmarks of docs/performance.md one after the other, and rewrites the page's tables.
 It does the same for docs/reference/benchmarks.md.
 
-It takes about 25 minutes on two cores, and needs an idle machine and compiled nodes (`scripts/compile`).
+It takes about 30 minutes on two cores, and needs an idle machine and compiled nodes (`scripts/compile`).
 Each section is written when it has finished, and the README's figures follow the page. The tables of all
 chosen sections are removed first, so an interrupted run leaves no old figures. A section that fails or
 lacks a program says so on the page, and makes the exit status 1.
 
 --only     Redo these sections. If the release or the machine is not the page's, each section says so.
+--begin    With `--only`: begin a run in several parts. It records the machine, and removes all tables.
 --long     More rounds and more data.
 --quick    The smallest sizes, to check the commands. It writes to a copy, and accepts pure Python.
 --into     Write to copies of the pages and the README in this directory.
@@ -120,6 +121,7 @@ def copy_of_page(directory: Path) -> Path:
 
 async def run(
     only: Sequence[str] = tuple(SECTIONS),
+    begin: bool = False,
     long: bool = False,
     quick: bool = False,
     into: str = "",
@@ -131,13 +133,15 @@ async def run(
         raise SystemExit("the page is about compiled nodes: run scripts/compile, and unset ALLSOURCE_PURE")
     into = into or (tempfile.mkdtemp(prefix="allsource-manual-") if quick else "")
     page, names = Page(copy_of_page(Path(into)) if into else PAGE), [n for n in SECTIONS if n in only]
-    page.check(MACHINE, *names)
+    removed = list(SECTIONS) if begin else names
+    page.check(MACHINE, *removed)
     now, rows = facts(), []
-    for name in names:
+    for name in removed:
         page.write(name, PENDING)
+    for name in names:
         for problem in SECTIONS[name].lacks():
             note(f"{name} will be incomplete: {problem}")
-    if len(names) == len(SECTIONS):
+    if len(removed) == len(SECTIONS):
         page.record(now)
     size, limit_s = "quick" if quick else "long" if long else "usual", 60 * minutes * (5 if long else 1)
     for name in names:

@@ -113,6 +113,13 @@ SECTIONS = {
         quick="--events 1000 --seconds 0.2",
         long="--events 10000000",
     ),
+    "interfaces": Section(
+        f"scripts/bench.py interfaces {' '.join(views.INTERFACES)}",
+        views.interfaces,
+        usual="",
+        quick="--scale 0.01",
+        long="--scale 3",
+    ),
     "conditions": Section(
         "scripts/bench.py conditions",
         views.conditions,

@@ -26,6 +26,41 @@ THREE_NODES = {
     "scan": "a scan of all partitions",
 }
 COMPILED = ("1-writer", "64-writers", "event-batches")
+INTERFACES = {
+    "client.append": "`append`, 64 writers",
+    "client.read": "`read_stream` of a short stream",
+    "client.scan": "`scan`",
+    "client.scan_ordered": "`scan(ordered=True)`",
+    "client.find_rare": "`find` of about ten events",
+    "client.event_json": "`Event.json`",
+    "blocking.read": "`BlockingClient.read_stream`",
+    "typed.dataclass_encode": "encoding a typed event",
+    "command.aggregate": "`Aggregate.update`",
+    "snapshot.load": "`Aggregate.load` from a snapshot",
+    "timer.fire": "setting, firing and delivering a timer",
+    "group.catch_up": "a consumer group with a backlog",
+    "blocking.group_catch_up": "the same in a `BlockingClient`",
+    "read_model.sqlite": "rebuilding a read model in SQLite",
+    "outbox.relay": "the relay of an outbox",
+    "rocksdb.append": "embedded `append`, 64 writers",
+    "pg.append": "`append` to a database, 64 writers",
+    "pg.batch": "an `EventBatch` to a database",
+    "pg.read": "`read_stream` from a database",
+    "pg.find_rare": "`find` in a database",
+    "http.append": "an append over HTTP",
+    "http.read": "a short stream over HTTP",
+    "http.log_default": "`GET /v1/log`",
+    "http.sse": "server-sent events",
+    "ts.append": "TypeScript's `append`, 64 writers",
+    "ts.read_all": "TypeScript's `readAll`",
+    "ts.consume": "TypeScript's `consume`",
+    "cli.status": "`allsource status`",
+    "cli.read_all_json": "`allsource read --all-streams --json`",
+    "cli.export": "`allsource export`",
+    "cli.import_jsonl": "`allsource import`",
+    "import.client": "`from allsource import Client`",
+    "pytest.working": "a test with a consumer",
+}
 _STORES = {
     "memory": "embedded, in memory",
     "rocksdb": "embedded, with fsync",
@@ -127,6 +162,20 @@ def subscriptions(output: str) -> str:
     return markdown(
         {"workload": workload, "result": rounded(result), "cost": cost}
         for workload, result, cost in map(dict.values, rows_of(output))
+    )
+
+
+def interfaces(output: str) -> str:
+    return markdown(
+        {
+            "feature": INTERFACES[row["row"]],
+            "row": f"`{row['row']}`",
+            "CPU us": rounded(row["us"]),
+            "per": row["per"],
+            "baseline": f"`{row['baseline']}`",
+            "ratio": f"{number(row['ratio']):,.1f}",
+        }
+        for row in rows_of(output)
     )
 
 
