@@ -154,12 +154,13 @@ class Batches:
         self._waiting = waiting = deque(call for call in self._waiting if not call.result.done())
         calls: list[_Call] = []
         count = size = 0
-        while waiting and size < JOINED_BYTES_MAX:
-            count += len(waiting[0].events)
-            if calls and (calls[0].is_alone or waiting[0].is_alone or count > self._size):
+        for call in list(waiting):
+            if calls and (calls[0].is_alone or call.is_alone or size >= JOINED_BYTES_MAX):
                 break
-            calls.append(waiting.popleft())
-            size += sum(map(size_of, calls[-1].events))
+            if not calls or count + len(call.events) <= self._size:  # else it stays at the front
+                waiting.remove(call)
+                calls.append(call)
+                count, size = count + len(call.events), size + sum(map(size_of, call.events))
         if calls:
             self._count += 1
             self._current = Batch(self._count, calls)

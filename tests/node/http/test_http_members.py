@@ -9,6 +9,7 @@ from collections import Counter, defaultdict
 from contextlib import asynccontextmanager
 from functools import partial
 from random import Random
+from types import SimpleNamespace
 
 import aiohttp
 import msgpack
@@ -36,6 +37,7 @@ from allsource.node.http.groups import store as hosted_store
 from allsource.node.http.groups import workers
 from allsource.node.http.groups.batches import Batches
 from allsource.node.http.groups.store import ServiceStore
+from allsource.node.http.subscriptions import feed
 from allsource.node.http.subscriptions.feed import ServiceFeed
 from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.model.stream_names.groups import REPLAY_BEGUN, parked_stream
@@ -826,6 +828,29 @@ async def test_prefetched_events_are_charged_until_they_are_handled(http, client
         await until_charged(budget, lambda total: total > len(STREAMS) * len(text))
         await finish()
         await until_charged(budget, lambda total: total == 0)
+
+
+async def test_a_member_reads_large_events_about_once(http, client, monkeypatch):
+    await client.append("s-1", [NewEvent.json("T", "x" * 10_000) for _ in range(300)])
+    counts, span_of = [], feed.span_of
+    monkeypatch.setattr(feed, "span_of", lambda *a: counts.append(len(a[1])) or span_of(*a))
+    await (await join(http)).take(300)
+    assert 300 <= sum(counts) < 450
+
+
+async def test_a_batch_takes_the_later_calls_that_fit():
+    batches = Batches(10, 1, lambda: None, lambda *_: None)
+    calls = []
+    for partition, count in enumerate([6, 6, 3]):
+        events = [Event("s", 1, partition, at + 1, 0, b"", "T", b"", b"", 0) for at in range(count)]
+        context = SimpleNamespace(attempt=1, partition=partition, position=1, generation=1)
+        calls.append(asyncio.create_task(batches.handle(events, context)))
+    await asyncio.sleep(0)
+    for partitions in ([0, 2], [1]):
+        batch = batches.fetch()
+        assert list(batch.generations) == partitions
+        batches.acknowledge(batch.number, None)
+    await asyncio.gather(*calls)
 
 
 async def test_a_member_holds_one_page_at_a_time_while_the_budget_is_used_up(http, client, budget):
