@@ -88,7 +88,8 @@ class HttpListener:
         the listener's thread if it is large."""
         if size > INLINE_BYTES:
             return await self._loop.run_in_executor(self._thread, run)
-        await self.bytes.turn(size)
+        if not self.bytes.take(size):
+            await self.bytes.turn(size)
         return run()
 
     def close(self) -> None:

@@ -17,7 +17,7 @@ from allsource.config.schema import Limits
 from allsource.node.http import schemas
 from allsource.node.http.bodies import UnsupportedBody, read_bytes
 from allsource.node.http.connection_context import connection_context_of
-from allsource.node.http.operations import Operation, Parameter
+from allsource.node.http.operations import QUERY_METHOD, Operation, Parameter
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import check_event_type
 from allsource.storage.model.expected import VERSION_MAX
@@ -193,6 +193,8 @@ def _form_in(body: bytes) -> list[tuple[str, str]]:
 
 def parameters_of(request: web.Request) -> MultiMapping[str]:
     """The query parameters, with those in the body."""
+    if request.method != QUERY_METHOD:
+        return request.query
     parameters: MultiMapping[str] = request.get(_WITH_BODY, request.query)
     return parameters
 
