@@ -7,6 +7,7 @@ replicas share a log. Each has its own `ToyService`, which can reject, delay or 
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable
 from typing import Any
 
@@ -144,9 +145,7 @@ class ToyStore:
             runs[-1].timestamp_us,
             next_from,
             request.forward,
-            tuple(
-                _single(runs, version, ChunkSlice._fields.index("first_version")) for version in versions
-            ),
+            tuple(_single(runs, version, "first_version") for version in versions),
         )
 
     def read_tag(self, request: ReadTag) -> TagPage:
@@ -162,9 +161,7 @@ class ToyStore:
             last,
             next_from,
             request.forward,
-            tuple(
-                _single(runs, number, ChunkSlice._fields.index("first_tag_number")) for number in numbers
-            ),
+            tuple(_single(runs, number, "first_tag_number") for number in numbers),
         )
 
     def read_mark(self, request: ReadMark) -> MarkState:
@@ -211,7 +208,7 @@ class ToyStore:
                 high = min(run.take, start - run.first_position + 1)
                 low = max(0, high - left)
             if low < high:
-                found.append(run._replace(skip=low, take=high - low))
+                found.append(copy.replace(run, skip=low, take=high - low))
                 left -= high - low
         next_from = last + 1 if forward else 0
         if found:
@@ -231,10 +228,10 @@ def _page(newest: int, wanted: int, limit: int, forward: bool) -> tuple[list[int
     return numbers, rest if 1 <= rest <= newest else 0
 
 
-def _single(runs: list[ChunkSlice], number: int, field: int) -> ChunkSlice:
+def _single(runs: list[ChunkSlice], number: int, field: str) -> ChunkSlice:
     """One event as a run of its own, its neighbours in the chunk skipped; `field` counts its events."""
-    run = next(r for r in runs if r[field] <= number < r[field] + r.take)  # type: ignore[operator]
-    return run._replace(skip=number - run[field], take=1)  # type: ignore[operator]
+    run = next(r for r in runs if 0 <= number - getattr(r, field) < r.take)
+    return copy.replace(run, skip=number - getattr(run, field), take=1)
 
 
 class ToyService:

@@ -13,6 +13,7 @@ A handler's error may quote its event, so a group's records show it only to thos
 from __future__ import annotations
 
 from collections.abc import Callable
+from copy import replace
 from functools import lru_cache, partial
 from typing import Any
 
@@ -149,7 +150,7 @@ def _without_errors(rights: Rights, piece: ChunkSlice) -> ChunkSlice:
         return pack_chunks(shown)
 
     chunks = packed(may_grow=True)
-    return piece._replace(chunk=chunks[0] if len(chunks) == 1 else packed(may_grow=False)[0])
+    return replace(piece, chunk=chunks[0] if len(chunks) == 1 else packed(may_grow=False)[0])
 
 
 def _readable_records(rights: Rights, outcome: Result | AllsourceError) -> Result | AllsourceError:
@@ -218,7 +219,7 @@ def _is_hidden(piece: ChunkSlice) -> bool:
 def _blank(piece: ChunkSlice) -> ChunkSlice:
     if not _is_hidden(piece):
         return piece
-    return piece._replace(stream=HIDDEN_STREAM, first_version=1, chunk=_blank_chunk(piece.chunk.count))
+    return replace(piece, stream=HIDDEN_STREAM, first_version=1, chunk=_blank_chunk(piece.chunk.count))
 
 
 @lru_cache(maxsize=256)

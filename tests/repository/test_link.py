@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import copy
+
 import pytest
 
 from allsource.client import NewEvent, UnreadableAnswer
@@ -38,7 +40,7 @@ async def test_a_read_ends_at_the_position_that_was_last_when_it_began() -> None
                 """Simulate a writer that appends faster than any reader can read."""
                 if not isinstance(request, DescribeCluster):
                     store.slices[partition] += [
-                        run._replace(first_position=store.last_position(partition) + 1)
+                        copy.replace(run, first_position=store.last_position(partition) + 1)
                         for run in store.slices[partition][:10]
                     ]
                 return ToyService.PASS

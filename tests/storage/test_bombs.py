@@ -17,8 +17,8 @@ from allsource.storage.model.chunks import (
     PLAIN,
     ZSTD,
     Chunk,
+    ChunkSlice,
     check_chunks,
-    decode_chunk,
     pack_events,
     same_content,
     unpack_chunk,
@@ -76,15 +76,7 @@ def test_a_chunk_bomb_is_rejected_using_little_memory(name: str, codec: int) -> 
         with at_most(unpacked + MIB), pytest.raises(Corrupt):
             unpack_chunk(chunk)
         with at_most(unpacked + MIB), pytest.raises(Corrupt):
-            decode_chunk(
-                chunk,
-                stream="s",
-                partition=0,
-                first_version=1,
-                first_position=1,
-                first_tag_number=0,
-                timestamp_us=0,
-            )
+            ChunkSlice("s", 1, 1, 0, 0, 0, chunk.count, chunk).events(0)
         with at_most(unpacked + MIB), pytest.raises(Corrupt):
             same_content([chunk], pack_events([NewEvent("t")]))
 

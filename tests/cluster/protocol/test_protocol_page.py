@@ -76,7 +76,7 @@ def type_notation(declared: Any) -> str:
             return f"[{type_notation(item)}, ...]"
         case inspect.TupleType(item_types=items):
             return f"[{', '.join(map(type_notation, items))}]"
-        case inspect.NamedTupleType(cls=cls) | inspect.DataclassType(cls=cls):  # `StreamInfo` is both
+        case inspect.NamedTupleType(cls=cls) | inspect.DataclassType(cls=cls) | inspect.StructType(cls=cls):
             return DEFINED_APART.get(cls) or f"[{tuple_notation(cls)}]"
     return SCALARS[type(declared)]
 

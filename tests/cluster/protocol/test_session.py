@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import copy
+
 import msgpack
 import pytest
 from hypothesis import given
@@ -208,7 +210,7 @@ def test_the_largest_accepted_request_arrives() -> None:
 
 def test_a_response_may_exceed_the_limit_of_requests() -> None:
     one, other = pair(client(), acceptor(limits=WireLimits(frame_bytes_max=1000)))
-    other.reply(1, PartitionPage(1, 1, 1, True, (RUN._replace(chunk=chunk_of(2000)),)))
+    other.reply(1, PartitionPage(1, 1, 1, True, (copy.replace(RUN, chunk=chunk_of(2000)),)))
     (event,) = deliver(other, one)
     assert isinstance(event.items[0][1], PartitionPage)
 
@@ -224,7 +226,7 @@ def test_a_peers_frames_may_be_as_large_as_any_configuration_allows() -> None:
 def test_an_oversized_response_becomes_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     one, other = pair(client())
     monkeypatch.setattr("allsource.cluster.protocol.node_session.STORED_BYTES_MAX", 1000)
-    other.reply(1, PartitionPage(1, 1, 1, True, (RUN._replace(chunk=chunk_of(1000)),)))
+    other.reply(1, PartitionPage(1, 1, 1, True, (copy.replace(RUN, chunk=chunk_of(1000)),)))
     (event,) = deliver(other, one)
     assert isinstance(event, Results)
     assert isinstance(event.items[0][1], TooLarge)
@@ -234,7 +236,7 @@ def test_a_response_may_be_as_large_as_the_node_announces() -> None:
     """This includes limits above the default. Otherwise one caller's page would close the connection
     between two nodes."""
     one, other = pair(dialler(), acceptor(limits=WireLimits(frame_bytes_max=80 << 20)))
-    other.reply(1, PartitionPage(1, 1, 1, True, (RUN._replace(chunk=chunk_of(70 << 20)),)))
+    other.reply(1, PartitionPage(1, 1, 1, True, (copy.replace(RUN, chunk=chunk_of(70 << 20)),)))
     (event,) = deliver(other, one)
     assert isinstance(event, Results)
     assert isinstance(event.items[0][1], PartitionPage)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import socket
 import sys
 from types import SimpleNamespace
@@ -434,7 +435,9 @@ async def test_a_clients_requests_in_flight_are_limited(handler: Recorder) -> No
 @pytest.mark.long
 async def test_a_client_that_does_not_read_is_not_read_either(handler: Recorder) -> None:
     """Its pages are rejected while its output buffer is too large. It gets its responses once it reads."""
-    page = PartitionPage(0, 1, 2, True, (RUN._replace(chunk=Chunk(1, 1_000_000, PLAIN, b"x" * 1_000_000)),))
+    page = PartitionPage(
+        0, 1, 2, True, (copy.replace(RUN, chunk=Chunk(1, 1_000_000, PLAIN, b"x" * 1_000_000)),)
+    )
     handler.answer = lambda _: page
     server = await serve(handler, outgoing_bytes_max=8 << 20)
     caller = await Caller(client()).connect(server.port)
@@ -465,7 +468,7 @@ async def test_pages_for_a_client_with_a_large_backlog_are_rejected(
     handler: Recorder, page: PartitionPage | TagPage
 ) -> None:
     """Other nodes deliver these pages at any time, so they are not a reason to disconnect the client."""
-    page = page._replace(slices=(RUN._replace(chunk=Chunk(1, 1_000_000, PLAIN, b"x" * 1_000_000)),))
+    page = page._replace(slices=(copy.replace(RUN, chunk=Chunk(1, 1_000_000, PLAIN, b"x" * 1_000_000)),))
     handler.answer = lambda _: None
     server = await serve(handler, outgoing_bytes_max=8 << 20)
     caller = await Caller(client()).connect(server.port)
@@ -592,7 +595,9 @@ async def test_queueing_time_counts_against_a_requests_timeout(handler: Recorder
 @pytest.mark.long
 async def test_what_clients_do_not_read_is_bounded_in_sum(handler: Recorder) -> None:
     """The clients with the largest buffers are dropped, and those that read are still served."""
-    page = PartitionPage(0, 1, 2, True, (RUN._replace(chunk=Chunk(1, 1_000_000, PLAIN, b"x" * 1_000_000)),))
+    page = PartitionPage(
+        0, 1, 2, True, (copy.replace(RUN, chunk=Chunk(1, 1_000_000, PLAIN, b"x" * 1_000_000)),)
+    )
     handler.answer = lambda _: page
     server = await serve(handler, held_bytes_max=16 << 20)
     deaf = []

@@ -25,8 +25,8 @@ from allsource.storage.model.chunks import (
     ZSTD,
     CheckedEvents,
     Chunk,
+    ChunkSlice,
     check_chunks,
-    decode_chunk,
     pack_events,
     same_content,
     unpack_chunk,
@@ -71,15 +71,7 @@ def check(
 
 
 def decode(chunk: Chunk, first_tag_number: int = 0) -> list[Event]:
-    return decode_chunk(
-        chunk,
-        stream="s",
-        partition=3,
-        first_version=5,
-        first_position=70,
-        first_tag_number=first_tag_number,
-        timestamp_us=1_000_000,
-    )
+    return ChunkSlice("s", 5, 70, first_tag_number, 1_000_000, 0, chunk.count, chunk).events(3)
 
 
 def plain(raw: bytes, count: int = 1) -> Chunk:

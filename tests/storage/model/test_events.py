@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given
 
 from allsource.storage.model import events as events_module
-from allsource.storage.model.chunks import decode_chunk, pack_events
+from allsource.storage.model.chunks import ChunkSlice, pack_events
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import (
     BINARY,
@@ -29,15 +29,7 @@ from tests.json_values import JSON_VALUES
 def stored(new: NewEvent) -> Event:
     """The event as a reader gets it."""
     (chunk,) = pack_events([new])
-    (event,) = decode_chunk(
-        chunk,
-        stream="s",
-        partition=3,
-        first_version=5,
-        first_position=70,
-        first_tag_number=0,
-        timestamp_us=1_000_000,
-    )
+    (event,) = ChunkSlice("s", 5, 70, 0, 1_000_000, 0, 1, chunk).events(3)
     return event
 
 

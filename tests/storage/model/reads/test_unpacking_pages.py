@@ -1,5 +1,6 @@
 """Unpacking the events of a page."""
 
+import gc
 from unittest import mock
 
 import pytest
@@ -19,3 +20,8 @@ def test_an_exception_that_interrupts_decompression_reaches_the_caller(monkeypat
     monkeypatch.setattr(zstandard, "frame_content_size", interrupted)
     with pytest.raises(TimeoutError):
         unpack(page)
+
+
+def test_the_garbage_collector_does_not_scan_slices():
+    (chunk,) = pack_chunks([NewEvent.json("Noted", 1)])
+    assert not gc.is_tracked(ChunkSlice("s", 1, 1, 0, 1, 0, 1, chunk))
