@@ -66,7 +66,7 @@ class Brokers:
             "reconnect.backoff.max.ms": 200,  # the default of 10 s would lengthen a failover
             "log_level": 0,
         }
-        self._admin = AdminClient(self.client_settings)
+        self._admin, self._has_killed = AdminClient(self.client_settings), False
         stack.callback(delattr, self, "_admin")  # ends its threads
 
         async def all_registered() -> bool:
@@ -81,11 +81,14 @@ class Brokers:
         await asyncio.wrap_future(self._admin.create_topics([topic])[name])
 
     async def delete_topic(self, name: str) -> None:
-        await asyncio.wrap_future(self._admin.delete_topics([name])[name])
+        """Not after a failover, which comes last: the client may wait for the killed broker."""
+        if not self._has_killed:
+            await asyncio.wrap_future(self._admin.delete_topics([name])[name])
 
     def kill_one(self) -> None:
         """Kill a broker that is not the active controller, whose loss would add a second election."""
         quorum = json.loads((self._directory / "kafka0/__cluster_metadata-0/quorum-state").read_text())
+        self._has_killed = True
         self._servers.processes["kafka1" if quorum["leaderId"] == 0 else "kafka0"].kill()
 
     def cpu_ticks(self) -> tuple[int, int]:
