@@ -6,8 +6,8 @@ meanwhile, and needs no lease. Each partition has its own round, so one without 
 
 After a restore, none fires until a user resumes them (rule 132).
 
-Every replica also counts its pending and overdue timers, so that any node can report them. Nothing runs in
-a store that never had a timer.
+Every replica also counts its pending and overdue timers, so that any node can report them. It counts again
+only after a commit, or once a timer is overdue. Nothing runs in a store without timers and labels.
 """
 
 from __future__ import annotations
@@ -60,6 +60,10 @@ class _Partition:
     """The Raft group, and the term in which this node leads it, or 0."""
     queue: TimerQueue
     counts: TimerCounts = field(default_factory=TimerCounts)
+    counted_commit: int = 0
+    """The commit index when the last complete count started."""
+    recount_us: int = 0
+    """Without another commit, `counts` holds until this timestamp."""
     tasks: dict[str, asyncio.Task[None]] = field(default_factory=dict)
     resume_us: dict[str, int] = field(default_factory=dict)
     """By the kind of work, the time of the monotonic clock before which it does not start."""
@@ -144,13 +148,14 @@ class Timers:
         """Start the rounds and counts that are due."""
         if not self._storage.has_format_4:
             return
-        now_us = self._earliest_us()
+        now_us, timestamp_us = self._earliest_us(), self._timestamp_us()
         for partition in range(self._storage.partition_count):
             if (state := self._state_of(partition)) is None:
                 continue
             if not (commit := self._replica.commit_index(partition)):
                 continue
-            self._start(partition, state, self._count)
+            if commit != state.counted_commit or timestamp_us >= state.recount_us:
+                self._start(partition, state, self._count)
             if state.role[1] and (commit != state.seen_commit or now_us >= state.next_us):
                 self._start(partition, state, self._fire)
             if state.role[1] and not now_us and state.counts.overdue and self._no_clock.holds():
@@ -261,13 +266,14 @@ class Timers:
 
     async def _count(self, partition: int, state: _Partition) -> int:
         """Update the partition's counts. Returns the pause after that, which grows with the work."""
-        now_us = self._timestamp_us()
-        streams, overdue, oldest_us = 0, 0, now_us
+        now_us, commit = self._timestamp_us(), self._replica.commit_index(partition)
+        streams, overdue, oldest_us, next_us = 0, 0, now_us, 0
         async with aclosing(self._pages(partition, state, now_us - OVERDUE_US)) as pages:
             async for page in pages:
                 for timers, _ in page.due:
                     overdue += due_count(timers, now_us - OVERDUE_US)
                     oldest_us = min(oldest_us, timers.queued_us)
+                next_us = page.next_us
                 if (streams := streams + len(page.due)) >= OVERDUE_STREAMS_MAX:
                     break
         if self._hosted.get(partition) is state.role[0]:
@@ -276,4 +282,5 @@ class Timers:
                 overdue=overdue,
                 late_ms=(now_us - oldest_us) // 1000,
             )
+            state.counted_commit, state.recount_us = commit, 0 if streams else next_us + OVERDUE_US
         return PAUSE_US * (1 + 4 * streams // OVERDUE_STREAMS_MAX)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from dataclasses import replace
 from datetime import timedelta
 from unittest import mock
@@ -11,6 +12,7 @@ import pytest
 
 from allsource.cluster.membership.changes import founding_map
 from allsource.cluster.protocol.requests import AppendRequest, AppendResult, ReadStream, ReadTimers
+from allsource.node.replica import timers as node_timers
 from allsource.storage.appending.causes import HandlerCall
 from allsource.storage.interface import Refusal
 from allsource.storage.model.answers import StreamAppend
@@ -160,6 +162,24 @@ async def test_a_replica_without_a_leader_says_why_timers_wait():
         for node in ("n3", "n1"):
             cluster.kill(node)
         await until(lambda: "has no leader" in timers.counts().waiting)
+
+
+async def test_timers_are_counted_again_only_after_a_commit_or_when_one_is_overdue(monkeypatch):
+    counted = mock.Mock(wraps=node_timers.pending_count)
+    monkeypatch.setattr(node_timers, "pending_count", counted)
+    monkeypatch.setattr(node_timers, "PAUSE_US", 0)
+    async with Cluster(1) as cluster:
+        timers, delay_us = cluster.members["n1"].tasks.timers, 3600 * 1_000_000
+        for pending, stream in enumerate(STREAMS[:2], 1):
+            await append(cluster, stream, timers=[timer("t", timedelta(microseconds=delay_us))])
+            await until(lambda pending=pending: timers.counts().pending == pending)
+        for _ in range(200):
+            timers.poll()
+            await asyncio.sleep(0)
+        # A count is repeated once if an entry commits while it runs.
+        assert max(Counter(call.args[1:] for call in counted.call_args_list).values()) <= 2
+        monkeypatch.setattr(timers, "_timestamp_us", lambda: wall_us() + 2 * delay_us)
+        await until(lambda: timers.counts().overdue == 2)
 
 
 async def test_a_client_cannot_move_the_queue():
