@@ -439,7 +439,7 @@ def partition_of_read(request: ReadRequest, partition_count: int) -> int:  # noq
 
 def _check_search(request: FindEvents | ReadDeleted, partition_count: int) -> None:
     if isinstance(request, FindEvents):
-        if not request.query[0].labels:
+        if not Match(request.labels, request.types).labels:
             raise InvalidRequest("a search by label needs at least one label")
         _check_types(request.not_types)
     if request.tag:

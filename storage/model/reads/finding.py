@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, NamedTuple, Never
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event
 from allsource.storage.model.labels import Labels, Match
-from allsource.storage.model.packing import Natural
+from allsource.storage.model.packing import Natural, new_tuple
 from allsource.storage.model.partition import partition_of_tag, tag_of
 from allsource.storage.model.reads.matching import matches
 from allsource.storage.model.reads.pages import (
@@ -80,8 +80,8 @@ class FindEvents(NamedTuple):
 
     @property
     def query(self) -> tuple[Match, ...]:
-        """What the events must match. Raises `InvalidRequest`."""
-        return (Match(self.labels, self.types),)
+        """What the events must match. Whoever builds or decodes the request validates the names."""
+        return (new_tuple(Match, (self.labels, self.types)),)
 
 
 class FoundPage(NamedTuple):

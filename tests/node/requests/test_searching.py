@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from random import Random
+from unittest import mock
 
 import pytest
 
@@ -57,6 +58,14 @@ def test_the_rarest_label_sets_the_cost(rare, forward, monkeypatch) -> None:
         page = log.pages.find(FindEvents(0, labels, forward=forward), log.index)
         assert (sorted(positions(page)), page.next_from) == ([500, 1500, 2500, 3500, 4500], 0)
         assert len(lookups) < 10
+
+
+def test_a_page_does_not_validate_the_labels_again() -> None:
+    log, read = log_of(("s", "a")), FindEvents(0, ("a",))
+    with mock.patch("allsource.storage.model.labels.check_label") as check:
+        page = log.pages.find(read, log.index)
+        assert len(Found.of(read, page, page.events()).events) == 1
+    check.assert_not_called()
 
 
 @pytest.mark.parametrize("forward", [True, False])
