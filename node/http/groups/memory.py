@@ -30,9 +30,6 @@ from allsource.node.http.subscriptions.feed import FeedService, ServiceFeed
 from allsource.storage.model.errors import AccessDenied, HistoryChanged, NotFound
 from allsource.storage.model.reads.subscriptions import EventSource, Selection, Span
 
-FIRST_PAGE_EVENTS = 32
-"""The events' size is unknown at first, and the member discards a page that is too large."""
-
 
 class MemberMemory(ConnectionContext):
     """What the members of a node have in place of a connection. `context` is any of the listener's,
@@ -118,8 +115,6 @@ class MemberFeed(ServiceFeed):
         history: int,
     ) -> Span:
         partition = source.partition
-        if source.kind == "partition" and partition not in self._histories:
-            limit = min(limit, FIRST_PAGE_EVENTS)
         follow = partial(super().follow, source, first, selection, limit, waits=waits, history=history)
         if source.kind != "partition":  # a group's own records
             return await follow()

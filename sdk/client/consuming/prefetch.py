@@ -9,12 +9,14 @@ from __future__ import annotations
 
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import Lineage
-from allsource.storage.model.reads.subscriptions import EventSource, Selection, Span
-from allsource.storage.subscriptions.subscription import PAGE_EVENTS, Feed
+from allsource.storage.model.reads.subscriptions import EVENT_BYTES_AT_FIRST, EventSource, Selection, Span
+from allsource.storage.subscriptions.subscription import Feed
 
 PREFETCH_BYTES = 64 << 20
 _EVENT_BYTES = 400
 """The approximate memory use of an event without its data and metadata."""
+_FIRST_EVENTS_MAX = 100
+"""Enough to learn the size of a partition's events, and few to read again if they are very large."""
 
 
 def stage_bytes(prefetch_bytes: int, partitions: int) -> int:
@@ -34,7 +36,7 @@ class BoundedFeed:
     def __init__(self, feed: Feed, page_bytes: int) -> None:
         self._feed = feed
         self._page_bytes = page_bytes
-        self._limit = PAGE_EVENTS
+        self._limit = max(1, min(page_bytes // EVENT_BYTES_AT_FIRST, _FIRST_EVENTS_MAX))
         self.newest, self.time_at = feed.newest, feed.time_at
 
     @property

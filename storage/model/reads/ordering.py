@@ -32,14 +32,18 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from allsource.storage.model.events import Event
-from allsource.storage.model.reads.subscriptions import EVENT_BYTES, Delivery, Span, size_of
+from allsource.storage.model.reads.subscriptions import (
+    EVENT_BYTES,
+    EVENT_BYTES_AT_FIRST,
+    Delivery,
+    Span,
+    size_of,
+)
 
 _NEVER = 1 << 64
 """Later than every timestamp and every round."""
 _ALL_READ = 1
 """A backward read that has reached this position has nothing left."""
-_EVENT_BYTES_AT_FIRST = 512
-"""The size that is assumed of a partition's events before the first have arrived."""
 
 _timestamp_of = attrgetter("timestamp_us")
 _sort_key = attrgetter("timestamp_us", "partition", "position")
@@ -86,7 +90,7 @@ class _Partition:
         self.number = number
         self.pages: deque[_Page] = deque()
         self.size = 0
-        self.event_bytes = _EVENT_BYTES_AT_FIRST
+        self.event_bytes = EVENT_BYTES_AT_FIRST
         self.released = first
         """The next position to release."""
         self.next = first

@@ -47,6 +47,9 @@ Kind = Literal["partition", "stream", "tag"]
 
 EVENT_BYTES = 400
 """The approximate memory use of an event without its data and metadata, or of an empty span."""
+EVENT_BYTES_AT_FIRST = 2048
+"""The size that a reader assumes of a partition's events before the first have arrived. It is high, because
+a page that is too small costs one more request, and one that is too large is read twice."""
 
 _NUMBER_OF = {
     "partition": attrgetter("position"),

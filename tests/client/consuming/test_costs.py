@@ -6,16 +6,19 @@ import sqlite3
 import tracemalloc
 from collections import Counter
 from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 
-from allsource import NewEvent, Park, SqliteTable
+from allsource import Event, NewEvent, Park, SqliteTable
 from allsource.client.client import partition_count
 from allsource.client.consuming import consumer, partition_worker
 from allsource.client.consuming.outages import Database
+from allsource.client.consuming.prefetch import BoundedFeed
 from allsource.client.consuming.retry import aligned
 from allsource.client.feed import ClientFeed
 from allsource.client.read_models import retrying_table
+from allsource.storage.model.reads.subscriptions import EventSource, Selection, Span
 from allsource.storage.model.stream_names.groups import mark_of_group, parked_stream, stream_of_group
 from tests.client.consuming.members import caught_up, running
 from tests.simulation.plan import SECOND
@@ -46,6 +49,24 @@ async def test_the_first_reads_of_a_new_group_name_the_history_of_its_store(clie
     async with running(handle):
         await until(lambda: sum(waits for _, waits in histories) == 2)
     assert all(history == histories[source, True] for (source, _), history in histories.items())
+
+
+@pytest.mark.parametrize(("size", "reads_max"), [(10, 2), (2000, 5)])
+async def test_a_backlog_is_read_once_and_in_few_pages(size, reads_max):
+    stored = [Event("s", at, 0, at, 0, b"", "T", bytes(size), b"", 0) for at in range(1, 901)]
+    counts = []
+
+    async def follow(source, first, selection, limit, **more):
+        events = stored[first - 1 :][:limit]
+        counts.append(len(events))
+        return Span(first, first + len(events), len(stored), events)
+
+    feed = BoundedFeed(SimpleNamespace(follow=follow, newest=None, time_at=None), 512 << 10)
+    source, first = EventSource("partition", 0), 1
+    while first <= len(stored):
+        first = (await feed.follow(source, first, Selection(), 1000, waits=False, history=0)).next
+    assert sum(counts) == len(stored)
+    assert len(counts) <= reads_max
 
 
 async def test_a_first_claim_reads_nothing_that_only_an_earlier_claim_leaves(client, monkeypatch):

@@ -271,6 +271,17 @@ def test_the_held_events_stay_within_the_limit_when_their_size_jumps() -> None:
     assert len(delivered) == sum(map(len, logs))
 
 
+def test_events_of_a_few_kilobytes_are_read_about_once() -> None:
+    logs = [log_of(number, *range(500), size=2000) for number in range(4)]
+    merge, read = merge_of(4, 1000, 2 << 20), 0
+    while not merge.is_complete:
+        for fetch in merge.begin_round():
+            merge.add(fetch.partition, span := span_in(logs[fetch.partition], fetch))
+            read += len(span.events)
+        merge.release()
+    assert read < 1.1 * sum(map(len, logs))
+
+
 def test_without_reading_ahead_only_a_partition_that_holds_nothing_is_read() -> None:
     logs = [log_of(0, *range(1, 20)), log_of(1, *range(100, 120))]
     merge = merge_of(2, reads_ahead=False)
