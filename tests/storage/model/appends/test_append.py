@@ -392,3 +392,12 @@ def test_a_retry_of_a_corrupt_append_fails() -> None:
     entry = log_with(wanted).entries[0]
     with pytest.raises(Corrupt):
         result_of_retry(wanted, entry.stored(0), [[chunk._replace(data=b"\xc1" * len(chunk.data))]])
+
+
+@pytest.mark.pure
+def test_the_parts_of_one_stream_share_the_check_of_its_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    checked: list[str] = []
+    monkeypatch.setattr("allsource.storage.model.appends.append.check_stream_id", checked.append)
+    parts = [AppendPart(stream, ANY, ()) for stream in ("{t}-a", "{t}-b") for _ in range(50)]
+    partition_of_append(AppendRequest(tuple(parts)), 8)
+    assert checked == ["{t}-a", "{t}-b"]
