@@ -94,7 +94,9 @@ async def appends(
     async def append(part: Sequence[Sample]) -> None:
         if separate:
             each_one = [{"stream": prefix + s.stream, "append": body_of([s])} for s in part]
-            await post(http, "/v1/append/batch", {"appends": each_one})
+            for outcome in (await post(http, "/v1/append/batch", {"appends": each_one}))["outcomes"]:
+                if "error" in outcome:
+                    raise RuntimeError(f"an append of a batch has failed: {outcome}")
         else:
             await post(http, f"/v1/streams/{prefix}{part[0].stream}/events", body_of(part, form), form)
 
