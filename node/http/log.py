@@ -142,7 +142,8 @@ class LogRoutes(ServiceRoutes):
             feed, selection, after=after, page=self._share_of(limit), prefetch_bytes=held_bytes
         )
         reader.reads_ahead = False  # the page usually ends before a partition's second read is needed
-        reader.separates_deleted = True  # so that a page counts only those that it passes
+        # A page counts only the deleted events that it passes, because the next page counts the others.
+        reader.separates_deleted = reader.locates_deleted = True
         reader.counts_all_deleted = True  # as every other read does
         reader.on_waiting = lambda partitions: None
         events: list[Event] = []

@@ -89,6 +89,20 @@ async def test_pages_cover_the_store_in_both_directions(http, client, prefix, li
     assert [message.data["data"] for message in followed if message.kind == "event"] == [30, 31, 32]
 
 
+@pytest.mark.regression
+@pytest.mark.parametrize("limit", [2, 7])
+async def test_filtered_pages_count_each_deleted_event_once(http, client, prefix, limit) -> None:
+    [start] = await pages(http, prefix=prefix)
+    tagged = f"{prefix}{{{prefix}}}"  # one partition
+    for number in range(8):
+        client.append(f"{tagged}gone", NewEvent.json("Even", number))
+        client.append(f"{tagged}kept", [NewEvent.json("Odd", number), NewEvent.json("Even", number)])
+    client.append(f"{tagged}gone", NewEvent.json("Even", 8))
+    client.delete(f"{tagged}gone")
+    read = await pages(http, prefix=prefix, type="Even", limit=limit, **{"from": start["next_from"]})
+    assert (numbers_in(read), sum(page["deleted"] for page in read)) == (list(range(8)), 9)
+
+
 async def test_a_page_reads_little_more_than_it_returns(http, client, prefix, monkeypatch) -> None:
     streams = {partition_of(name, 8): name for name in (f"{prefix}{each}" for each in range(500))}
     for _ in range(5):
