@@ -37,6 +37,7 @@ Routes::
     batches              many independent appends in one request
     reads                streams, partitions, tags, marks and cluster status
     log                  all partitions in one order
+    log_feed             the reads for a page of that, and its count of deleted events
     timers               pending timers
     about                the caller's grants, the probes, the metrics and the API's index
     cluster              the cluster's recent activity, its map and membership changes

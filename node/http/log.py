@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Annotated, NotRequired, TypedDict
@@ -16,11 +17,12 @@ from allsource.node.http import responses, shapes
 from allsource.node.http.callers import admission_of, caller_of
 from allsource.node.http.clock import advance_clock, clock_in
 from allsource.node.http.connection_context import connection_context_of
+from allsource.node.http.log_feed import LogFeed
 from allsource.node.http.operations import NEEDS_LEADER, Operation, Parameter, Returns
 from allsource.node.http.queries import DIRECTION, LIMIT, NOT_TYPES, PREFIXES, TIMEOUTS, TIMES, TYPES, Query
 from allsource.node.http.submission import ServiceRoutes
-from allsource.node.http.subscriptions.feed import FeedService, ServiceFeed, ordered_bytes
-from allsource.storage.model.errors import HistoryChanged, Unavailable
+from allsource.node.http.subscriptions.feed import FeedService, ordered_bytes
+from allsource.storage.model.errors import AllsourceError, HistoryChanged, Unavailable
 from allsource.storage.model.events import Event
 from allsource.storage.model.reads.notices import only_notices, without_records
 from allsource.storage.model.reads.ordering import BackwardMerge
@@ -63,7 +65,7 @@ class LogRoutes(ServiceRoutes):
     """The handler."""
 
     service: FeedService
-    _feeds: set[ServiceFeed] = field(default_factory=set, init=False)
+    _feeds: set[LogFeed] = field(default_factory=set, init=False)
     """Those of the forward reads in progress."""
 
     @Operation(
@@ -129,7 +131,7 @@ class LogRoutes(ServiceRoutes):
         self.admission.check(caller.user, read_of(selection.sources(self.partitions)[0], 1, selection, 1))
         admission = admission_of(request, self.admission, self.service)
         context = connection_context_of(request)
-        feed = ServiceFeed(
+        feed = LogFeed(
             self.service,
             self.partitions,
             context,
@@ -142,8 +144,7 @@ class LogRoutes(ServiceRoutes):
             feed, selection, after=after, page=self._share_of(limit), prefetch_bytes=held_bytes
         )
         reader.reads_ahead = False  # the page usually ends before a partition's second read is needed
-        # A page counts only the deleted events that it passes, because the next page counts the others.
-        reader.separates_deleted = reader.locates_deleted = True
+        reader.separates_deleted = True  # so that a page counts only those that it passes
         reader.counts_all_deleted = True  # as every other read does
         reader.on_waiting = lambda partitions: None
         events: list[Event] = []
@@ -168,8 +169,14 @@ class LogRoutes(ServiceRoutes):
                 except TimeoutError:
                     if reader.cursor == began:
                         raise reader.trouble or _timed_out() from None
+                cursor, deleted = reader.cursor, reader.deleted
+                with suppress(
+                    TimeoutError, AllsourceError
+                ):  # a count that is too high is better than no page
+                    async with asyncio.timeout_at(ends):
+                        deleted -= await feed.counted_early(cursor) if deleted else 0
                 caller.check_again()
-                return events, reader.cursor, is_last, reader.deleted
+                return events, cursor, is_last, max(0, deleted)
         finally:
             self._feeds.discard(feed)
             feed.close()

@@ -144,7 +144,6 @@ INTERNAL = {
     "Subscription": "__init__ pause resume batch_of history_of passed next_unless_closed "
     "next_unpassed next_span next_delivery next_joined_span passed_event passed_events passed_all "
     "hand_out take_back end_block on_waiting separates_deleted counts_all_deleted trusts_cursor "
-    "locates_deleted "
     "held_bytes_max watched each_event",
     "TypedSubscription": "__init__",
     "UnreadableEvent": "__init__",

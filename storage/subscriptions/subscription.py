@@ -206,9 +206,6 @@ class Subscription:
         """The sources in which `_span` has located deleted events."""
         self.separates_deleted = self._raises_on_deleted
         """Set it before opening to get spans that have either events or deleted events."""
-        self.locates_deleted = False
-        """Set it before opening to count each deleted event at its place despite a filter. Among deleted
-        events, that takes two reads for each selected one."""
         self.counts_all_deleted = any(
             each.startswith(SYSTEM_PREFIX) for each in each_prefix(selection.prefix)
         )
@@ -589,8 +586,6 @@ class Subscription:
         That takes several reads, and a reader that iterates on does not need it for later errors."""
         span = await self._any_span(source, first, limit, waits=waits, trusted=trusted)
         is_filtered = not self._selection.matches_all
-        if span.deleted and self.locates_deleted and is_filtered and span.has_several_gaps(source):
-            span = await self._any_span(source, first, 1, waits=False, trusted=False)
         while span.deleted and self._raises_on_deleted and is_filtered and source not in self._located:
             if limit == 1 or not span.events:
                 self._located.add(source)

@@ -250,11 +250,6 @@ class Span(NamedTuple):
                 f" and reports {self.deleted} as deleted"
             )
 
-    def has_several_gaps(self, source: EventSource) -> bool:
-        """Whether numbers are absent in more than one place."""
-        numbers = [self.first - 1, *map(source.number_of, self.events), self.next]
-        return sum(after - before > 1 for before, after in pairwise(numbers)) > 1
-
     def split_at_deleted(self, source: EventSource, selection: Selection) -> list[Span]:
         """Consecutive spans that each have either events or deleted events. A filter hides where the
         deleted events are, so all of them are then attributed to the first absent numbers.
