@@ -34,6 +34,8 @@ BYTES_MAX = 64 << 20
 """The default limit on the total size of their requests."""
 CUT_OFF_US = 1_000_000
 """How long a replica may lag, or hear from no leader, before it fails its long polls."""
+STALE_REPLICA = "stale_replica"
+"""The `reason` of that failure."""
 TICK_US = 250_000
 """The interval between timer checks. A check handles everything that is due before the next one."""
 ANSWER_US_MAX = 1_000_000
@@ -275,7 +277,7 @@ class _PolledPartition:
 
 
 def _stale_replica(partition: int) -> Unavailable:
-    return Unavailable(f"this node is not receiving updates for {_named(partition)}")
+    return Unavailable(f"this node is not receiving updates for {_named(partition)}", reason=STALE_REPLICA)
 
 
 def _named(partition: int) -> str:

@@ -18,11 +18,13 @@ from allsource.node.http.connection import HttpConnection
 from allsource.node.http.submission import ServiceRoutes
 from allsource.node.http.subscriptions import feed, heartbeat, subscribe
 from allsource.node.http.subscriptions.feed import ordered_bytes
+from allsource.node.requests.read import long_polls
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.times import as_microseconds, read_time
 from allsource.testing.node import MemoryNode
 from tests.support.followers import Follower, messages
 from tests.support.http_servers import Servers
+from tests.waiting import DEADLINE_S
 
 
 @pytest.fixture
@@ -101,6 +103,47 @@ async def test_filtered_pages_count_each_deleted_event_once(http, client, prefix
     client.delete(f"{tagged}gone")
     read = await pages(http, prefix=prefix, type="Even", limit=limit, **{"from": start["next_from"]})
     assert (numbers_in(read), sum(page["deleted"] for page in read)) == (list(range(8)), 9)
+
+
+async def test_deleted_events_cost_a_filtered_page_few_reads(http, client, prefix, monkeypatch) -> None:
+    [start] = await pages(http, prefix=prefix)
+    tagged = f"{prefix}{{{prefix}}}"
+    for number in range(30):
+        client.append(f"{tagged}{number % 3}", [NewEvent.json("Odd", 1), NewEvent.json("Even", number)])
+    client.delete(f"{tagged}0")
+    reads, span_of = [], feed.span_of
+    monkeypatch.setattr(feed, "span_of", lambda *a: reads.append(len(a[1])) or span_of(*a))
+    [page] = await pages(http, prefix=prefix, type="Even", limit=1000, **{"from": start["next_from"]})
+    assert (len(page["events"]), sum(map(bool, reads))) == (20, 1)
+
+
+@pytest.mark.regression
+@pytest.mark.needs_nodes("a database has no replicas")
+@pytest.mark.parametrize("ordered", ["true", "false"])
+async def test_a_subscription_outlasts_its_nodes_replica(
+    http, client, prefix, ordered, monkeypatch
+) -> None:
+    def refuse(self, context, *_, **__):
+        context.refuse(long_polls._stale_replica(context.partition))
+
+    monkeypatch.setattr(long_polls.LongPolls, "wait", refuse)
+    ask = feed.ServiceFeed._ask
+
+    def from_stale_replica(self, asked, *others, **named):
+        number = {"from_position": 1 << 40} if asked.waits else {}  # a poll finds nothing
+        return ask(self, asked._replace(**number), *others, **named)
+
+    monkeypatch.setattr(feed.ServiceFeed, "_ask", from_stale_replica)
+    async with http.get("/v1/subscribe", params={"prefix": prefix, "ordered": ordered}) as answer:
+        follower = Follower(answer)
+        async with asyncio.timeout(DEADLINE_S):
+            while (await follower.next()).kind != "caught-up":
+                pass
+            for number in range(2):
+                client.append(f"{prefix}a", NewEvent.json("T", number))
+                while (message := await follower.next()).kind != "event":
+                    pass
+                assert message.data["data"] == number
 
 
 async def test_a_page_reads_little_more_than_it_returns(http, client, prefix, monkeypatch) -> None:
