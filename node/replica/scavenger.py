@@ -400,11 +400,11 @@ class Scavenger:
         self._timer = self._loop.call_later(0 if self._requested > request else pause_s, self._wake)
 
     async def _count_erased_timers(self) -> int:
-        total, first = await summarized(erased_timers(self._storage, self._commits(), self.background))
+        total, first = await summarized(
+            erased_timers(self._storage, self._commits(), self._submit, self.background)
+        )
         if total:
-            self._log.warning(
-                "pending timers were set together with erased events", total=total, first=first
-            )
+            self._log.warning("pending timers may hold the data of erased events", total=total, first=first)
         return total
 
     async def _background(self) -> float:

@@ -187,7 +187,11 @@ class Scavenging:
         """The purge covers later deletions too, but the run may have missed what derives from them."""
         ((records, _),) = await self._pool.fetch(_RECORDS, DELETIONS, prefix_end(DELETIONS))
         is_confirmed = records <= await confirmed_deletions(self._pool.fetch)
-        left = ErasedTimers() if is_confirmed else await summarized(timers.erased_timers(self._pool.fetch))
+        left = (
+            ErasedTimers()
+            if is_confirmed
+            else await summarized(timers.erased_timers(self._pool.fetch, PARTITION_COUNT))
+        )
         result = await self._run(run, None)
         if records > await confirmed_deletions(self._pool.fetch):
             await self._pool.fetch(_SET_META, _ERASED_TIMERS, msgspec.json.encode(left))

@@ -10,13 +10,14 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from typing import Any, NamedTuple
 
-from allsource.storage.model.deletion.deletions import Deletion
+from allsource.storage.model.deletion.deletions import TYPES, Deletion, record_of
 from allsource.storage.model.entry import Append, Place
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.packing import pack
+from allsource.storage.model.partition import deletions_stream
 from allsource.storage.model.timer_state.timer_labels import by_append, set_with
 from allsource.storage.model.timer_state.timer_records import StoredTimer, StreamTimers, placed, timers_in
-from allsource.storage.postgres.deleting import HAS_CONTENT, STREAM_STATES, state_in
+from allsource.storage.postgres.deleting import HAS_CONTENT
 from allsource.storage.postgres.driver import Fetch
 from allsource.storage.postgres.log_tables import HAS_LABELS, RAISE_FORMAT_FOR_LABELS
 from allsource.storage.reading.timers import NEVER, DueStreams, QueuePage
@@ -32,7 +33,7 @@ EVER_USED = f"SELECT {HAS_LABELS} FROM store"
 _OF_STREAMS = "SELECT record, append_position FROM timers WHERE stream_id = ANY ($1::text[])"
 _WITH_TIME = "SELECT record, append_position, changed_us FROM timers WHERE stream_id = $1"
 _PARTS = f"""
-    SELECT labels, (date_part('epoch', timestamp) * 1000000)::bigint, max(version), bool_or({HAS_CONTENT})
+    SELECT labels, (date_part('epoch', timestamp) * 1000000)::bigint, bool_or({HAS_CONTENT})
     FROM events
     WHERE partition_id = $1 AND append_position = $2 AND stream_id = $3
     AND position BETWEEN $2 AND coalesce((
@@ -41,13 +42,9 @@ _PARTS = f"""
     ), 1::bigint << 62)
     GROUP BY 1, 2
 """
-_STATES = f"""
-    SELECT t.stream_id, found.partition_id, found.state FROM (
-        SELECT stream_id FROM timers WHERE stream_id > $1 AND queued_us IS NOT NULL
-        ORDER BY stream_id LIMIT 1000
-    ) t LEFT JOIN LATERAL (
-        SELECT s.partition_id, record.state FROM {STREAM_STATES} WHERE s.stream_id = t.stream_id LIMIT 1
-    ) found ON true ORDER BY t.stream_id
+_ERASURES = """
+    SELECT version, position, data, metadata_bytes FROM events
+    WHERE stream_id = $1 AND version > $2 AND event_type = $3 ORDER BY version LIMIT 1000
 """
 INSERT = "INSERT INTO timers (stream_id, queued_us, record, changed_us, append_position)"
 OR_REPLACE = """
@@ -83,13 +80,12 @@ class _Part(NamedTuple):
 
     labels: list[str] | None
     timestamp_us: int
-    last_version: int
     has_content: bool
 
 
 async def _by_append(
     fetch: Fetch, partition: int, stream: str, lacking: tuple[str, ...] = ()
-) -> AsyncIterator[tuple[list[StoredTimer], list[_Part], bool]]:
+) -> AsyncIterator[tuple[Place, list[StoredTimer], list[_Part], bool]]:
     """`by_append`, with the stream's parts in each append, and whether these may be of another append:
     releases up to 0.12 gave an append without events the place of the partition's next append."""
     for content, position, changed_us in await fetch(_WITH_TIME, stream):
@@ -98,9 +94,10 @@ async def _by_append(
             rows = [] if ordinal == _WITHOUT_EVENTS else await fetch(_PARTS, partition, set_at, stream)
             parts = [_Part(*row) for row in rows]
             # If the newest record has this place and another time, the append with the events set no timer.
-            if record.requests and set_at == position and all(p.timestamp_us != changed_us for p in parts):
+            times = {part.timestamp_us for part in parts}
+            if record.requests and set_at == position and times and changed_us not in times:
                 continue
-            yield timers, parts, bool(record.requests)
+            yield Place(set_at, ordinal), timers, parts, bool(record.requests)
 
 
 async def timers_set_with(
@@ -111,10 +108,10 @@ async def timers_set_with(
     appends = [each async for each in _by_append(fetch, partition, stream, labels)]
     found = [
         timer
-        for timers, parts, _ in appends
+        for _, timers, parts, _ in appends
         for timer in set_with(labels, timers, [part.labels or () for part in parts])
     ]
-    if found and any(is_uncertain for _, _, is_uncertain in appends):
+    if found and any(is_uncertain for *_, is_uncertain in appends):
         names = [timer.name for timer in found]
         raise InvalidRequest(
             f"stream {stream!r} has timers without the labels that may belong to an append with them:"
@@ -126,18 +123,25 @@ async def timers_set_with(
     return found
 
 
-async def erased_timers(fetch: Fetch) -> AsyncIterator[tuple[str, str]]:
-    """The stream and the name of each pending timer that was set together with erased events (rule 146)."""
+async def erased_timers(fetch: Fetch, partition_count: int) -> AsyncIterator[tuple[str, str]]:
+    """The stream and the name of each pending timer that may have been set together with erased events
+    (rule 146)."""
     ((is_used,),) = await fetch(EVER_USED)
-    after = ""
-    while is_used and (rows := await fetch(_STATES, after)):
-        for after, partition, encoded in rows:
-            if (state := state_in(encoded)).removals.erased:
-                async for timers, parts, _ in _by_append(fetch, partition, after):
-                    kept = [part for part in parts if part.last_version >= state.first_version]
-                    if kept and not any(part.has_content for part in kept):
-                        for timer in timers:
-                            yield after, timer.name
+    for partition in range(partition_count if is_used else 0):
+        records, version, erased_at = deletions_stream(partition, partition_count), 0, dict[str, int]()
+        while rows := await fetch(_ERASURES, records, version, TYPES["erase"]):
+            erased_at |= {record_of(data, state)[0].stream: position for _, position, data, state in rows}
+            version = rows[-1][0]
+        for stream in await records_of(fetch, list(erased_at)) if erased_at else ():
+            async for place, timers, parts, _ in _by_append(fetch, partition, stream):
+                had_events = place.ordinal != _WITHOUT_EVENTS
+                if (
+                    place.index <= erased_at[stream]
+                    and had_events
+                    and not any(p.has_content for p in parts)
+                ):
+                    for timer in timers:
+                        yield stream, timer.name
 
 
 async def may_exist(connection: Any, command: Deletion) -> bool:

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from allsource.storage.interface import INDEX_MAX, Storage
 from allsource.storage.model.cleanup.scavenge import progress_of
-from allsource.storage.model.entry import Entry, Part, Place
+from allsource.storage.model.entry import Append, Entry, Place
 from allsource.storage.model.errors import Corrupt, Overloaded
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.lookups import Lookups
@@ -199,15 +199,16 @@ def timers_set_with(
     `Corrupt`."""
     found = []
     for place, timers in by_append(*timers_at(log, partition, stream, bound), lacking=labels).items():
-        found += set_with(labels, timers, [part.labels for part in parts_at(log, partition, stream, place)])
+        _, append = append_at(log, partition, place)
+        parts = [part.labels for part in append.parts if part.stream == stream] if append else []
+        found += set_with(labels, timers, parts)
     return found
 
 
-def parts_at(log: Storage, partition: int, stream: str, place: Place) -> list[Part]:
-    """The stream's parts in the append at this place. Raises `Corrupt`."""
+def append_at(log: Storage, partition: int, place: Place) -> tuple[Entry, Append | None]:
+    """The entry and the append at this place. Scavenging may have left only a gap. Raises `Corrupt`."""
     (entry,) = log.entries_at(partition, [place.index])
-    appends = entry.appends[place.ordinal : place.ordinal + 1]  # scavenging may have left only a gap
-    return [part for append in appends for part in append.parts if part.stream == stream]
+    return entry, next(iter(entry.appends[place.ordinal :]), None)
 
 
 class TimersAsOf(NamedTuple):

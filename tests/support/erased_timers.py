@@ -14,11 +14,12 @@ async def leave_timers(client, marker):
     def event(data=0):
         return NewEvent.json("T", data)
 
-    await client.append("order", event(), timers=timers("truncated"))
+    await client.append("order", event(marker), timers=timers("leaks", data=marker))
     await client.append("order", [], timers=timers("alone"))
-    await client.append("order", event(marker), timers=timers("leaks", data=marker) + timers("wanted"))
+    await client.append("order", event(marker), timers=timers("wanted"))
     await client.append("order", [event(marker), event()], timers=timers("partly"))
     await client.append("order", event(), timers=timers("later"))
-    await client.append("intact", event(), timers=timers("other"))
-    await client.erase("order", [2, 3])
-    await client.truncate("order", before=2)
+    await client.append("truncated", event(), timers=timers("other"))
+    await client.erase("order", [1, 2, 3])
+    for stream in ("order", "truncated"):
+        await client.truncate(stream, before=2)

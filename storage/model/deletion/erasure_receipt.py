@@ -109,7 +109,7 @@ NAMED_TIMERS_MAX = 20
 
 
 class ErasedTimers(NamedTuple):
-    """The pending timers that were set together with erased events (rule 146)."""
+    """The pending timers that may have been set together with erased events (rule 146)."""
 
     total: int = 0
     first: tuple[str, ...] = ()
@@ -130,8 +130,7 @@ def with_erased_timers(kind: str, name: str, total: int, which: str) -> DataCopy
     return DataCopy(
         kind,
         name,
-        f"{pluralize(total, 'pending timer was', 'pending timers were')} set together with erased events,"
-        f" and may hold their data: {which}",
+        f"{pluralize(total, 'pending timer')} may hold the data of erased events: {which}",
         "cancel each with `allsource append STREAM --no-event --cancel-timer NAME`, or set it again"
         " to keep it",
     )
