@@ -3,10 +3,11 @@
 import asyncio
 import inspect
 import sqlite3
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing, contextmanager
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing, contextmanager, suppress
 from functools import partial
 
 import asyncpg
+import pg8000
 import psycopg
 import pytest
 import sqlalchemy
@@ -258,6 +259,19 @@ def _psycopg_function(path, server):
     yield table, begin, _execute
 
 
+class _Pg8000Connection(pg8000.Connection):
+    def close(self):
+        """pg8000 leaves its socket's file open. If the server is gone, the garbage collector cannot flush
+        that file, and reports the error in whichever test is running."""
+        file = self._sock
+        try:
+            super().close()
+        finally:
+            with suppress(OSError):
+                if file is not None:
+                    file.close()
+
+
 @contextmanager
 def _sqlalchemy(path, server, driver="psycopg"):
     """A session on PostgreSQL, and a connection on SQLite."""
@@ -265,9 +279,8 @@ def _sqlalchemy(path, server, driver="psycopg"):
         engine = sqlalchemy.create_engine(f"sqlite:///{path}", connect_args={"timeout": 60})
     elif driver == "pg8000":
         socket = str(next(server.directory.glob(".s.PGSQL.*[0-9]")))
-        engine = sqlalchemy.create_engine(
-            "postgresql+pg8000://postgres@/postgres", connect_args={"unix_sock": socket}
-        )
+        connect = partial(_Pg8000Connection, "postgres", database="postgres", unix_sock=socket)
+        engine = sqlalchemy.create_engine("postgresql+pg8000://", creator=connect)
     else:
         engine = sqlalchemy.create_engine(server.dsn.replace("postgresql:", "postgresql+psycopg:"))
     table = SqlAlchemyTable(engine)
