@@ -118,6 +118,7 @@ async def test_deleted_events_cost_a_filtered_page_few_reads(http, client, prefi
 
 
 @pytest.mark.regression
+@pytest.mark.pure
 @pytest.mark.needs_nodes("a database has no replicas")
 @pytest.mark.parametrize("ordered", ["true", "false"])
 async def test_a_subscription_outlasts_its_nodes_replica(
