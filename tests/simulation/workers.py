@@ -11,10 +11,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from itertools import count
 from random import Random
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 from unittest import mock
 
@@ -25,6 +28,7 @@ import allsource.cluster.consumer_groups.coordinator as coordinator_module
 import allsource.storage.model.events as events_module
 import allsource.storage.subscriptions.subscription as subscription_module
 from allsource.client import Client
+from allsource.client.consuming import attempts, outages
 from allsource.client.consuming.consumer import Consumer
 from allsource.client.consuming.isolation import Isolation
 from allsource.client.consuming.options import Backoff, Context
@@ -313,6 +317,9 @@ def in_virtual_time(seed: int) -> Iterator[None]:
         mock.patch.object(events_module, "new_event_id", new_event_id),
         mock.patch.object(subscription_module, "random", Random(f"subscriptions {seed}")),
         mock.patch.object(claim_module, "random", Random(f"claims {seed}")),
+        mock.patch.object(outages, "_jitter", Random(f"repeats {seed}").random),
+        # A retry subtracts the real time since its failure from its delay.
+        mock.patch.object(attempts, "time", SimpleNamespace(monotonic=partial(float, time.monotonic()))),
         mock.patch.object(consumer_module, "BEAT_S", consumer_module.BEAT_S / QUICKER),
         mock.patch.object(parking_module, "STALE_LINKS_MAX", STALE_LINKS_MAX),
         mock.patch.object(coordinator_module, "SESSION_US", GIVEN_UP_US),
