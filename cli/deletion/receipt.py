@@ -35,7 +35,8 @@ PROGRESS_S = 2.0
 SILENCE_S = 15.0
 """How long the store may fail to give the receipt."""
 ATTEMPTS = 3
-"""A node that restarts, or a change of the cluster map, needs another scavenge."""
+"""A node that restarts, or a change of the cluster map, needs another scavenge. So does a poll that
+reaches another node, which does not know that one is starting."""
 _OWN_FILES = ("replicas", "database")
 
 
@@ -119,8 +120,7 @@ async def _complete(
                     progress.show(current.copies)
                     await asyncio.sleep(POLL_S)
                     current = await _read_patiently(client, poll)
-                steps = {copy.next_step for copy in current.copies if copy.kind in _OWN_FILES} - {""}
-                if steps != {START}:  # all are clear, or another scavenge would fail too
+                if not any(copy.next_step == START for copy in current.copies if copy.kind in _OWN_FILES):
                     break
             return await named.added_to(current, client)
         except (AllsourceError, asyncio.CancelledError) as error:

@@ -22,6 +22,7 @@ from allsource.cli.control.cluster import write_config
 from allsource.cli.deletion import receipt as command
 from allsource.cli.deletion.next_steps import connection_options
 from allsource.config.load import load_settings
+from allsource.node.erasure_receipts import ErasureReceipts
 from allsource.node.replica.scavenger import Scavenger
 from allsource.storage.model.errors import AccessDenied, InvalidRequest, StorageFault
 from allsource.storage.repository import open_repository
@@ -239,6 +240,20 @@ async def test_a_failed_node_is_reported_while_the_others_still_work(three, monk
         assert await asyncio.wait_for(three.run(*words), DEADLINE_S) == 1
     finally:
         is_reported.set()
+
+
+async def test_a_poll_of_another_node_does_not_end_the_wait_while_a_node_is_down(three, monkeypatch):
+    await three.stop("n3")
+    for node in ("n1", "n2"):
+        await three.shows(node, lambda view: view["nodes"][2]["state"] == "down")
+    start = ErasureReceipts._start_scavenge
+
+    async def unnoticed(self, nodes):
+        """Only the node that starts a scavenge knows of it, until the others have prepared theirs."""
+        monkeypatch.setattr(ErasureReceipts, "_start_scavenge", start)
+
+    monkeypatch.setattr(ErasureReceipts, "_start_scavenge", unnoticed)
+    assert remaining(await three.erase()) == [("replicas", "n3")]
 
 
 async def test_a_removed_directory_remains_until_a_user_says_that_it_is_destroyed(three):
