@@ -107,6 +107,15 @@ async def note_snapshots(world: World, stream: str, name: str) -> None:
         world.seen["snapshot taken"] += 1
 
 
+def note_import(world: World) -> None:
+    """An import repeats the removals of a stream in several commands. A snapshot that is checked between
+    them does not match its stream, so the store may remove it (rule 107)."""
+    model = world.model
+    for stream in {event.stream for event in model.events.values() if event.deleted or event.erased}:
+        for snapshot in model.live(prefix_of(stream)):
+            snapshot.expired = True
+
+
 def snapshots_go_with_their_events(world: World) -> None:
     """A user's removal takes the snapshots that have its events (rule 107). Retention may leave them."""
     for snapshot in world.model.outdated_snapshots(lambda event: event.deleted and not event.expired):

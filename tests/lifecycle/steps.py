@@ -1216,6 +1216,7 @@ async def migrate(world: World, keep_times: bool = False) -> None:
         text = (await world.run("import", older, "--new-times", "--partial", "--again")).text
         world.seen["timer of an older export"] += "later export" in text
     found = {key_of(event): event.position async for event in world.client.scan()}
+    snapshots.note_import(world)
     for event in model.events.values():
         event.position = found.get(event.key, 0)
         if not keep_times:
