@@ -170,9 +170,8 @@ class LogRoutes(ServiceRoutes):
                     if reader.cursor == began:
                         raise reader.trouble or _timed_out() from None
                 cursor, deleted = reader.cursor, reader.deleted
-                with suppress(
-                    TimeoutError, AllsourceError
-                ):  # a count that is too high is better than no page
+                # A count that is too high is better than no page.
+                with suppress(TimeoutError, AllsourceError):
                     async with asyncio.timeout_at(ends):
                         deleted -= await feed.counted_early(cursor) if deleted else 0
                 caller.check_again()
