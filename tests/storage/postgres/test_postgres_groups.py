@@ -18,7 +18,7 @@ from allsource.storage.model.events import NewEvent
 from allsource.storage.model.expected import ANY
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.stream_names import groups
-from allsource.storage.postgres import group_positions, stored_errors
+from allsource.storage.postgres import group_positions, leases, stored_errors
 from allsource.storage.postgres.pool import Pool
 from allsource.storage.postgres.repository import PostgresEventStreamRepository as Repository
 from allsource.storage.postgres.target import parse_target
@@ -212,6 +212,7 @@ async def test_an_idle_process_sends_few_statements_however_much_a_group_holds(s
     await store.erase(STREAM, [9])
     uses, connection, per_minute = [], Pool.connection, int(60 / scavenging.INTERVAL_S)
     monkeypatch.setattr(scavenging, "INTERVAL_S", 0)
+    monkeypatch.setattr(leases, "RENEW_S", 3600)  # on a busy machine, a run would renew its lease
     monkeypatch.setattr(Pool, "connection", lambda *a, **k: uses.append(1) or connection(*a, **k))
     for _minute in range(2):
         uses.clear()
