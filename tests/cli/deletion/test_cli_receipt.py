@@ -80,6 +80,12 @@ class Shop(Nodes):
     async def erase(self, *options, stream="customer"):
         return await self.receipt("erase", stream, "--yes", "--wait", *options)
 
+    async def take_down_n3(self):
+        """Stop the node, and wait until both of its peers know."""
+        await self.stop("n3")
+        for node in ("n1", "n2"):
+            await self.shows(node, lambda view: view["nodes"][2]["state"] == "down")
+
     def holders(self):
         files = [path for path in self.directory.rglob("*") if path.is_file()]
         return [path for path in files if MARKER.encode() in path.read_bytes()]
@@ -220,9 +226,7 @@ async def test_bad_options_are_refused_before_anything_is_erased(shop, tmp_path)
 
 @pytest.mark.parametrize("words", [("erase", "customer", "--yes", "--wait"), ("scavenge", "--wait")])
 async def test_a_failed_node_is_reported_while_the_others_still_work(three, monkeypatch, words):
-    await three.stop("n3")
-    await three.shows("n1", lambda view: view["nodes"][2]["state"] == "down")
-    await three.shows("n2", lambda view: view["nodes"][2]["state"] == "down")
+    await three.take_down_n3()
     is_reported, serve, loop = asyncio.Event(), Scavenger._serve, asyncio.get_running_loop()
 
     async def held_serve(self, request):
@@ -243,9 +247,7 @@ async def test_a_failed_node_is_reported_while_the_others_still_work(three, monk
 
 
 async def test_a_poll_of_another_node_does_not_end_the_wait_while_a_node_is_down(three, monkeypatch):
-    await three.stop("n3")
-    for node in ("n1", "n2"):
-        await three.shows(node, lambda view: view["nodes"][2]["state"] == "down")
+    await three.take_down_n3()
     start = ErasureReceipts._start_scavenge
 
     async def unnoticed(self, nodes):
@@ -257,9 +259,7 @@ async def test_a_poll_of_another_node_does_not_end_the_wait_while_a_node_is_down
 
 
 async def test_a_removed_directory_remains_until_a_user_says_that_it_is_destroyed(three):
-    await three.stop("n3")
-    for node in ("n1", "n2"):
-        await three.shows(node, lambda view: view["nodes"][2]["state"] == "down")
+    await three.take_down_n3()
     first = await three.erase()
     assert remaining(first) == [("replicas", "n3")]
     directory = json.loads((three.directory / "n3/FORMAT").read_text())["replica_id"]
