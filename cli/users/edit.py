@@ -11,7 +11,7 @@ import re
 import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import click
 import yaml
@@ -191,7 +191,7 @@ def grants_of(roles: Sequence[Role], names: Mapping[Names, tuple[str, ...]]) -> 
             )
         together.setdefault(kinds, set()).add(role)
     return tuple(
-        Grant(frozenset(some), **{kind: names.get(kind, ()) for kind in kinds})
+        Grant(frozenset(some))._replace(**cast(Any, {kind: names.get(kind, ()) for kind in kinds}))
         for kinds, some in together.items()
     )
 

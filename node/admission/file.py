@@ -2,6 +2,9 @@
 
 ::
 
+    - namespace: shop
+      prefixes: [shop-]
+      bytes: 10GiB                         # its quota
     - name: orders
       tokens: ["sha256:3de58269..."]       # two during a rotation; `allsource users` writes them
       certificate: true                    # a client certificate with this name also authenticates
@@ -11,6 +14,8 @@
           tags: ["order-*"]
         - roles: [consume]
           groups: [billing]
+        - roles: [read, append, consume, delete]
+          namespace: shop
       limits: {connections: 50, inflight: 1024, bytes_per_s: 20MiB, events_per_s: 50000, tag_bytes: 10GiB}
 """
 
@@ -36,11 +41,20 @@ from allsource.config.document import (
     read_text,
 )
 from allsource.config.text_file import has_typographic_quotes, trimmed
-from allsource.config.values import Boolean, Name
+from allsource.config.values import Boolean, Name, ValueKind
 from allsource.node.admission.grants import NAMES_OF, ROLES, Grant, Role
-from allsource.node.admission.users import LIMIT_KINDS, User, UserLimits, Users, revoked_in
+from allsource.node.admission.users import LIMIT_KINDS, QUOTA, User, UserLimits, Users, revoked_in
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.partition import SYSTEM_PREFIX, check_beginning
+from allsource.storage.model.stream_names.namespaces import (
+    NAMESPACES_MAX,
+    PREFIX_BYTES_MAX,
+    PREFIXES_MAX,
+    RESERVED,
+    Namespace,
+    Namespaces,
+    overlap,
+)
 
 BYTES_MAX = 1 << 20
 """Enough for a few thousand users, which take about a second to parse, off the event loop."""
@@ -50,7 +64,8 @@ _EXPANDED_MAX = 16 * BYTES_MAX
 
 _DIGEST = re.compile("sha256:([0-9a-f]{64})")
 _USER_KEYS = ("name", "tokens", "certificate", "grants", "limits")
-_GRANT_KEYS = ("roles", "streams", "tags", "groups")
+_GRANT_KEYS = ("roles", "streams", "tags", "groups", "namespace")
+_NAMESPACE_KEYS = ("namespace", "prefixes", "bytes")
 
 
 def read_users(path: Path, *, needs_content: bool = False) -> Users:
@@ -92,7 +107,12 @@ def _users_in(text: str, faults: list[Fault]) -> Users:
             Fault(0, "", f"is too large with its aliases expanded; allowed: {_EXPANDED_MAX} bytes")
         )
         return Users()
-    return Users([reader.user(item, f"users[{i}]") for i, item in enumerate(reader.items(top, "users"))])
+    entries = {f"users[{i}]": item for i, item in enumerate(reader.items(top, "users"))}
+    for key, item in list(entries.items()):  # first, because a grant may precede its namespace
+        if isinstance(item, Keys) and "namespace" in item.values and "name" not in item.values:
+            reader.namespace(entries.pop(key), key)
+    users = [reader.user(item, key) for key, item in entries.items()]
+    return Users(users, Namespaces(reader.namespaces.values()))
 
 
 class _UsersReader:
@@ -102,6 +122,43 @@ class _UsersReader:
         self._faults, self._revoked = faults, revoked
         self._taken: dict[str, str] = {}
         """The names and digests seen so far, each with the key that uses it."""
+        self.namespaces: dict[str, Namespace] = {}
+
+    def namespace(self, item: Item, key: str) -> None:
+        """Add a namespace of the list to `namespaces`."""
+        if (keys := self._keys(item, key, _NAMESPACE_KEYS)) is None:
+            return
+        if len(self.namespaces) == NAMESPACES_MAX:
+            self._fault(item, key, f"{NAMESPACES_MAX} namespaces at most")
+            return
+        name, quota = self._name(keys, key, "namespace"), keys.values.get("bytes")
+        listed = keys.values.get("prefixes", Text(keys.line, None))
+        entries = self.items(listed, f"{key}.prefixes")
+        if isinstance(listed, Items) and not 0 < len(listed.items) <= PREFIXES_MAX:
+            self._fault(listed, f"{key}.prefixes", f"a list of 1 to {PREFIXES_MAX} prefixes")
+        quota_bytes = None if quota is None else self._number(QUOTA, quota, f"{key}.bytes")
+        self.namespaces[name] = Namespace(name, (), quota_bytes)
+        for i, entry in enumerate(entries[:PREFIXES_MAX]):
+            if allowed := self._allowed_instead(entry):
+                self._fault(entry, f"{key}.prefixes[{i}]", allowed)
+            else:
+                prefixes = (*self.namespaces[name].prefixes, _text(entry))
+                self.namespaces[name] = Namespace(name, prefixes, quota_bytes)
+
+    def _allowed_instead(self, entry: Item) -> str:
+        """What a namespace's prefix must be; empty if the entry is valid."""
+        text = _text(entry)
+        is_name = _is_pattern(text) and not (_is_mistyped(entry) or text[0].isspace())
+        if not is_name or set(text) & set("*{}") or len(text.encode()) > PREFIX_BYTES_MAX:
+            return f"the first 1 to {PREFIX_BYTES_MAX} bytes of names, without *, {SYSTEM_PREFIX} or braces"
+        for reserved in RESERVED:
+            if overlap(text, reserved):
+                return f"a prefix that does not overlap {reserved!r}, which the store itself uses"
+        for other in self.namespaces.values():
+            for prefix in other.prefixes:
+                if overlap(text, prefix):
+                    return f"a prefix that does not overlap {prefix!r} of the namespace {other.name}"
+        return ""
 
     def user(self, item: Item, key: str) -> User:
         """One user of the list."""
@@ -144,16 +201,16 @@ class _UsersReader:
                 self._faults.append(Fault(line, f"{key}.{name}", f"unknown key; {hint}"))
         return item
 
-    def _name(self, keys: Keys, key: str) -> str:
-        entry = keys.values.get("name", Text(keys.line, None))
+    def _name(self, keys: Keys, key: str, field: str = "name") -> str:
+        entry, key = keys.values.get(field, Text(keys.line, None)), f"{key}.{field}"
         try:
             name: str = Name().parse(_text(entry))
         except ValueError:
-            self._fault(entry, f"{key}.name", Name().allowed)
+            self._fault(entry, key, Name().allowed)
             return ""
         if without_tokens(name) != name:  # names are printed and logged
-            self._fault(entry, f"{key}.name", "a name that contains no token")
-        self._take(name, entry, f"{key}.name")
+            self._fault(entry, key, "a name that contains no token")
+        self._take(f"{field} {name}", entry, key)
         return name
 
     def _take(self, what: str, item: Item, key: str) -> None:
@@ -188,6 +245,8 @@ class _UsersReader:
         keys = self._keys(item, key, _GRANT_KEYS)
         if keys is None:
             return Grant(frozenset())
+        if "namespace" in keys.values:
+            return self._grant_within(keys, key)
         grant = Grant(
             self._roles(keys, f"{key}.roles"),
             self._patterns(keys.values.get("streams"), f"{key}.streams"),
@@ -200,6 +259,19 @@ class _UsersReader:
                 message = f"{role} is granted on {where}: give it in a separate grant"
                 self._faults.append(Fault(keys.line, f"{key}.roles", message))
         return grant
+
+    def _grant_within(self, keys: Keys, key: str) -> Grant:
+        roles, named = self._roles(keys, f"{key}.roles"), keys.values["namespace"]
+        extra = [name for name in ("streams", "tags", "groups") if name in keys.values]
+        for name in extra + [role for role in sorted(roles) if not NAMES_OF[role]]:
+            message = f"{name} cannot be combined with a namespace: give it in a separate grant"
+            self._faults.append(Fault(keys.line, key, message))
+        if (namespace := self.namespaces.get(_text(named))) is None or not namespace.prefixes:
+            if namespace is None:
+                known = ", ".join(self.namespaces) or "none"
+                self._fault(named, f"{key}.namespace", f"a namespace of this file, which has {known}")
+            return Grant(frozenset())
+        return Grant.within(namespace, roles)
 
     def _roles(self, keys: Keys, key: str) -> frozenset[Role]:
         listed = keys.values.get("roles", Text(keys.line, None))
@@ -234,15 +306,19 @@ class _UsersReader:
         return tuple(patterns)
 
     def _limits(self, item: Item | None, key: str) -> UserLimits:
-        limits: dict[str, int] = {}
+        limits: dict[str, int | None] = {}
         keys = self._keys(item, key, tuple(LIMIT_KINDS)) if item is not None else None
         for name, entry in keys.values.items() if keys is not None else ():
             if (kind := LIMIT_KINDS.get(name)) is not None:
-                try:
-                    limits[name] = kind.parse(_text(entry))
-                except ValueError:
-                    self._fault(entry, f"{key}.{name}", kind.allowed)
+                limits[name] = self._number(kind, entry, f"{key}.{name}")
         return UserLimits(**limits)
+
+    def _number(self, kind: ValueKind, item: Item, key: str) -> int | None:
+        try:
+            return int(kind.parse(_text(item)))
+        except ValueError:
+            self._fault(item, key, kind.allowed)
+            return None
 
     def _fault(self, item: Item, key: str, allowed: str) -> None:
         if len(self._faults) < FAULTS_MAX:

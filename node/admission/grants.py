@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Literal, NamedTuple, get_args
 
+from allsource.storage.model.stream_names.namespaces import Namespace
+
 Role = Literal["read", "append", "consume", "ops", "admin", "delete"]
 Names = Literal["streams", "tags", "groups"]
 
@@ -35,6 +37,17 @@ class Grant(NamedTuple):
     streams: tuple[str, ...] = ()
     tags: tuple[str, ...] = ()
     groups: tuple[str, ...] = ()
+    namespace: Namespace | None = None
+    """The namespace from which the patterns derive, if any."""
+
+    @classmethod
+    def within(cls, namespace: Namespace, roles: Iterable[Role]) -> Grant:
+        """These roles on everything in the namespace."""
+        streams, tags, groups = (
+            tuple([f"{prefix}*" for prefix in prefixes])
+            for prefixes in (namespace.stream_prefixes, namespace.prefixes, namespace.name_prefixes)
+        )
+        return cls(frozenset(roles), streams, tags, groups, namespace)
 
     @property
     def is_unscoped(self) -> bool:

@@ -13,6 +13,7 @@ from typing import Literal, NamedTuple
 from allsource.cluster.protocol.user_proof import CERTIFICATE, digest_of
 from allsource.config.values import KIB, TIB, Count, Size, ValueKind
 from allsource.node.admission.grants import Grant, Rights, Role
+from allsource.storage.model.stream_names.namespaces import NO_NAMESPACES, Namespace, Namespaces
 
 LimitName = Literal["connections", "inflight", "bytes_per_s", "events_per_s", "tag_bytes"]
 
@@ -46,6 +47,8 @@ LIMIT_KINDS: Mapping[str, ValueKind] = {
     "tag_bytes": Size(KIB, 1 << 60),
 }
 """The syntax and range of each limit."""
+QUOTA = Size(KIB, 1 << 60)
+"""The syntax and range of a namespace's quota."""
 
 
 @dataclass(frozen=True)
@@ -71,6 +74,11 @@ class User:
         """Whether the user has the role on anything."""
         return role in self.rights.roles
 
+    def namespaces(self, role: Role | None = None) -> tuple[Namespace, ...]:
+        """The namespaces in which a grant gives the user this role, or any."""
+        grants = [grant for grant in self.grants if role is None or role in grant.roles]
+        return tuple(dict.fromkeys([grant.namespace for grant in grants if grant.namespace is not None]))
+
     @property
     def credentials(self) -> tuple[str, ...]:
         """What authenticates as this user: the token digests, and `CERTIFICATE` if allowed."""
@@ -85,9 +93,10 @@ WITH_CLUSTER_SECRET = User(
 
 
 class Users:
-    """All users of a cluster, by name."""
+    """All users of a cluster, by name, and its namespaces."""
 
-    def __init__(self, users: Sequence[User] = ()) -> None:
+    def __init__(self, users: Sequence[User] = (), namespaces: Namespaces = NO_NAMESPACES) -> None:
+        self.namespaces = namespaces
         self._by_name = {user.name: user for user in users}
         self._by_digest = {digest: user for user in users for digest in user.tokens}
 
@@ -101,14 +110,16 @@ class Users:
     def digest(self) -> int:
         """A positive number that identifies these users, whatever the order and the layout of their file.
         Nodes compare it, so a later release must compute the same number for the same file."""
-        users = {
+        users: dict[str, object] = {
             user.name: [
                 sorted(user.credentials),
-                sorted([sorted(names) for names in grant] for grant in user.grants),
+                sorted([sorted(names) for names in grant[:4]] for grant in user.grants),
                 {name: limit for name, limit in user.limits._asdict().items() if limit is not None},
             ]
             for user in self
         }
+        for each in self.namespaces:  # no user's name has a space
+            users[f"namespace {each.name}"] = [sorted(each.prefixes), each.quota_bytes]
         return 1 + int.from_bytes(hashlib.sha256(json.dumps(users, sort_keys=True).encode()).digest()[:6])
 
     def named(self, name: str) -> User | None:
@@ -150,7 +161,12 @@ def revoked_in(text: str) -> set[str]:
 
 def changes(before: Users, after: Users) -> str:
     """Describe for the log what a new users file changes. Empty if nothing changed."""
-    names = {user.name for user in before}, {user.name for user in after}
-    changed = {name for name in names[0] & names[1] if before.named(name) != after.named(name)}
-    users_by_change = {"added": names[1] - names[0], "removed": names[0] - names[1], "changed": changed}
-    return "; ".join(f"{what} {', '.join(sorted(some))}" for what, some in users_by_change.items() if some)
+    old, new = _by_name(before), _by_name(after)
+    changed = {name for name in old.keys() & new.keys() if old[name] != new[name]}
+    by_change = {"added": new.keys() - old.keys(), "removed": old.keys() - new.keys(), "changed": changed}
+    return "; ".join(f"{what} {', '.join(sorted(some))}" for what, some in by_change.items() if some)
+
+
+def _by_name(users: Users) -> dict[str, User | Namespace]:
+    namespaces = {f"namespace {each.name}": each for each in users.namespaces}
+    return {**namespaces, **{user.name: user for user in users}}

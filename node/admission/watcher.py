@@ -140,7 +140,7 @@ class UsersWatcher:
             return None
         outcome: Users | ConfigFault
         try:
-            outcome = read_users(self._path, needs_content=len(self.now) > 0)
+            outcome = read_users(self._path, needs_content=bool(self.now or self.now.namespaces))
             _ = outcome.digest  # computed here, and not on the event loop
         except ConfigFault as fault:
             outcome = fault

@@ -31,6 +31,7 @@ from allsource.cluster.shell.replica import Links
 from allsource.config.resources import usable_cores, usable_memory, within_requests
 from allsource.config.schema import Settings
 from allsource.node.activity.recorder import ActivityRecorder
+from allsource.node.admission.users import Users
 from allsource.node.observe.audit import Audit
 from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.leadership import LeadershipLog
@@ -158,6 +159,8 @@ class ReplicaContext(NamedTuple):
     """Whether several users are active."""
     tag_bytes_of: Callable[[str], int | None] = lambda user: None
     """How many bytes a user may store under one tag."""
+    users: Callable[[], Users] = Users
+    """Returns the current users and namespaces."""
 
     def time_slices(self, budget_us: int) -> TimeSlices:
         """A new time budget for each loop iteration."""

@@ -5,6 +5,7 @@ Modules
     groups        the stream, mark and event names of consumer groups
     group_filter  the filter that is stored with a consumer group
     snapshots     the names of the streams that hold snapshots
+    namespaces    which names belong to a team
 
 Constraints
     Pure, like all of `model`.

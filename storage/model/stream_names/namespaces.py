@@ -1,0 +1,80 @@
+"""Namespaces: which streams, tags and groups belong to a team.
+
+A namespace is only a set of prefixes. No name is rewritten, and the log does not mention namespaces.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from allsource.storage.model.partition import SYSTEM_PREFIX
+from allsource.storage.model.stream_names.snapshots import USUAL
+
+NAMESPACES_MAX = 256
+PREFIXES_MAX = 16
+"""The most prefixes of one namespace. One read can then select all its `stream_prefixes`."""
+PREFIX_BYTES_MAX = 48
+"""It leaves room for a group's name, and survives the shortening of a snapshot stream's name."""
+RESERVED = (SYSTEM_PREFIX, "(", USUAL, "allsource:", "erasure:", "import:", "group/")
+"""What the names of the store's own streams and marks begin with. A snapshot stream has `(` for `{`."""
+
+
+class Namespace(NamedTuple):
+    """What one team owns."""
+
+    name: str
+    prefixes: tuple[str, ...]
+    """What the names of its streams, tags and groups begin with."""
+    quota_bytes: int | None = None
+
+    @property
+    def name_prefixes(self) -> tuple[str, ...]:
+        """For streams and marks, whose names can also begin with a tag, as in `{shop-7}/cart`."""
+        return (*self.prefixes, *["{" + prefix for prefix in self.prefixes])
+
+    @property
+    def stream_prefixes(self) -> tuple[str, ...]:
+        """For all its streams, including those of snapshots."""
+        names = self.name_prefixes
+        return (*names, *[USUAL + prefix.replace("{", "(") for prefix in names])
+
+
+def overlap(one: str, other: str) -> bool:
+    """Whether a name can begin with both prefixes."""
+    return one.startswith(other) or other.startswith(one)
+
+
+class Namespaces:
+    """The namespaces of a cluster. No two overlap."""
+
+    def __init__(self, namespaces: Iterable[Namespace] = ()) -> None:
+        self._by_name = {each.name: each for each in namespaces}
+        self._by_prefix = {prefix: each for each in self for prefix in each.stream_prefixes}
+        self._lengths = sorted(set(map(len, self._by_prefix)))
+
+    def __iter__(self) -> Iterator[Namespace]:
+        return iter(self._by_name.values())
+
+    def __len__(self) -> int:
+        return len(self._by_name)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Namespaces) and self._by_name == other._by_name
+
+    def __hash__(self) -> int:
+        return hash(frozenset(self))
+
+    def named(self, name: str) -> Namespace | None:
+        """The namespace of this name."""
+        return self._by_name.get(name)
+
+    def owning(self, name: str) -> Namespace | None:
+        """The namespace of a stream, a tag or a group. A group's own streams belong to none."""
+        for length in self._lengths:
+            if (found := self._by_prefix.get(name[:length])) is not None:
+                return found
+        return None
+
+
+NO_NAMESPACES = Namespaces()
