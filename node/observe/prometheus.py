@@ -67,6 +67,7 @@ _REASONS = tuple(
     for kind in (
         errors.AllsourceError,
         errors.AccessDenied,
+        errors.QuotaExceeded,
         errors.InvalidRequest,
         errors.TooLarge,
         errors.WrongExpectedVersion,

@@ -767,7 +767,7 @@ export interface components {
              * @description The error code, for programs.
              * @enum {string}
              */
-            error: "access_denied" | "cross_site" | "erasure_incomplete" | "host_refused" | "not_signed";
+            error: "access_denied" | "cross_site" | "erasure_incomplete" | "host_refused" | "not_signed" | "quota_exceeded";
             /** @description What happened, and what to do. */
             message: string;
         } & {

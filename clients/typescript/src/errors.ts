@@ -72,6 +72,10 @@ export class HistoryChangedError extends RejectedError {}
 export class UnauthorizedError extends RejectedError {}
 /** The user lacks a grant. */
 export class AccessDeniedError extends RejectedError {}
+/** The namespace is above its quota, and takes no new events or timers. */
+export class QuotaExceededError extends RejectedError {
+  declare readonly details: { namespace: string; size_bytes: number; quota_bytes: number };
+}
 /** The stream does not exist. */
 export class NotFoundError extends RejectedError {}
 /** The stream was deleted forever. */
@@ -124,6 +128,7 @@ const NAMES = new Map<{ prototype: object }, string>(
     HistoryChangedError,
     UnauthorizedError,
     AccessDeniedError,
+    QuotaExceededError,
     NotFoundError,
     StreamDeletedError,
     EventIdConflictError,
@@ -158,6 +163,7 @@ const CLASSES = new Map<ErrorCode, typeof RejectedError | typeof HandlerFailedEr
   ["not_found", NotFoundError],
   ["overloaded", UnavailableError],
   ["queue_full", UnavailableError],
+  ["quota_exceeded", QuotaExceededError],
   ["shutting_down", UnavailableError],
   ["stream_deleted", StreamDeletedError],
   ["timer_fired", TimerFiredError],

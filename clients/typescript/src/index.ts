@@ -18,6 +18,7 @@ export {
   MarkRefusedError,
   NotFoundError,
   OutcomeUnknownError,
+  QuotaExceededError,
   RejectedError,
   StreamDeletedError,
   TimerFiredError,
