@@ -12,7 +12,7 @@ A handler's error may quote its event, so a group's records show it only to thos
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from copy import replace
 from functools import lru_cache, partial
 from typing import Any
@@ -87,13 +87,13 @@ def redacting(user: User, request: Request, reply: Reply) -> Reply:
     if isinstance(request, ReadPartition | ListStreams) and request.prefix[:1] == SYSTEM_PREFIX:
         return reply  # the user asked for system streams and was authorized
 
-    return lambda outcome: reply(redact(outcome))
+    return lambda outcome: reply(redact(outcome, user))
 
 
 _REDACTED = (ReadPartition, ListStreams, DescribeCluster)
 
 
-def redact(outcome: Result | AllsourceError) -> Result | AllsourceError:
+def redact(outcome: Result | AllsourceError, user: User) -> Result | AllsourceError:
     """The response without its privileged parts."""
     if isinstance(outcome, PartitionPage):
         slices = outcome.slices
@@ -108,7 +108,7 @@ def redact(outcome: Result | AllsourceError) -> Result | AllsourceError:
         )
         return StreamsPage.of(outcome.partition, visible, next_after)
     elif isinstance(outcome, ClusterView):
-        return ClusterView(_public_status(outcome.value))
+        return ClusterView(_public_status(outcome.value, user))
     return outcome
 
 
@@ -229,14 +229,28 @@ def _blank_chunk(count: int) -> Chunk:
     return chunk
 
 
-def _public_status(view: dict[str, Any]) -> dict[str, Any]:
-    """The cluster status with addresses and leaders, but without sizes, positions, settings and callers."""
+def _may_see(user: User, name: str, prefixes: Sequence[str]) -> bool:
+    """Whether a grant names the namespace, or gives a role on the streams of all its prefixes."""
+    rights = user.rights
+    return any(each.name == name for each in user.namespaces()) or any(
+        all(map(streams.covers_all, prefixes))
+        for streams in (rights.read_streams, rights.append_streams, rights.delete_streams)
+    )
+
+
+def _public_status(view: dict[str, Any], user: User) -> dict[str, Any]:
+    """The cluster status with addresses and leaders, but without sizes, positions, settings, callers and
+    the namespaces of others."""
     partitions = [{**each, **_OF_PARTITION} for each in view["partitions"]]
     moves = [
         {**move, "catching_up": [{**each, "missing_entries": None} for each in move["catching_up"]]}
         for move in view.get("moves", ())
     ]
-    warnings = [each for each in view.get("warnings", ()) if each["kind"] != "settings"]
+    warnings = [each for each in view.get("warnings", ()) if each["kind"] not in ("settings", "namespace")]
     nodes = [{**each, "catch_up_bytes_per_s": None} for each in view.get("nodes", ())]
     public = {"warnings": warnings, "partitions": partitions, "moves": moves}
+    if namespaces := view.get("namespaces"):
+        public["namespaces"] = [
+            each for each in namespaces if _may_see(user, each["name"], each["prefixes"])
+        ]
     return {**view, **_INSTRUMENTS, **public, **({"nodes": nodes} if nodes else {})}

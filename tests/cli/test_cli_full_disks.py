@@ -27,6 +27,7 @@ from allsource.config.resources import KEEP_FREE_VARIABLE
 from allsource.config.values import AUTO
 from allsource.node import backups
 from allsource.node.admission.redaction import _public_status
+from allsource.node.admission.users import User
 from allsource.storage.files.checkpoint import size_of
 from allsource.storage.model.errors import DiskFull, OutcomeUnknown
 from tests.support.backups import Site, events_of
@@ -151,7 +152,7 @@ async def test_an_export_finds_the_node_without_a_config_file(site, monkeypatch,
     free = reserve_on(usage(site.dest).total, settings.limits.disk_free_bytes_min)
 
     async def redacted(client):
-        return _public_status(await cluster(client))
+        return _public_status(await cluster(client), User("app"))
 
     if not is_privileged:
         monkeypatch.setattr(Client, "cluster", redacted)

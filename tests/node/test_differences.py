@@ -17,6 +17,7 @@ from allsource.config.version import VERSION
 from allsource.node import assembly
 from allsource.node.activity import stalls
 from allsource.node.admission.redaction import _public_status
+from allsource.node.admission.users import User
 from allsource.node.differences import differences
 from allsource.node.status import own_profile
 from tests.node.appends import append, events
@@ -110,7 +111,7 @@ async def test_a_rolling_change_is_shown_until_it_is_complete(tmp_path, monkeypa
         _show_status(ClusterStatus.read(view), view, [])
         assert f"SETTINGS: {events_differ}" in " ".join(capsys.readouterr().out.split())
         assert not any(warning["fails_check"] for warning in view["warnings"])
-        assert _public_status(view)["warnings"] == []
+        assert _public_status(view, User("app"))["warnings"] == []
 
         await nodes.stop("n3")
         nodes.settings = after
@@ -136,6 +137,6 @@ async def test_the_check_fails_while_a_running_node_receives_no_entries(monkeypa
             await until(lambda: all(view.describe()["warnings"] for view in views))
             for view in views:
                 with pytest.raises(Degraded, match="n3 cannot catch up"):
-                    check(_public_status(view.describe()))
+                    check(_public_status(view.describe(), User("app")))
         await until(lambda: not any(view.describe()["warnings"] for view in views))
         check(cluster.views["n1"].describe())

@@ -15,12 +15,14 @@ from allsource.cluster.protocol.requests import (
     Result,
     StreamsPage,
 )
+from allsource.node.admission.grants import Grant
 from allsource.node.admission.redaction import HIDDEN_STREAM, HIDDEN_TYPE, redacting
 from allsource.node.admission.users import User
 from allsource.storage.model.answers import StreamInfo
 from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.events import NewEvent
+from allsource.storage.model.stream_names.namespaces import Namespace
 from tests.node.users import grant
 
 READER, OPERATOR, ADMINISTRATOR = (User("one", grants=(grant(role),)) for role in ("read", "ops", "admin"))
@@ -97,3 +99,21 @@ def test_a_user_sees_leaders_but_not_sizes() -> None:
 @pytest.mark.parametrize("user", [OPERATOR, ADMINISTRATOR, ANYBODY])
 def test_operators_see_the_progress_of_moves(user: User) -> None:
     assert shown(user, DescribeCluster(), VIEW) is VIEW
+
+
+@pytest.mark.parametrize(
+    ("granted", "visible", "warnings"),
+    [
+        (Grant.within(Namespace("shop", ("shop-", "cart-")), ["consume"]), ["shop"], []),
+        (Grant(frozenset({"append"}), streams=("c*",)), ["crm"], []),
+        (Grant(frozenset({"read"}), streams=("crm-1*",)), [], []),
+        (grant("read"), ["shop", "crm"], []),
+        (grant("ops"), ["shop", "crm"], ["namespace"]),
+    ],
+)
+def test_a_user_sees_only_the_namespaces_that_its_grants_cover(granted, visible, warnings):
+    namespaces = [{"name": "shop", "prefixes": ["shop-", "cart-"]}, {"name": "crm", "prefixes": ["crm-"]}]
+    whole = ClusterView({**VIEW.value, "namespaces": namespaces, "warnings": [{"kind": "namespace"}]})
+    view = shown(User("one", grants=(granted,)), DescribeCluster(), whole).value
+    assert [each["name"] for each in view["namespaces"]] == visible
+    assert [each["kind"] for each in view["warnings"]] == warnings
