@@ -181,8 +181,8 @@ def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
         "nodes",
         multiple=True,
         metavar="HOST:PORT",
-        help="A node's peer port; repeatable. Or a database, postgresql://USER@HOST/DATABASE, with its"
-        f" password in $PGPASSWORD or ~/.pgpass. Without --config, by default ${NODE_VARIABLE}.",
+        help="A node's peer port, or several with commas. Or a database, postgresql://USER@HOST/DATABASE,"
+        f" with its password in $PGPASSWORD or ~/.pgpass. Without --config, by default ${NODE_VARIABLE}.",
     )
     @click.option(
         "--secret-file",
@@ -219,6 +219,7 @@ def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
         timeout: float,
         **options: Any,
     ) -> Any:
+        nodes = tuple([node for given in nodes for node in _nodes_in(given) or (given,)])
         if config is None and not nodes:
             config, nodes = _default_store(is_cluster=needs_cluster() or any((secret_file, ca, cert, key)))
         target = find_target(config, nodes, secret_file, timeout, TlsFiles(ca, cert, key))
@@ -234,8 +235,12 @@ def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def nodes_in_environment() -> tuple[str, ...]:
-    """The values of `--node` that the variable gives: one database, or addresses separated by commas."""
-    text = trimmed(os.environ.get(NODE_VARIABLE, ""))
+    """The values of `--node` that the variable gives."""
+    return _nodes_in(trimmed(os.environ.get(NODE_VARIABLE, "")))
+
+
+def _nodes_in(text: str) -> tuple[str, ...]:
+    """One database, or addresses separated by commas."""
     return (text,) if database_of(text) else tuple(text.replace(",", " ").split() or text.split())
 
 

@@ -55,6 +55,8 @@ def select(tmp_path, monkeypatch, capsys):
         # The options win.
         (DATABASE, "status --config allsource.yaml", CLUSTER, False),
         ("n1", "status --node a:1", ("a:1",), False),
+        ("", "status --node a:1,b:2 --node c:3", ("a:1", "b:2", "c:3"), False),
+        ("", "status --node postgresql://a:1,b:2/shop", ("postgresql://a:1,b:2/shop",), False),
         # The variable names the source.
         (DATABASE, f"move {DATABASE}", CLUSTER, False),
     ],
