@@ -31,11 +31,13 @@ from allsource.storage.model.errors import (
     InvalidRequest,
     NotFound,
     OutcomeUnknown,
+    QuotaExceeded,
     Unavailable,
     WrongExpectedVersion,
 )
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.partition import check_stream_id
+from allsource.storage.model.stream_names.namespaces import SCHEDULES
 
 POLL_S = 30.0
 """The longest sleep, because the store's clock can step, and this machine can be suspended."""
@@ -67,7 +69,7 @@ class Schedule:
     ) -> None:
         if not text("name", name):
             raise InvalidRequest("a schedule needs a name")
-        self.name, self.stream = name, f"schedule-{name}"
+        self.name, self.stream = name, SCHEDULES + name
         self.last_error: AllsourceError | None = None
         check_stream_id(self.stream)
         if event_type is not None and event is None:
@@ -89,8 +91,8 @@ class Schedule:
         self._stop.set()
 
     async def run(self) -> None:
-        """Append the due events until `stop`. It waits out outages, and is safe to cancel. It raises other
-        errors, such as `AccessDenied`."""
+        """Append the due events until `stop`. It waits out outages and an exceeded quota, and is safe to
+        cancel. It raises other errors, such as `AccessDenied`."""
         if self._is_running:
             raise InvalidRequest(f"schedule {self.name!r} is already running")
         self._is_running = True
@@ -115,7 +117,7 @@ class Schedule:
                 result = await call()
             except ClientClosed:
                 raise
-            except (Unavailable, OutcomeUnknown) as error:
+            except (Unavailable, OutcomeUnknown, QuotaExceeded) as error:
                 self.last_error, failures = error, failures + 1
                 if time.monotonic() >= report_at:
                     report_at = time.monotonic() + _LOG_INTERVAL_S

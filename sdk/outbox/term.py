@@ -37,6 +37,7 @@ from allsource.storage.model.errors import (
     HistoryChanged,
     MarkRefused,
     NotOwner,
+    QuotaExceeded,
     Rejected,
     TimerFired,
     Unavailable,
@@ -50,7 +51,7 @@ SLOTS = 8
 _FENCED_TOGETHER = 64
 _TIMEOUT_S = 5.0
 _SLOWEST_BYTES_PER_S = 128 << 10
-_NOT_THE_ROWS_FAULT = (Unavailable, NotOwner, MarkRefused, ConnectionRefused, HistoryChanged)
+_NOT_THE_ROWS_FAULT = (Unavailable, NotOwner, MarkRefused, ConnectionRefused, HistoryChanged, QuotaExceeded)
 
 
 @dataclass(slots=True)

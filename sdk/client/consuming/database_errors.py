@@ -17,6 +17,7 @@ from allsource.storage.model.errors import (
     OutcomeUnknown,
     Overloaded,
     QueueFull,
+    QuotaExceeded,
     Unavailable,
 )
 
@@ -32,6 +33,7 @@ OWN_READ_ONLY = "_allsource_own_read_only"
 _LASTING = (ClientClosed.code, "timeout")
 """The `reason`s of a store's errors that recur however long the caller waits: its client is closed, or its
 own timeout is too short for a long read."""
+_TEMPORARY = (Unavailable, OutcomeUnknown, QuotaExceeded)
 _SQLITE_BUSY = 5
 _DRIVERS = ("asyncpg", "psycopg", "psycopg2", "pg8000")
 _LIBRARIES = (*_DRIVERS, "psycopg_pool", "sqlite3")
@@ -113,8 +115,8 @@ def _is_temporary(error: AllsourceError) -> bool:
     if isinstance(error, WaitTimeout):  # otherwise a group is slow or paused, and the store is available
         return reason == Unavailable.code
     if isinstance(error, OutcomeUnknown) and reason:  # the code of the error that has ended the retries
-        return isinstance(AllsourceError.from_wire([reason, "", {}]), Unavailable | OutcomeUnknown)
-    return isinstance(error, Unavailable | OutcomeUnknown)
+        return isinstance(AllsourceError.from_wire([reason, "", {}]), _TEMPORARY)
+    return isinstance(error, _TEMPORARY)
 
 
 def may_be_overload(error: AllsourceError) -> bool:

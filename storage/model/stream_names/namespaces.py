@@ -12,11 +12,13 @@ from allsource.storage.model.partition import SYSTEM_PREFIX
 from allsource.storage.model.stream_names.snapshots import USUAL
 
 NAMESPACES_MAX = 256
-PREFIXES_MAX = 16
+PREFIXES_MAX = 12
 """The most prefixes of one namespace. One read can then select all its `stream_prefixes`."""
 PREFIX_BYTES_MAX = 48
 """It leaves room for a group's name, and survives the shortening of a snapshot stream's name."""
-RESERVED = (SYSTEM_PREFIX, "(", USUAL, "allsource:", "erasure:", "import:", "group/")
+SCHEDULES = "schedule-"
+"""What precedes a schedule's name in that of its stream."""
+RESERVED = (SYSTEM_PREFIX, "(", USUAL, SCHEDULES, "allsource:", "erasure:", "import:", "outbox:", "group/")
 """What the names of the store's own streams and marks begin with. A snapshot stream has `(` for `{`."""
 
 
@@ -35,9 +37,10 @@ class Namespace(NamedTuple):
 
     @property
     def stream_prefixes(self) -> tuple[str, ...]:
-        """For all its streams, including those of snapshots."""
+        """For all its streams, including those of snapshots and schedules."""
         names = self.name_prefixes
-        return (*names, *[USUAL + prefix.replace("{", "(") for prefix in names])
+        snapshots = [USUAL + prefix.replace("{", "(") for prefix in names]
+        return (*names, *snapshots, *[SCHEDULES + prefix for prefix in self.prefixes])
 
 
 def overlap(one: str, other: str) -> bool:
