@@ -58,12 +58,13 @@ async def test_the_http_page_shows_the_actual_responses(clusters: Clusters, tmp_
 # -- operating/
 
 RUN_IN_ORDER = (
-    "upgrades",
-    "backup-and-restore",
-    "move-a-cluster",
-    "import-files",
-    "membership",
-    "monitoring",
+    "operating/upgrades",
+    "operating/backup-and-restore",
+    "reference/checkpoints",
+    "operating/move-a-cluster",
+    "operating/import-files",
+    "operating/membership",
+    "operating/monitoring",
 )
 """The pages whose `sh` blocks run here, one after the other, against one cluster."""
 
@@ -78,7 +79,8 @@ each page says what that is."""
 @pytest.mark.completeness
 def test_every_operating_page_with_commands_is_run() -> None:
     pages = {path.stem for path in (DOCS / "operating").glob("*.md") if fenced(path.read_text(), "sh")}
-    assert pages == {*RUN_IN_ORDER, *RUN_ELSEWHERE, *RUN_IN_PART}
+    in_order = {name.removeprefix("operating/") for name in RUN_IN_ORDER if name.startswith("operating/")}
+    assert pages == {*in_order, *RUN_ELSEWHERE, *RUN_IN_PART}
 
 
 def copied(directory: Path) -> tuple[Path, dict[str, str]]:
@@ -108,7 +110,7 @@ async def test_the_operating_pages_can_be_followed(clusters: Clusters, tmp_path:
     cluster = await clusters.adopt(config)
     await cluster.start_all()
     told: dict[str, str] = {}
-    text = "".join(page(f"operating/{name}") for name in RUN_IN_ORDER)
+    text = "".join(map(page, RUN_IN_ORDER))
     for line in commands("".join(fenced(text, "sh"))):
         if line.startswith("allsource node "):
             await start(cluster, line)

@@ -71,7 +71,7 @@ async def test_a_cluster_with_tls_and_users_is_restored_as_documented(
     await shell(
         f"""set -e; umask 077
         allsource certs init {old}
-        allsource users add {old} backup --role ops > backup.token
+        allsource users add {old} backup --role admin > backup.token
         allsource users add {old} orders --role append > orders.token
         allsource users add {old} billing --role read --certificate
         allsource certs client {old} billing --out .""",
@@ -81,10 +81,7 @@ async def test_a_cluster_with_tls_and_users_is_restored_as_documented(
     await cluster.start_all()
     as_orders = "--type Placed --secret-file orders.token"
     await shell(f"allsource append order-1 1 {as_orders} --config {old}", tmp_path)
-    made = await shell(
-        f"allsource checkpoint monday --secret-file backup.token --config {old} --json", tmp_path
-    )
-    assert json.loads(made)["cut"]
+    await shell(f"allsource backup backups/shop --secret-file backup.token --config {old}", tmp_path)
     cluster.kill()
 
     (steps,) = [one for one in fenced(page("operating/backup-and-restore"), "console") if old in one]

@@ -75,6 +75,13 @@ def test_the_index_and_the_site_list_every_page() -> None:
     assert {name for name in listed if not name.startswith("source/")} == pages
 
 
+def test_the_operators_path_stays_within_its_budget() -> None:
+    section = page("README").partition("\n## Run a cluster\n")[2].partition("\n## ")[0]
+    names = re.findall(r"\]\(([\w/-]+)\.md\)", section)
+    assert 0 < len(names) <= 10
+    assert sum(len(page(name).split()) for name in names) <= 14_000
+
+
 def test_a_blank_line_ends_each_compound_statement_of_a_snippet() -> None:
     """Otherwise pasting it is a syntax error at Python's basic prompt."""
     joined = [

@@ -23,7 +23,7 @@ COMMON = (("--json", "Print JSON instead of text."), ("--yes", "Do not ask for c
 
 GUIDES = {
     "init": "configuration.md#create-the-file",
-    "cluster found": "../operating/membership.md#found-a-cluster-with-a-machine-missing",
+    "cluster found": "membership.md#found-a-cluster-with-a-machine-missing",
     "worker": "../operating/workers.md",
     "rebuild": "../guides/rebuilding.md#rebuild-in-place",
     "relay": "../guides/outbox.md#run-a-relay",
@@ -47,7 +47,7 @@ GUIDES = {
     "cluster replace": "../operating/membership.md#replace-a-lost-disk",
     "backup create": "../operating/backup-and-restore.md#take-a-backup",
     "backup prune": "../operating/backup-and-restore.md#remove-old-backups-and-erased-data",
-    "checkpoint create": "../operating/backup-and-restore.md#checkpoints",
+    "checkpoint create": "checkpoints.md",
     "restore": "../operating/backup-and-restore.md#restore",
     "undelete": "../operating/backup-and-restore.md#bring-deleted-streams-back",
     "extract": "../operating/backup-and-restore.md#bring-deleted-streams-back",

@@ -43,7 +43,7 @@ def copies(source: Path) -> set[str]:
 
 def release_names() -> dict[str, str]:
     """Commit -> name, from the manual's table. This version has no commit yet."""
-    page = (ROOT / "docs/operating/upgrades.md").read_text()
+    page = (ROOT / "docs/reference/releases.md").read_text()
     rows = re.findall(r"^\| (\d+\.\d+) \| ?([0-9a-f]*) \|", page, re.MULTILINE)
     return {commit: name for name, commit in rows}
 
@@ -68,7 +68,7 @@ def test_the_manual_and_the_changelog_know_this_version_and_every_release():
 @pytest.mark.tooling
 def test_only_the_table_of_releases_names_their_commits():
     command = ["git", "grep", "-l", "-E", "|".join(RELEASES), "--", ":!tests", ":!integration"]
-    assert subprocess.check_output(command, cwd=ROOT, text=True).split() == ["docs/operating/upgrades.md"]
+    assert subprocess.check_output(command, cwd=ROOT, text=True).split() == ["docs/reference/releases.md"]
 
 
 def test_the_chart_the_image_and_the_npm_package_have_this_version():
