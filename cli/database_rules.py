@@ -36,6 +36,7 @@ NEED_NODES = {
     "config": "A database takes its settings in the connection string",
     "certs": "For TLS to a database, add sslmode=verify-full to the connection string",
     "users": "Use CREATE ROLE and GRANT, or pass only the --config of `allsource serve`",
+    "namespaces": "In a database, give each team a schema of its own",
     "backup": _DUMP,
     "checkpoint": _DUMP,
     "restore": "Restore a database with pg_restore",

@@ -118,8 +118,8 @@ def _secure(plan: Plan, config: Path) -> str:
     # Imported here because `launch` and `drill` need none of these, and `cryptography` is slow to load.
     from allsource.cli.certs.making import Terms, make_missing
     from allsource.cli.certs.places import TlsPaths
-    from allsource.cli.users.edit import grants_of
     from allsource.cli.users.files import UsersFiles
+    from allsource.cli.users.grants import grants_of
     from allsource.cluster.protocol.user_proof import SECRET_BYTES, AccessToken
     from allsource.node.admission.grants import ROLES
     from allsource.node.admission.users import User

@@ -1,7 +1,7 @@
-"""`allsource users`: edits the users file and creates access tokens.
+"""`allsource users` and `allsource namespaces`: edit the users file and create access tokens.
 
-- `command` defines the subcommands.
-- `edit` changes the file's text, and converts options to grants (pure).
+- `command` defines the subcommands of `users`, and `namespaces` those of `namespaces`.
+- `edit` changes the file's text, and `grants` converts options to grants (both pure).
 - `files` locates, reads and replaces the file.
 
 The meaning of a grant and its enforcement belong to `node.admission`.

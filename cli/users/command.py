@@ -7,28 +7,34 @@ go to standard error.
 from __future__ import annotations
 
 import secrets
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import click
 
 from allsource.cli.config_file import FileFirstCommand, config_argument
-from allsource.cli.options import (
-    json_option,
-)
+from allsource.cli.options import json_option
 from allsource.cli.output import display_path, echo, echo_json, echo_table, note, say, to_type
-from allsource.cli.users.edit import UsersDocument, grant_in_file, grants_of, in_words
-from allsource.cli.users.files import UsersFiles, users_files_of
+from allsource.cli.users.edit import UsersDocument, grant_in_file, limits_in_file
+from allsource.cli.users.files import UsersFiles, check_allowed, users_files_of
+from allsource.cli.users.grants import OPTIONS, LimitValue, Selection, in_words
 from allsource.cluster.protocol.certificate_names import CertificateSubject
 from allsource.cluster.protocol.user_proof import SECRET_BYTES, TOKENS_MAX, AccessToken
 from allsource.config.document import ConfigFault, Fault
 from allsource.config.file_permissions import exposure
 from allsource.config.server import is_server_file
-from allsource.node.admission.file import users_in
-from allsource.node.admission.grants import ROLES, Role
-from allsource.node.admission.users import User
+from allsource.node.admission.grants import ROLES
+from allsource.node.admission.users import LIMIT_KINDS, NO_LIMITS, User
 
 _PATTERN = "A name, or a prefix followed by '*'; repeatable."
+_LIMITS = {
+    "connections": "Connections to each node.",
+    "inflight": "Requests in flight on each node.",
+    "bytes_per_s": "Bytes appended and read per second on each node, such as 20MiB.",
+    "events_per_s": "Events appended and read per second on each node.",
+    "tag_bytes": "Bytes ever appended under one tag, in the whole cluster.",
+}
 
 
 @click.group()
@@ -40,58 +46,129 @@ def users() -> None:
     """
 
 
+def _grant_options[Command: Callable[..., Any]](command: Command) -> Command:
+    """Add the options that select roles and names, for `_selection`."""
+    for option, name, metavar, text in (
+        ("--group", "groups", "PATTERN", "Only these groups; see --stream."),
+        ("--tag", "tags", "PATTERN", "Only these tags; see --stream."),
+        ("--stream", "streams", "PATTERN", f"Only these streams. {_PATTERN}"),
+        ("--namespace", "namespaces", "NAME", "Only in this namespace; repeatable."),
+    ):
+        command = click.option(option, name, multiple=True, metavar=metavar, help=text)(command)
+    roles = click.Choice(ROLES)
+    return click.option("--role", "roles", type=roles, multiple=True, help="A role; repeatable.")(command)
+
+
+def _selection(place: UsersFiles, document: UsersDocument, options: dict[str, Any]) -> Selection:
+    namespaces = tuple(place.namespace(document, name) for name in dict.fromkeys(options["namespaces"]))
+    return Selection(options["roles"], {kind: options[kind] for kind in OPTIONS}, namespaces)
+
+
 @users.command(cls=FileFirstCommand)
 @config_argument
 @click.argument("name")
-@click.option(
-    "--role", "roles", type=click.Choice(ROLES), multiple=True, help="A role to grant; repeatable."
-)
-@click.option(
-    "--stream", "streams", multiple=True, metavar="PATTERN", help=f"Only these streams. {_PATTERN}"
-)
-@click.option("--tag", "tags", multiple=True, metavar="PATTERN", help="Only these tags; see --stream.")
-@click.option(
-    "--group", "groups", multiple=True, metavar="PATTERN", help="Only these groups; see --stream."
-)
+@_grant_options
 @click.option("--certificate", is_flag=True, help="Authenticate by client certificate; create no token.")
-def add(
-    file: Path,
-    name: str,
-    roles: tuple[Role, ...],
-    streams: tuple[str, ...],
-    tags: tuple[str, ...],
-    groups: tuple[str, ...],
-    certificate: bool,
-) -> int:
+def add(file: Path, name: str, certificate: bool, **options: Any) -> int:
     """Add a user and print its access token.
 
-    The token is shown only once; the nodes store only its digest. Without --stream, --tag or --group, the
-    roles apply to everything. To change grants later, edit the users file.
+    The token is shown only once; the nodes store only its digest. With --namespace, the default roles are
+    read, append, consume and delete. Without --namespace, --stream, --tag or --group, the roles apply to
+    everything.
     """
-    grants = grants_of(roles, {"streams": streams, "tags": tags, "groups": groups})
     token = None if certificate else _new_token(name)
-    user = User(name, (token.digest,) if token else (), certificate, grants)
-    _check_allowed(user)
     place = users_files_of(file)
 
     def added(document: UsersDocument) -> UsersDocument:
+        grants = _selection(place, document, options).grants()
+        user = User(name, (token.digest,) if token else (), certificate, grants)
+        check_allowed(user.namespaces(), user)
         if any(other.name == name for other in document.users):
             raise click.UsageError(
                 f"{display_path(place.paths[0])} already has a user {name}. Run `allsource users rotate`"
-                " for a new token, or edit the file to change the grants"
+                " for a new token, or `allsource users grant` for more roles"
             )
         if certificate:
             place.check_not_revoked(document, name)
         return document.with_user(user)
 
-    place.change(added)
-    note(f"Grants of {name}: {in_words(grants)}")
+    _note_grants(place.named(place.change(added), name))
     if token is None and is_server_file(file):
         uri = CertificateSubject(place.name, "user", name).uri
         note(f"Let a CA in `tls.ca` issue a client certificate with the subject alternative name URI:{uri}")
     elif token is None:
         note(f"To create the certificate: {to_type('certs', 'client', file, name)}")
     _print_token(token, place)
+    return 0
+
+
+@users.command(cls=FileFirstCommand)
+@config_argument
+@click.argument("name")
+@_grant_options
+def grant(file: Path, name: str, **options: Any) -> int:
+    """Give a user more roles. The options mean the same as for `add`."""
+    place = _existing(file)
+
+    def granted(document: UsersDocument) -> UsersDocument:
+        user = place.named(document, name)
+        if not (grants := _selection(place, document, options).grants()):
+            raise click.UsageError("say what to grant, with --role or --namespace")
+        check_allowed(document.namespaces, User(name, grants=grants))
+        return document.with_grants(user, (*user.grants, *grants))
+
+    _note_grants(place.named(place.change(granted), name))
+    return 0
+
+
+@users.command(cls=FileFirstCommand)
+@config_argument
+@click.argument("name")
+@_grant_options
+def revoke(file: Path, name: str, **options: Any) -> int:
+    """Take roles from a user.
+
+    Without --role, it takes all roles on the given names. Without names, it takes the roles everywhere.
+    Write the names as `list` shows them. The command warns if another grant still covers them.
+    """
+    if not any(options.values()):
+        raise click.UsageError("say what to revoke, with --role, --namespace, --stream, --tag or --group")
+    place = _existing(file)
+
+    def revoked(document: UsersDocument) -> UsersDocument:
+        user, selection = place.named(document, name), _selection(place, document, options)
+        return document.with_grants(user, selection.revoked_from(user))
+
+    after = place.change(revoked)
+    _note_grants(user := place.named(after, name))
+    if roles := _selection(place, after, options).still_allowed(user):
+        note(f"warning: another grant still gives {name} these roles there: {', '.join(roles)}")
+    return 0
+
+
+def _limit_options[Command: Callable[..., Any]](command: Command) -> Command:
+    for name, kind in reversed(list(LIMIT_KINDS.items())):
+        option = f"--{name.replace('_', '-')}"
+        command = click.option(option, type=LimitValue(kind), help=_LIMITS[name])(command)
+    return command
+
+
+@users.command(cls=FileFirstCommand)
+@config_argument
+@click.argument("name")
+@_limit_options
+def limit(file: Path, name: str, **limits: int | None) -> int:
+    """Set a user's limits. The value `none` removes a limit."""
+    if not (given := {key: value for key, value in limits.items() if value is not None}):
+        raise click.UsageError("say which limit to set; see --help")
+    place = _existing(file)
+
+    def limited(document: UsersDocument) -> UsersDocument:
+        for key, value in given.items():
+            document = document.with_limit(place.named(document, name), key, value or None)
+        return document
+
+    note(f"Limits of {name}: {_limits_in_words(place.named(place.change(limited), name))}")
     return 0
 
 
@@ -150,7 +227,7 @@ def remove(file: Path, names: tuple[str, ...]) -> int:
 @config_argument
 @json_option()
 def list_(file: Path, as_json: bool) -> int:
-    """List the users and their grants."""
+    """List the users with their grants and limits."""
     listed = _existing(file).read().users
     if as_json:
         echo_json([_as_json(user) for user in listed])
@@ -159,7 +236,11 @@ def list_(file: Path, as_json: bool) -> int:
         [user.name, str(len(user.tokens)), "yes" if user.certificate else "no", in_words(user.grants)]
         for user in listed
     ]
-    echo_table("", ("user", "tokens", "certificate", "may"), rows)
+    columns = ["user", "tokens", "certificate", "may"]
+    if any(user.limits != NO_LIMITS for user in listed):
+        columns.append("limits")
+        rows = [[*row, _limits_in_words(user)] for row, user in zip(rows, listed, strict=True)]
+    echo_table("", columns, rows)
     return 0
 
 
@@ -203,24 +284,17 @@ def _new_token(name: str) -> AccessToken:
     return AccessToken(name, secrets.token_bytes(SECRET_BYTES))
 
 
-def _check_allowed(user: User) -> None:
-    """Raise `UsageError` for a name or pattern that the users file does not allow."""
-    faults: list[Fault] = []
-    users_in(UsersDocument("", ()).with_user(user).text, faults)
-    if faults:
-        raise click.UsageError("; ".join(fault.message for fault in faults))
+def _note_grants(user: User) -> None:
+    note(f"Grants of {user.name}: {in_words(user.grants)}")
+
+
+def _limits_in_words(user: User) -> str:
+    return ", ".join(f"{name} {value}" for name, value in limits_in_file(user.limits).items()) or "none"
 
 
 def _print_token(token: AccessToken | None, place: UsersFiles) -> None:
     """Print the remaining setup steps and the new token, if any."""
-    if place.unwritten:
-        note(
-            "If HTTP clients without tokens are running, first read"
-            " docs/operating/secure-running-cluster.md (`auth.anonymous`).\n"
-            f"Put these lines in {place.cluster}, in place of any `auth` section, and restart its nodes one"
-            " at a time. Until then, the nodes ignore the users file:\n"
-            f"auth:\n  users_file: {place.unwritten}"
-        )
+    place.note_remaining_steps()
     if token is not None:
         note("Access token (shown only once):")
         echo(token.text)
@@ -243,4 +317,5 @@ def _as_json(user: User) -> dict[str, Any]:
         "tokens": len(user.tokens),
         "certificate": user.certificate,
         "grants": [grant_in_file(grant) for grant in user.grants],
+        "limits": {name: value for name, value in user.limits._asdict().items() if value is not None},
     }

@@ -1,7 +1,7 @@
 """Edits the text of a users file and leaves the rest of it as written.
 
-PyYAML supplies the positions. Each user must start with a dash. A list in brackets is not edited correctly;
-`files` detects that before it writes.
+PyYAML supplies the positions. Each entry must start with a dash. A list in brackets is not edited
+correctly; `files` detects that before it writes.
 """
 
 from __future__ import annotations
@@ -9,78 +9,141 @@ from __future__ import annotations
 import math
 import re
 import textwrap
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
-import click
 import yaml
 
+from allsource.config.values import written_size
 from allsource.config.yaml_loader import Loader
-from allsource.node.admission.grants import NAMES_OF, ROLES, Grant, Names, Role
-from allsource.node.admission.users import REVOKED, User, revoked_in
-
-OPTIONS: Mapping[Names, str] = {"streams": "--stream", "tags": "--tag", "groups": "--group"}
+from allsource.node.admission.grants import ROLES, Grant
+from allsource.node.admission.users import LIMIT_KINDS, REVOKED, User, UserLimits, revoked_in
+from allsource.storage.model.stream_names.namespaces import Namespace
 
 
 class UsersDocument(NamedTuple):
-    """The text of a users file and the users that it defines."""
+    """The text of a users file, and the users and namespaces that it defines."""
 
     text: str
     users: tuple[User, ...]
+    namespaces: tuple[Namespace, ...] = ()
 
     def with_user(self, user: User) -> UsersDocument:
         """Add a user at the end."""
-        text = self.text if self.users else _EMPTY_LIST.sub("", self.text)
-        lines = text if text.endswith("\n") or not text else f"{text}\n"
-        entry = textwrap.indent(_in_yaml([_entry_of(user)]), " " * _margin(self.text))
-        end = _CLOSING.search(lines) if self.users else None
-        at = end.start() if end else len(lines)
-        return UsersDocument(f"{lines[:at]}{entry}\n{lines[at:]}", (*self.users, user))
+        return self._replace(text=self._text_with(_entry_of(user)), users=(*self.users, user))
 
-    def without(self, user: User) -> UsersDocument:
-        """Remove a user. Comments above it stay. A blank file gets a comment, because a node would not
+    def with_namespace(self, namespace: Namespace) -> UsersDocument:
+        """Add a namespace at the end."""
+        entry: dict[str, Any] = {"namespace": namespace.name, "prefixes": list(namespace.prefixes)}
+        if namespace.quota_bytes is not None:
+            entry["bytes"] = written_size(namespace.quota_bytes)
+        return self._replace(text=self._text_with(entry), namespaces=(*self.namespaces, namespace))
+
+    def without(self, gone: User | Namespace) -> UsersDocument:
+        """Remove an entry. Comments above it stay. A blank file gets a comment, because a node would not
         reload it."""
-        number = self.users.index(user)
-        left = self.users[:number] + self.users[number + 1 :]
-        if number >= len(spans := _spans(self.text)):
-            return UsersDocument(self.text, left)
-        start = self.text.rfind("\n", 0, spans[number].start) + 1
-        is_revoked = user.certificate and user.name not in revoked_in(self.text)
-        record = f"{REVOKED.format(user.name)}\n" if is_revoked else ""
-        text = self.text[:start] + record + self.text[_end_of_line(self.text, spans[number].end) + 1 :]
-        return UsersDocument(text if text.strip() else "# No users.\n", left)
+        text, number = self.text, self._number_of(gone)
+        if number < len(spans := _spans(text)):
+            is_revoked = isinstance(gone, User) and gone.certificate and gone.name not in revoked_in(text)
+            text = _with_lines(text, spans[number], f"{REVOKED.format(gone.name)}\n" if is_revoked else "")
+        return UsersDocument(
+            text if text.strip() else "# No users.\n",
+            tuple(user for user in self.users if user != gone),
+            tuple(namespace for namespace in self.namespaces if namespace != gone),
+        )
 
     def with_tokens(self, user: User, digests: tuple[str, ...]) -> UsersDocument:
         """Replace a user's tokens."""
-        number = self.users.index(user)
-        after = list(self.users)
-        after[number] = replace(user, tokens=digests)
-        value = _in_yaml(_listed(digests))
-        return UsersDocument(
-            _with_value(self.text, _entry_at(self.text, number), "tokens", value), tuple(after)
-        )
+        entry = _entries(self.text)[self._number_of(user)]
+        text = _with_value(self.text, entry, "tokens", _in_yaml(_listed(digests)))
+        return self._with_changed(text, replace(user, tokens=digests))
+
+    def with_grants(self, user: User, grants: Sequence[Grant]) -> UsersDocument:
+        """Replace a user's grants. Those that stay keep their lines, and new ones follow them."""
+        added = [grant for grant in dict.fromkeys(grants) if grant not in user.grants]
+        after = (*[grant for grant in user.grants if grant in grants], *added)
+        text, entry = self.text, _entries(self.text)[self._number_of(user)]
+        old = _value_of(entry, "grants")
+        if after and isinstance(old, yaml.SequenceNode) and not old.flow_style:
+            spans = _spans(text, old)
+            margin = " " * (spans[0].start - _start_of_line(text, spans[0].start))
+            lines = f"\n{_in_yaml([grant_in_file(grant) for grant in added])}" if added else ""
+            at = _end_of_line(text, spans[-1].end)
+            text = text[:at] + textwrap.indent(lines, margin) + text[at:]
+            for span, grant in reversed(list(zip(spans, user.grants, strict=True))):
+                text = text if grant in grants else _with_lines(text, span, "")
+        else:
+            text = _with_value(text, entry, "grants", _in_yaml(list(map(grant_in_file, after)), flow=True))
+        return self._with_changed(text, replace(user, grants=after))
+
+    def with_limit(self, user: User, name: str, value: int | None) -> UsersDocument:
+        """Set one of a user's limits, or remove it."""
+        limits = user.limits._replace(**{name: value})
+        shown, entry = limits_in_file(limits), _entries(self.text)[self._number_of(user)]
+        old = _value_of(entry, "limits")
+        if shown and isinstance(old, yaml.MappingNode) and old.value:
+            text = _with_value(self.text, old, name, shown.get(name))
+        else:
+            text = _with_value(self.text, entry, "limits", f"{{{name}: {shown[name]}}}" if shown else None)
+        return self._with_changed(text, replace(user, limits=limits))
+
+    def with_changed_namespace(self, old: Namespace, new: Namespace) -> UsersDocument:
+        """Replace a namespace's prefixes and quota. The grants that name it follow."""
+        text, number = self.text, self._number_of(old)
+        if new.prefixes != old.prefixes:
+            text = _with_value(text, _entries(text)[number], "prefixes", _in_yaml(list(new.prefixes)))
+        if new.quota_bytes != old.quota_bytes:
+            quota = None if new.quota_bytes is None else written_size(new.quota_bytes)
+            text = _with_value(text, _entries(text)[number], "bytes", quota)
+
+        def followed(grant: Grant) -> Grant:
+            return Grant.within(new, grant.roles) if grant.namespace == old else grant
+
+        users = tuple(replace(user, grants=tuple(map(followed, user.grants))) for user in self.users)
+        return UsersDocument(text, users, tuple(new if each == old else each for each in self.namespaces))
+
+    def _with_changed(self, text: str, user: User) -> UsersDocument:
+        users = tuple(user if each.name == user.name else each for each in self.users)
+        return self._replace(text=text, users=users)
+
+    def _text_with(self, entry: dict[str, Any]) -> str:
+        has_entries = bool(self.users or self.namespaces)
+        text = self.text if has_entries else _EMPTY_LIST.sub("", self.text)
+        lines = text if text.endswith("\n") or not text else f"{text}\n"
+        added = textwrap.indent(_in_yaml([entry]), " " * _margin(self.text))
+        end = _CLOSING.search(lines) if has_entries else None
+        at = end.start() if end else len(lines)
+        return f"{lines[:at]}{added}\n{lines[at:]}"
+
+    def _number_of(self, one: User | Namespace) -> int:
+        """Its index in the file's list, where users and namespaces can alternate."""
+        has_name = [_value_of(entry, "name") is not None for entry in _entries(self.text)]
+        alike = [number for number, is_user in enumerate(has_name) if is_user == isinstance(one, User)]
+        return alike[self.users.index(one) if isinstance(one, User) else self.namespaces.index(one)]
 
 
 _EMPTY_LIST = re.compile(r"^ *\[ *\][ \t]*(?:\r?$\n?|(?=#))", re.MULTILINE)
 _CLOSING = re.compile(r"^(?:\.\.\.|---)\s*\Z", re.MULTILINE)
-"""A document marker after the last user."""
+"""A document marker after the last entry."""
 _ENDS = (yaml.BlockEndToken, yaml.DocumentStartToken, yaml.DocumentEndToken, yaml.StreamEndToken)
 """Tokens that PyYAML places after any trailing comments."""
 
 
 class _Span(NamedTuple):
-    """A user's range in the text, from its dash to its last word."""
+    """A list item's range in the text, from its dash to its last word."""
 
     start: int
     end: int
 
 
-def _spans(text: str) -> list[_Span]:
-    """The ranges of all users."""
+def _spans(text: str, inner: yaml.SequenceNode | None = None) -> list[_Span]:
+    """The ranges of the items of the file's list, or of an inner one."""
     spans: list[_Span] = []
-    margin = _margin(text)
-    for token in _tokens(text):
+    start, end = (inner.start_mark.index, inner.end_mark.index) if inner else (0, len(text))
+    tokens = [token for token in _tokens(text) if start <= token.start_mark.index < end]
+    margin = next((token.start_mark.column for token in tokens if _is_dash(token)), 0)
+    for token in tokens:
         if _is_dash(token) and token.start_mark.column == margin:
             spans.append(_Span(token.start_mark.index, token.end_mark.index))
         elif spans and not isinstance(token, _ENDS):
@@ -98,35 +161,61 @@ def _is_dash(token: object) -> bool:
 
 
 def _margin(text: str) -> int:
-    """The column of the users' dashes."""
+    """The column of the entries' dashes."""
     for token in _tokens(text):
         if _is_dash(token):
             return int(token.start_mark.column)
     return 0
 
 
-def _entry_at(text: str, number: int) -> yaml.MappingNode:
+def _entries(text: str) -> list[yaml.MappingNode]:
     top = next(document for document in yaml.compose_all(text, Loader=Loader) if document.value != "")
     assert isinstance(top, yaml.SequenceNode), "it was read as a list before"
-    entry: yaml.MappingNode = top.value[number]
-    return entry
+    return list(top.value)
 
 
-def _with_value(text: str, entry: yaml.MappingNode, name: str, value: str) -> str:
-    """Set a key of the entry. A new key is inserted after the first one."""
-    for key, old in entry.value:
-        if key.value == name:
-            start, end = text.index(":", key.end_mark.index) + 1, old.end_mark.index
-            if isinstance(old, yaml.SequenceNode) and not old.flow_style:
-                # PyYAML ends the list where the next item starts, after comments that do not belong to it.
-                end = _end_of_line(text, old.value[-1].end_mark.index)
-            return f"{text[:start]} {value}{text[end:]}"
+def _value_of(entry: yaml.MappingNode, name: str) -> yaml.Node | None:
+    return next((value for key, value in entry.value if key.value == name), None)
+
+
+def _with_value(text: str, entry: yaml.MappingNode, name: str, value: str | None) -> str:
+    """Set a key of the entry, or remove it if it has others. A new key is inserted after the first one."""
+    for number, (key, old) in enumerate(entry.value):
+        if key.value != name:
+            continue
+        end = _end_of(text, old)
+        if value is not None:
+            return f"{text[: text.index(':', key.end_mark.index) + 1]} {value}{text[end:]}"
+        if number == 0:
+            return text[: key.start_mark.index] + text[entry.value[1][0].start_mark.index :]
+        if entry.flow_style:
+            return text[: entry.value[number - 1][1].end_mark.index] + text[end:]
+        return _with_lines(text, _Span(key.start_mark.index, end), "")
+    if value is None:
+        return text
     key, first = entry.value[0]
     if entry.flow_style:
         at, between = first.end_mark.index, ", "
     else:
-        at, between = _end_of_line(text, first.end_mark.index), f"\n{' ' * key.start_mark.column}"
+        at, between = _end_of_line(text, _end_of(text, first)), f"\n{' ' * key.start_mark.column}"
     return f"{text[:at]}{between}{name}: {value}{text[at:]}"
+
+
+def _end_of(text: str, node: yaml.Node) -> int:
+    """PyYAML ends a block where the next item starts, after comments that do not belong to the block."""
+    if not isinstance(node, yaml.CollectionNode) or node.flow_style:
+        return int(node.end_mark.index)
+    last = node.value[-1]
+    return _end_of_line(text, _end_of(text, last[1] if isinstance(node, yaml.MappingNode) else last))
+
+
+def _with_lines(text: str, span: _Span, lines: str) -> str:
+    """Replace the lines that a span touches."""
+    return text[: _start_of_line(text, span.start)] + lines + text[_end_of_line(text, span.end) + 1 :]
+
+
+def _start_of_line(text: str, at: int) -> int:
+    return text.rfind("\n", 0, at) + 1
 
 
 def _end_of_line(text: str, at: int) -> int:
@@ -146,64 +235,27 @@ def _entry_of(user: User) -> dict[str, Any]:
     return entry
 
 
-def grant_in_file(grant: Grant) -> dict[str, list[str]]:
+def grant_in_file(grant: Grant) -> dict[str, Any]:
     """A grant in the file's format."""
+    roles = [role for role in ROLES if role in grant.roles]
+    if grant.namespace is not None:
+        return {"roles": roles, "namespace": grant.namespace.name}
     names = {"streams": grant.streams, "tags": grant.tags, "groups": grant.groups}
-    return {
-        "roles": [role for role in ROLES if role in grant.roles],
-        **{kind: list(some) for kind, some in names.items() if some},
-    }
+    return {"roles": roles, **{kind: list(some) for kind, some in names.items() if some}}
+
+
+def limits_in_file(limits: UserLimits) -> dict[str, str]:
+    """The limits that are set, in the file's format."""
+    return {name: LIMIT_KINDS[name].show(n) for name, n in limits._asdict().items() if n is not None}
 
 
 def _listed(digests: tuple[str, ...]) -> list[str]:
     return [f"sha256:{digest}" for digest in digests]
 
 
-def _in_yaml(value: Any) -> str:
+def _in_yaml(value: Any, *, flow: bool | None = None) -> str:
     """Compact YAML without a trailing newline."""
     text: str = yaml.safe_dump(
-        value, sort_keys=False, default_flow_style=None, allow_unicode=True, width=math.inf
+        value, sort_keys=False, default_flow_style=flow, allow_unicode=True, width=math.inf
     )
     return text.rstrip("\n")
-
-
-# -- grants as command options, and as text
-
-
-def grants_of(roles: Sequence[Role], names: Mapping[Names, tuple[str, ...]]) -> tuple[Grant, ...]:
-    """The grants that give these roles on these names, one for each kind of name.
-
-    Either no role is restricted, or every role that can be. Any other combination raises `UsageError`: a
-    user who restricts one role rarely means to grant another on everything.
-    """
-    narrowed = {kind for kind, some in names.items() if some}
-    for kind in sorted(narrowed):
-        if not any(kind in NAMES_OF[role] for role in roles):
-            takes = " or ".join(f"--role {role}" for role in ROLES if kind in NAMES_OF[role])
-            raise click.UsageError(f"{OPTIONS[kind]} restricts a role that was not given; add {takes}")
-    together: dict[tuple[Names, ...], set[Role]] = {}
-    for role in roles:
-        kinds = NAMES_OF[role]
-        if narrowed and kinds and not narrowed & set(kinds):
-            options = " or ".join(OPTIONS[kind] for kind in kinds)
-            raise click.UsageError(
-                f"--role {role} needs {options} when other roles are restricted ('*' matches all)"
-            )
-        together.setdefault(kinds, set()).add(role)
-    return tuple(
-        Grant(frozenset(some))._replace(**cast(Any, {kind: names.get(kind, ()) for kind in kinds}))
-        for kinds, some in together.items()
-    )
-
-
-def in_words(grants: Sequence[Grant]) -> str:
-    """Describe grants, for example `read, append on streams order-*; ops`."""
-    return "; ".join(map(_in_words, grants)) or "nothing"
-
-
-def _in_words(grant: Grant) -> str:
-    roles = ", ".join(role for role in ROLES if role in grant.roles)
-    names = [f"{kind} {', '.join(some)}" for kind in OPTIONS if (some := getattr(grant, kind))]
-    if names:
-        return f"{roles} on {' and '.join(names)}"
-    return f"{roles} on everything" if any(NAMES_OF[role] for role in grant.roles) else roles

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from functools import reduce
 from pathlib import Path
 from typing import NamedTuple
 
@@ -16,7 +17,7 @@ import click
 
 from allsource.cli.atomic_file import NewFile, put
 from allsource.cli.file_locks import awaited_directory
-from allsource.cli.output import display_path
+from allsource.cli.output import display_path, note
 from allsource.cli.users.edit import UsersDocument
 from allsource.config.document import ConfigFault, Fault, read_text
 from allsource.config.load import load_unfinished
@@ -25,6 +26,7 @@ from allsource.config.values import file_of
 from allsource.node.admission.file import ENCODED_MAX, users_in
 from allsource.node.admission.users import User, revoked_in
 from allsource.storage.files.durable import FILE_MODE
+from allsource.storage.model.stream_names.namespaces import Namespace
 
 _HEAD = "# Users and grants of the cluster {name}. Nodes reload this file automatically.\n"
 
@@ -54,22 +56,22 @@ class UsersFiles(NamedTuple):
                 f"{' and '.join(map(display_path, texts))} differ; copy the correct one over the others"
             )
         for path, text in texts.items():
-            users = tuple(users_in(text, faults))
+            users = users_in(text, faults)
             if faults:
                 raise ConfigFault(path, faults)
-            return UsersDocument(text, users)
+            return UsersDocument(text, tuple(users), tuple(users.namespaces))
         return UsersDocument(_HEAD.format(name=self.name), ())
 
-    def change(self, make: Callable[[UsersDocument], UsersDocument]) -> None:
-        """Create or replace the files with the result of `make`. A lock serializes concurrent commands."""
+    def change(self, make: Callable[[UsersDocument], UsersDocument]) -> UsersDocument:
+        """Write the result of `make` to the files, and return it. A lock serializes concurrent commands."""
         for folder in {path.parent for path in self.paths}:
             folder.mkdir(parents=True, exist_ok=True)
         with awaited_directory(self.paths[0].parent):
             after = make(before := self.read())
             if not _parses_as_intended(after):
                 raise click.ClickException(
-                    f"{display_path(self.paths[0])} uses a YAML style that this command cannot edit."
-                    " Start each user with a dash (`- name: ...`), or edit the file by hand"
+                    f"{display_path(self.paths[0])} uses a YAML style that this command cannot edit. Start"
+                    " each entry with a dash (`- name: ...`) and replace its aliases, or edit it by hand"
                 )
             files = [NewFile(path.resolve(), after.text.encode(), _mode_of(path)) for path in self.paths]
             known = self._certified_names()
@@ -77,6 +79,7 @@ class UsersFiles(NamedTuple):
                 names = "".join(f"{name}\n" for name in sorted(known | new))
                 files.append(NewFile(self.certified, names.encode(), _mode_of(self.paths[0])))
             put(*files)
+        return after
 
     @property
     def certified(self) -> Path:
@@ -103,6 +106,28 @@ class UsersFiles(NamedTuple):
         known = ", ".join(user.name for user in document.users) or "nobody"
         raise click.UsageError(f"{display_path(self.paths[0])} has no user {name!r}; it has {known}")
 
+    def namespace(self, document: UsersDocument, name: str) -> Namespace:
+        """The namespace of this name; raises `UsageError` if there is none."""
+        for namespace in document.namespaces:
+            if namespace.name == name:
+                return namespace
+        known = ", ".join(each.name for each in document.namespaces) or "none"
+        raise click.UsageError(
+            f"{display_path(self.paths[0])} has no namespace {name!r}; it has {known}."
+            " `allsource namespaces add` declares one"
+        )
+
+    def note_remaining_steps(self) -> None:
+        """Say how to make the nodes use the file, if the config file does not name it."""
+        if self.unwritten:
+            note(
+                "If HTTP clients without tokens are running, first read"
+                " docs/operating/secure-running-cluster.md (`auth.anonymous`).\n"
+                f"Put these lines in {self.cluster}, in place of any `auth` section, and restart its nodes"
+                " one at a time. Until then, the nodes ignore the users file:\n"
+                f"auth:\n  users_file: {self.unwritten}"
+            )
+
 
 def users_files_of(file: Path) -> UsersFiles:
     """The users files that a config file names, or should name (see `unwritten`)."""
@@ -117,9 +142,19 @@ def users_files_of(file: Path) -> UsersFiles:
 
 
 def _parses_as_intended(document: UsersDocument) -> bool:
-    """Whether the text parses to the intended users."""
+    """Whether the text parses to the intended users and namespaces."""
     faults: list[Fault] = []
-    return tuple(users_in(document.text, faults)) == document.users and not faults
+    users = users_in(document.text, faults)
+    return (tuple(users), tuple(users.namespaces)) == (document.users, document.namespaces) and not faults
+
+
+def check_allowed(namespaces: Iterable[Namespace], user: User | None = None) -> None:
+    """Raise `UsageError` for a name, prefix or pattern that the users file does not allow."""
+    document = reduce(UsersDocument.with_namespace, namespaces, UsersDocument("", ()))
+    faults: list[Fault] = []
+    users_in((document.with_user(user) if user else document).text, faults)
+    if faults:
+        raise click.UsageError("; ".join(fault.message for fault in faults))
 
 
 def _mode_of(path: Path) -> int:

@@ -37,6 +37,7 @@ GUIDES = {
     "certs check": "../operating/tls.md#renew-certificates",
     "certs new-authority": "../operating/tls.md#rotate-a-ca",
     "users": "../operating/users.md",
+    "namespaces": "../operating/users.md",
     "groups pause": "consumer-groups.md#manage-a-group",
     "groups discard": "../guides/stuck-events.md#discard-a-parked-event",
     "groups reset-filter": "../operating/workers.md#roll-back-a-wider-filter",

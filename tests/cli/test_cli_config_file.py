@@ -21,6 +21,8 @@ NEED_A_FILE = [
     *("certs init", "certs check", "certs node n1", "certs node n1 n2", "certs client ada"),
     *("certs new-authority nodes", "certs drop-authority nodes"),
     *("users add ada", "users rotate ada", "users remove ada bob", "users list", "users check"),
+    *("users grant ada --role ops", "users revoke ada --role ops", "users limit ada --inflight 1"),
+    *("namespaces add a --prefix a-", "namespaces set a --bytes 1GiB", "namespaces remove a"),
     *("drill kill-node --running", "bench --running"),
 ]
 

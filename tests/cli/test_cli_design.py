@@ -238,7 +238,7 @@ def test_no_message_puts_a_count_before_a_fixed_plural() -> None:
 
 NO_STORE_CHANGES = ONLY_READ | {
     *(WITHOUT_A_CLUSTER - {"worker", "rebuild"}),
-    *(path for path in COMMANDS if path.startswith(("backup", "certs", "config", "users"))),
+    *(path for path in COMMANDS if path.startswith(("backup", "certs", "config", "namespaces", "users"))),
     *("checkpoint list", "cluster status", "drill lose-nodes", "extract", "top", "verify"),
 }
 PROCESSES = {"launch", "node", "serve", "worker", "relay"}

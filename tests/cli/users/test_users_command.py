@@ -10,42 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from allsource.cli.app import run
 from allsource.cluster.protocol.user_proof import read_access_token
-from allsource.node.admission.file import read_users
 from allsource.node.admission.users import User
+from tests.cli.users.shop import Shop
 from tests.node.users import grant
-
-HEAD = "cluster_name: shop\nsecret: long enough\n"
-NODES = "nodes:\n" + "".join(
-    f"  - {{id: n{number}, host: 127.0.0.1, port: {7000 + number}, http_port: {8000 + number}}}\n"
-    for number in (1, 2)
-)
-
-
-class Shop:
-    """A config file, and the commands that manage its users."""
-
-    def __init__(self, folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-        self.file = folder / "cluster.yaml"
-        self.folder = folder
-        self._capsys = capsys
-        self.name("users.yaml")
-
-    def name(self, users_file: str) -> None:
-        """Set the path of the users file."""
-        auth = f"auth: {{users_file: '{users_file}'}}\n" if users_file else ""
-        self.file.write_text(f"{HEAD}{auth}{NODES}")
-
-    def users(self, command: str, *arguments: str, status: int = 0) -> tuple[str, str]:
-        """The standard output and standard error of `allsource users COMMAND FILE ...`."""
-        ended = run(["users", command, str(self.file), *arguments])
-        said = self._capsys.readouterr()
-        assert ended == status, said
-        return said.out.strip(), said.err
-
-    def known(self, file: str = "users.yaml") -> list[User]:
-        return list(read_users(self.folder / file))
 
 
 @pytest.fixture
@@ -142,8 +110,9 @@ def test_users_are_listed(shop: Shop) -> None:
             "tokens": 1,
             "certificate": False,
             "grants": [{"roles": ["append"], "streams": ["order-*"]}],
+            "limits": {},
         },
-        {"user": "watch", "tokens": 0, "certificate": True, "grants": [{"roles": ["ops"]}]},
+        {"user": "watch", "tokens": 0, "certificate": True, "grants": [{"roles": ["ops"]}], "limits": {}},
     ]
 
 

@@ -504,6 +504,8 @@ WITH_FILES_ALONE = frozenset(
         *("certs init", "certs node", "certs client"),
         *("certs new-authority", "certs drop-authority", "certs check"),
         *("users add", "users rotate", "users remove", "users list", "users check"),
+        *("users grant", "users revoke", "users limit"),
+        *("namespaces add", "namespaces set", "namespaces remove"),
     }
 )
 """Commands that send no request to a running cluster on behalf of a user."""

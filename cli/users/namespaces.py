@@ -1,0 +1,127 @@
+"""The subcommands of `allsource namespaces`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+
+from allsource.cli.config_file import FileFirstCommand, config_argument
+from allsource.cli.options import PREFIX
+from allsource.cli.output import note, to_type
+from allsource.cli.users.edit import UsersDocument
+from allsource.cli.users.files import UsersFiles, check_allowed, users_files_of
+from allsource.cli.users.grants import LimitValue
+from allsource.config.server import is_server_file
+from allsource.config.values import written_size
+from allsource.node.admission.users import QUOTA
+from allsource.storage.model.stream_names.namespaces import Namespace
+
+_quota_option = click.option(
+    "--bytes", "quota", type=LimitValue(QUOTA), help="The quota, such as 10GiB, or `none`."
+)
+
+
+@click.group()
+def namespaces() -> None:
+    """Manage the namespaces of teams, and their quotas.
+
+    A namespace is the streams, tags and groups whose names begin with its prefixes. The users file declares
+    it. If the nodes run on other machines, copy that file there after a change.
+    """
+
+
+@namespaces.command(cls=FileFirstCommand)
+@config_argument
+@click.argument("name")
+@click.option(
+    "--prefix",
+    "prefixes",
+    type=PREFIX,
+    multiple=True,
+    required=True,
+    help="Its names begin so; repeatable.",
+)
+@_quota_option
+def add(file: Path, name: str, prefixes: tuple[str, ...], quota: int | None) -> int:
+    """Declare a namespace.
+
+    Upgrade all nodes first: a node of 0.12 rejects a users file that has namespaces.
+    """
+    place, new = users_files_of(file), Namespace(name, tuple(dict.fromkeys(prefixes)), quota or None)
+
+    def added(document: UsersDocument) -> UsersDocument:
+        if any(each.name == name for each in document.namespaces):
+            raise click.UsageError(f"the namespace {name} exists; `allsource namespaces set` changes it")
+        check_allowed((*document.namespaces, new))
+        return document.with_namespace(new)
+
+    place.change(added)
+    _describe(place, new)
+    note(f"To add a user: {to_type('users', 'add', file, 'NAME', '--namespace', name)}")
+    place.note_remaining_steps()
+    return 0
+
+
+@namespaces.command("set", cls=FileFirstCommand)
+@config_argument
+@click.argument("name")
+@click.option("--add-prefix", "added", type=PREFIX, multiple=True, help="A further prefix; repeatable.")
+@click.option(
+    "--remove-prefix", "removed", type=PREFIX, multiple=True, help="A prefix to give up; repeatable."
+)
+@_quota_option
+def set_(file: Path, name: str, added: tuple[str, ...], removed: tuple[str, ...], quota: int | None) -> int:
+    """Change a namespace's prefixes or quota.
+
+    The grants of its users follow the prefixes. No event is renamed or deleted.
+    """
+    if not (added or removed) and quota is None:
+        raise click.UsageError("say what to change, with --bytes, --add-prefix or --remove-prefix")
+    place = users_files_of(file)
+
+    def changed(document: UsersDocument) -> UsersDocument:
+        old = place.namespace(document, name)
+        if unknown := [prefix for prefix in removed if prefix not in old.prefixes]:
+            raise click.UsageError(f"{name} has no prefix {unknown[0]!r}; it has {', '.join(old.prefixes)}")
+        prefixes = tuple(each for each in dict.fromkeys((*old.prefixes, *added)) if each not in removed)
+        new = Namespace(name, prefixes, old.quota_bytes if quota is None else quota or None)
+        check_allowed((*[each for each in document.namespaces if each != old], new))
+        return document.with_changed_namespace(old, new)
+
+    _describe(place, place.namespace(place.change(changed), name))
+    return 0
+
+
+@namespaces.command(cls=FileFirstCommand)
+@config_argument
+@click.argument("name")
+def remove(file: Path, name: str) -> int:
+    """Remove a namespace that no grant names. Its events, groups and retention policies stay."""
+    place = users_files_of(file)
+
+    def removed(document: UsersDocument) -> UsersDocument:
+        namespace = place.namespace(document, name)
+        if users := [user.name for user in document.users if namespace in user.namespaces()]:
+            raise click.UsageError(
+                f"the grants of {', '.join(users)} name the namespace {name}. Remove each user, or run"
+                f" `{to_type('users', 'revoke', file, users[0], '--namespace', name)}`"
+            )
+        return document.without(namespace)
+
+    place.change(removed)
+    note(f"Removed the namespace {name}. Its events stay.")
+    return 0
+
+
+def _describe(place: UsersFiles, namespace: Namespace) -> None:
+    name, prefixes, quota = namespace
+    limit = written_size(quota) if quota else "none"
+    note(f"Namespace {name}: prefixes {', '.join(prefixes)}; quota {limit}")
+    if all("/" in prefix for prefix in prefixes):
+        note(
+            f"warning: {name} can have no consumer groups, because a group's name cannot contain a slash."
+            " Add a prefix without one, with `allsource namespaces set --add-prefix`"
+        )
+    if quota and is_server_file(place.cluster):
+        note("warning: only the nodes of a cluster enforce a quota, and `allsource serve` does not")
