@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import sys
+from base64 import b64decode
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
@@ -38,6 +39,8 @@ def test_the_chart_passes_lint(values: tuple[str, ...]) -> None:
     [
         (("insecure=true",), "image.repository"),
         (SECURE[:2], "users.existingSecret"),
+        ((*SECURE, "users.file=- name: a"), "users.file"),
+        ((*SECURE[:2], "users.file=- name: a", "serviceMonitor.enabled=true"), "serviceMonitor"),
         ((*INSECURE, "replicas=0"), "replicas"),
         ((*INSECURE, "replicas=65"), "replicas"),
         ((*INSECURE, "processes=22"), "processes"),
@@ -88,6 +91,22 @@ def test_a_pod_gets_other_settings_only_at_its_turn(value: str) -> None:
     before, after = mounted_config(render(*INSECURE)), render(*INSECURE, value)
     assert ("ConfigMap", before["metadata"]["name"]) not in after
     assert mounted_config(after)["data"] == after["ConfigMap", "allsource"]["data"]
+
+
+def test_the_pods_mount_the_users_file_of_the_values_and_do_not_restart_for_it(tmp_path: Path) -> None:
+    file, pods = tmp_path / "users.yaml", []
+    for quota in ("1GiB", "2GiB"):
+        file.write_text(f"# the teams\n- {{namespace: shop, prefixes: [shop-], bytes: {quota}}}\n")
+        values = (*options(*SECURE[:2]), f"--set-file=users.file={file}")
+        rendered = yaml.safe_load_all(run(tool("helm"), "template", "allsource", CHART, *values))
+        objects = {(one["kind"], one["metadata"]["name"]): one for one in rendered}
+        pods.append(objects["StatefulSet", "allsource"]["spec"]["template"])
+        (name,) = (
+            one["secret"]["secretName"] for one in pods[-1]["spec"]["volumes"] if one["name"] == "users"
+        )
+        assert b64decode(objects["Secret", name]["data"]["users.yaml"]) == file.read_bytes()
+        assert "../users/users.yaml" in mounted_config(objects)["data"]["allsource.yaml"]
+    assert pods[0] == pods[1]
 
 
 def test_running_pods_and_the_backup_get_the_new_list_of_nodes() -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import subprocess
+from base64 import b64decode
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -125,6 +126,18 @@ def test_the_check_is_a_restricted_pod_outside_the_services(namespace: Namespace
     enforced = {"metadata": {"labels": {"pod-security.kubernetes.io/enforce": "restricted"}}}
     namespace.request("PATCH", "", enforced)
     namespace.request("POST", "pods?dryRun=All", pod)
+
+
+def test_the_check_reads_the_new_users_file(namespace: Namespace) -> None:
+    namespace.start(*SECURE)
+    namespace.make_ready()
+    planned = json.loads(output(namespace.plan("users.existingSecret=", "users.file=- name: new")))
+    hooks = {hook["kind"]: hook for hook in planned["hooks"]}
+    secret, pod = (yaml.safe_load(hooks[kind]["manifest"]) for kind in ("Secret", "Pod"))
+    assert hooks["Secret"]["weight"] < hooks["Pod"].get("weight", 0)
+    assert b64decode(secret["data"]["users.yaml"]) == b"- name: new"
+    (volume,) = (one for one in pod["spec"]["volumes"] if one["name"] == "users")
+    assert volume["secret"]["secretName"] == secret["metadata"]["name"]
 
 
 def test_the_files_that_pods_mount_stay_in_the_release(namespace: Namespace) -> None:

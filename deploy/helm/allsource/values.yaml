@@ -44,8 +44,11 @@ tls:
   clientCertificates: false
 
 users:
-  # A Secret with users.yaml. Setting it turns on authentication.
+  # A Secret with users.yaml, which has the users and their namespaces. Setting it turns on authentication.
   existingSecret: ""
+  # Instead of that Secret, the text of the file: `--set-file users.file=users/users.yaml`. An upgrade
+  # checks it first, and restarts no pod for a change. `helm rollback` brings revoked tokens back.
+  file: ""
 
 # Allows a cluster without TLS or without users.
 insecure: false

@@ -19,11 +19,22 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{ .Values.existingSecret | default (include "allsource.name" .) }}
 {{- end -}}
 
+{{/* The Secret with the users file. Empty if the cluster has no users. */}}
+{{- define "allsource.usersSecret" -}}
+{{- if and .Values.users.file .Values.users.existingSecret -}}
+  {{- fail "Set only one of users.file and users.existingSecret. Set the other to an empty string." -}}
+{{- else if .Values.users.file -}}
+  {{- include "allsource.name" . }}-users-file
+{{- else -}}
+  {{- .Values.users.existingSecret | default "" -}}
+{{- end -}}
+{{- end -}}
+
 {{/* The config file without `nodes`. Pods restart when this changes, and so not when `replicas` does. */}}
 {{- define "allsource.settings" -}}
 {{- $name := include "allsource.name" . -}}
-{{- if not (or .Values.insecure (and .Values.tls.existingSecret .Values.users.existingSecret)) -}}
-  {{- fail "Set tls.existingSecret and users.existingSecret, or set insecure=true to run without them." -}}
+{{- if not (or .Values.insecure (and .Values.tls.existingSecret (include "allsource.usersSecret" .))) -}}
+  {{- fail "Set tls.existingSecret and users.existingSecret or users.file, or set insecure=true to run without them." -}}
 {{- end -}}
 {{- range $key, $instead := dict "nodes" "replicas" "secret" "existingSecret" "client_secret" "existingSecret" "insecure" "insecure" -}}
   {{- if hasKey $.Values.config $key -}}
@@ -58,7 +69,7 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
   {{- end -}}
   {{- $_ := set $settings "tls" $tls -}}
 {{- end -}}
-{{- if .Values.users.existingSecret -}}
+{{- if include "allsource.usersSecret" . -}}
   {{- $_ := set $settings "auth" (dict "users_file" "../users/users.yaml") -}}
 {{- end -}}
 {{- mergeOverwrite $settings (deepCopy .Values.config) | toYaml -}}

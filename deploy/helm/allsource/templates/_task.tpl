@@ -34,7 +34,7 @@ terminationMessagePolicy: FallbackToLogsOnError
 {{/* The mounts of the config file and of the files that it names. */}}
 {{- define "allsource.configMounts" -}}
 - {name: config, mountPath: /etc/allsource/config, readOnly: true}
-{{- range $volume, $secret := dict "tls" .Values.tls.existingSecret "users" .Values.users.existingSecret }}
+{{- range $volume, $secret := dict "tls" .Values.tls.existingSecret "users" (include "allsource.usersSecret" .) }}
 {{- if $secret }}
 - {name: {{ $volume }}, mountPath: /etc/allsource/{{ $volume }}, readOnly: true}
 {{- end }}
@@ -51,7 +51,7 @@ terminationMessagePolicy: FallbackToLogsOnError
 {{- end -}}
 
 {{- define "allsource.secretVolumes" -}}
-{{- range $volume, $secret := dict "tls" .Values.tls.existingSecret "users" .Values.users.existingSecret }}
+{{- range $volume, $secret := dict "tls" .Values.tls.existingSecret "users" (include "allsource.usersSecret" .) }}
 {{- if $secret -}}
 - name: {{ $volume }}
   secret:

@@ -19,6 +19,23 @@ The check needs rights and quota that the nodes do not, so it can be turned off.
     {{- end -}}
   {{- end -}}
 {{- end -}}
+{{- $users := .Values.users.existingSecret -}}
+{{- if .Values.users.file -}}
+{{- /* The release's own Secret still has the old file, or does not exist yet. */ -}}
+{{- $users = printf "%s-check" $name -}}
+apiVersion: v1
+kind: Secret
+metadata:
+  name: {{ $users }}
+  namespace: {{ .Release.Namespace | quote }}
+  annotations:
+    helm.sh/hook: pre-upgrade,pre-rollback
+    helm.sh/hook-weight: "-1"
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+data:
+  users.yaml: {{ b64enc .Values.users.file | quote }}
+---
+{{ end -}}
 apiVersion: v1
 kind: Pod
 metadata:
@@ -71,5 +88,5 @@ spec:
         {{- include "allsource.configMounts" . | nindent 8 }}
   volumes:
     {{- include "allsource.ownConfigVolume" . | nindent 4 }}
-    {{- include "allsource.secretVolumes" . | nindent 4 }}
+    {{- include "allsource.secretVolumes" (dict "Values" (dict "tls" .Values.tls "users" (dict "existingSecret" $users))) | nindent 4 }}
 {{- end }}

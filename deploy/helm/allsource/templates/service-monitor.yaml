@@ -2,7 +2,7 @@
 {{- $monitor := .Values.serviceMonitor | default dict -}}
 {{- if $monitor.enabled -}}
 {{- $name := include "allsource.name" . -}}
-{{- if and .Values.users.existingSecret (not $monitor.existingSecret) -}}
+{{- if and (include "allsource.usersSecret" .) (not $monitor.existingSecret) -}}
   {{- fail "Prometheus needs an access token with the role ops. Set serviceMonitor.existingSecret." -}}
 {{- end -}}
 apiVersion: monitoring.coreos.com/v1
