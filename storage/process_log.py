@@ -55,10 +55,10 @@ Output = Callable[[bytes], object]
 
 
 @contextmanager
-def node_log(settings: LogSettings, node_id: str) -> Iterator[FilteringBoundLogger]:
+def node_log(settings: LogSettings, node_id: str, *first: Processor) -> Iterator[FilteringBoundLogger]:
     """Set up the node's log for the `with` block. structlog, `logging` (used by asyncio and aiohttp) and
-    everything printed to standard error go through one sink."""
-    log = ProcessLog(settings, {"node": node_id}, structlog.contextvars.merge_contextvars)
+    everything printed to standard error go through one sink. `first` is as for `ProcessLog`."""
+    log = ProcessLog(settings, {"node": node_id}, structlog.contextvars.merge_contextvars, *first)
     structlog.configure(**log.wiring, logger_factory=lambda *_: _SinkLogger(log.sink))
     root, bridge, stderr = logging.getLogger(), log.bridge(logging.WARNING), sys.stderr
     root.addHandler(bridge)

@@ -141,8 +141,8 @@ def status(target: Target, as_json: bool) -> int:
     say("the nodes know of no backup" if age_s is None else f"the newest backup is {duration(age_s)} old")
     for node, reason in failures.items():
         note(f"{node} may know of a newer backup: {reason}")
-    if number := waiting.describe():
-        say(f"the nodes keep the events of {number} for the next backup")
+    if kept := waiting.describe():
+        say(kept)
     if waiting.deletions:
         rows = [
             [printable(each["stream"]), each["operation"], each["deleted_at"], each["until"]]

@@ -79,8 +79,7 @@ async def take_backup(
         waiting = "" if earlier else (await nodes.waiting()).describe()
         if waiting:
             note(
-                f"allsource: the first backup in {archive.destination} may be a one-off copy, so the nodes"
-                f" keep the events of {waiting} for the next backup"
+                f"allsource: the first backup in {archive.destination} may be a one-off copy, so {waiting}"
             )
         await nodes.report(time.monotonic() - cut_at, ends_wait=not waiting)
         return taken

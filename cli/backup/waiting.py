@@ -29,10 +29,19 @@ class Waiting(NamedTuple):
     """By node, why it has not said which deletions it keeps."""
 
     def describe(self) -> str:
-        """Their number in words; empty if it is certain that there are none."""
-        if not self.total:
-            return "" if self.is_complete else "an unknown number of deletions"
-        return f"{'' if self.is_complete else 'at least '}{pluralize(self.total, 'deletion')}"
+        """What the nodes keep, and why that is uncertain; empty if they certainly keep nothing."""
+        if self.is_complete and not self.total:
+            return ""
+        number = pluralize(self.total, "deletion")
+        if self.is_complete:
+            return f"the nodes keep the events of {number} for the next backup"
+        kept = f"keep the events of at least {number}" if self.total else "may keep deleted events"
+        why = (
+            f"{', '.join(self.failures)} did not report them"
+            if self.failures
+            else "the nodes could not count all of them"
+        )
+        return f"the nodes {kept} for the next backup ({why})"
 
 
 async def newest_backup_age(target: Target, cluster: ClusterStatus) -> tuple[float | None, dict[str, str]]:

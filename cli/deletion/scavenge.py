@@ -27,6 +27,11 @@ from allsource.storage.model.answers import ScavengeResult
 from allsource.storage.model.printable import pluralize
 
 _PATH = "/v1/scavenge"
+_REMOVES = (
+    "This scavenge removes them: only events that are already in a backup can then be restored."
+    " If the deletions were intended, you need do nothing"
+)
+_WOULD = "A scavenge would remove them. If a deletion may be wrong, run `allsource backup` first"
 POLL_S = 0.1
 PROGRESS_S = 2.0
 PROBE_S = 2.0
@@ -47,8 +52,8 @@ def scavenge(target: Target, wait: bool, yes: bool, dry_run: bool, as_json: bool
     """Remove deleted and erased data from the nodes' files.
 
     Nodes also do this in the background. This command makes them do all of it now: apply the retention
-    policies, rewrite their logs, prune old moves of marks, and purge their files. Deletions that wait
-    for a backup become final; --dry-run says how many.
+    policies, rewrite their logs, prune old moves of marks, and purge their files. That includes the
+    deleted events that nodes keep for the next backup, so take one first if a deletion may be wrong.
 
     With --wait, the exit status is 0 only if no file of any node holds what was deleted before the call.
     Otherwise it is 1, and the report names the nodes and checkpoints that may still hold it. Backups,
@@ -244,10 +249,9 @@ async def _run(target: Target, *, starts: bool, waits: bool) -> tuple[list[_Node
     async with target.connect() as client:
         status = ClusterStatus.read(await client.cluster())
         waiting = await waiting_deletions(target, status)
-        if number := waiting.describe():
+        if kept := waiting.describe():
             note(
-                f"warning: {'this' if starts else 'a'} scavenge makes {number} final. A restore"
-                " can bring back only those of their events that a backup has copied"
+                f"warning: {kept}, so that a wrong deletion can be undone. {_REMOVES if starts else _WOULD}"
             )
         for _ in range(ATTEMPTS):
             nodes = await _scavenge(target, status, starts=starts, waits=waits)

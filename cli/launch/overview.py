@@ -131,10 +131,8 @@ class Overview:
             )
         for node in status.nodes:
             if node.damaged:
-                alarms.append(
-                    f"DAMAGED on {node.id}: its replicas of {describe_partitions(node.damaged)};"
-                    " see its log"
-                )
+                which = describe_partitions(node.damaged, len(status.partitions))
+                alarms.append(f"DAMAGED on {node.id}: its replicas of {which}; see its log")
         ownerless = [
             part.partition for part in status.partitions if part.owner is None and part not in lost
         ]

@@ -127,9 +127,11 @@ def unsafe_recover(
         empty = _empty_replacements(
             cluster_map, node_id, replica_numbers, [*lost_nodes, *_declared_lost(storage, cluster_map)]
         )
-        chosen = [] if dry_run and given is None else _choose_partitions(replicas, empty, given)
+        chosen = (
+            [] if dry_run and given is None else _choose_partitions(cluster_map, replicas, empty, given)
+        )
         _refuse_beside_a_quorum(settings, storage, cluster_map, node_id, chosen)
-        names = _listed(_partitions_of(chosen))
+        names = _numbers(_partitions_of(chosen), cluster_map)
         if dry_run:
             say(f"partition {names} would be recovered; {NOTHING_CHANGED}" if chosen else NOTHING_CHANGED)
         if dry_run or not chosen:
@@ -199,16 +201,15 @@ class _LocalReplica(NamedTuple):
             configuration, [voter for voter in configuration.members() if node_of(voter) not in lost_nodes]
         )
 
-    def as_row(self, control_partition: int) -> list[str]:
+    def as_row(self, cluster_map: ClusterMap) -> list[str]:
         state = self.state
-        suffix = " (the cluster map)" if state.partition == control_partition else ""
         if self.damage:
             newest_entry = "damaged"
         else:
             newest_entry = rfc3339(state.last_timestamp_us) if self.voters else "empty"
         unconfirmed = state.last_index - state.hard.commit
         numbers = map(str, (state.last_term, state.last_index, unconfirmed))
-        return [f"{state.partition}{suffix}", " ".join(self.voters), *numbers, newest_entry]
+        return [_numbers([state.partition], cluster_map), " ".join(self.voters), *numbers, newest_entry]
 
     def as_json(self) -> dict[str, Any]:
         state = self.state
@@ -274,13 +275,20 @@ def _partitions_of(replicas: Iterable[_LocalReplica]) -> list[int]:
     return [replica.state.partition for replica in replicas]
 
 
+def _numbers(partitions: Iterable[int], cluster_map: ClusterMap) -> str:
+    """Partitions by number, which `--partitions` needs, with a name for the one that users do not know."""
+    return _listed(
+        f"{each} (the cluster map)" if each == cluster_map.control else each for each in partitions
+    )
+
+
 def _listed(items: Iterable[object], between: str = ", ") -> str:
     return between.join(map(str, items))
 
 
 def _show(node_id: str, replicas: Sequence[_LocalReplica], cluster_map: ClusterMap) -> None:
     note(_WARNING)
-    rows = [replica.as_row(cluster_map.control) for replica in replicas]
+    rows = [replica.as_row(cluster_map) for replica in replicas]
     columns = ("partition", "voters", "term", "index", "unconfirmed", "may be lost: all after")
     echo_table(
         f"replicas on {node_id}, with version {cluster_map.version} of the cluster map", columns, rows
@@ -288,13 +296,16 @@ def _show(node_id: str, replicas: Sequence[_LocalReplica], cluster_map: ClusterM
 
 
 def _choose_partitions(
-    replicas: Sequence[_LocalReplica], empty: Sequence[_LocalReplica], given: str | None
+    cluster_map: ClusterMap,
+    replicas: Sequence[_LocalReplica],
+    empty: Sequence[_LocalReplica],
+    given: str | None,
 ) -> list[_LocalReplica]:
     """The partitions to recover; raises `UsageError` or `Abort`. `all` includes none of `empty`."""
     if given is None:
         require_terminal("name the partitions to recover with --partitions")
         if empty:
-            numbers = _listed(_partitions_of(empty))
+            numbers = _numbers(_partitions_of(empty), cluster_map)
             note(f"No replica of partition {numbers} is left. Name one to restart it empty.")
         given = click.prompt(
             "Partitions to recover from this node's data (numbers, or `all`; leave empty to cancel)",
@@ -312,13 +323,13 @@ def _choose_partitions(
             " partition empty, name all its nodes with --lost"
         )
     chosen = [by_number[number] for number in dict.fromkeys(map(int, words))]
-    if damaged := [str(replica.state.partition) for replica in chosen if replica.damage]:
+    if damaged := _numbers(_partitions_of(each for each in chosen if each.damage), cluster_map):
         raise click.UsageError(
-            f"partition {', '.join(damaged)} is corrupt on this node; nothing was changed. Recover it on"
+            f"partition {damaged} is corrupt on this node; nothing was changed. Recover it on"
             " another node, or restore a checkpoint"
         )
     if blank := _partitions_of(replica for replica in chosen if not replica.state.last_index):
-        note(f"Partition {_listed(blank)} restarts EMPTY: all its events and marks are lost.")
+        note(f"Partition {_numbers(blank, cluster_map)} restarts EMPTY: all its events and marks are lost.")
     return chosen
 
 
@@ -342,9 +353,10 @@ def _refuse_beside_a_quorum(
     if able:
         running = sorted({node for nodes in able.values() for node in nodes}, key=by_id)
         raise click.ClickException(
-            f"partition {_listed(able)} has not lost its majority: it is still on {_listed(running)}, and a"
-            f" recovery could discard acknowledged events; nothing was changed. Start {node_id} again, or"
-            " leave out these partitions. To recover them anyway, stop those nodes first"
+            f"partition {_numbers(able, cluster_map)} has not lost its majority: it is still on"
+            f" {_listed(running)}, and a recovery could discard acknowledged events; nothing was changed."
+            f" Start {node_id} again, or leave out these partitions. To recover them anyway, stop those"
+            " nodes first"
         )
 
 
@@ -423,14 +435,15 @@ def _still_unavailable(
 ) -> Iterator[str]:
     """Describe the partitions that still cannot accept appends without the `lost_nodes`."""
     if stuck := _partitions_of(each for each in unrecovered if not each.has_quorum_without(lost_nodes)):
-        yield f"partition {_listed(stuck)} still has no quorum: recover each once, on one node"
+        numbers = _numbers(stuck, cluster_map)
+        yield f"partition {numbers} still has no quorum: recover each once, on one node"
     if empty := _partitions_of(_empty_replacements(cluster_map, node_id, local_partitions, lost_nodes)):
         # The advice names the same node wherever it is printed, so that no partition is restarted twice.
         first = next((each.id for each in cluster_map.members if each.id not in lost_nodes), node_id)
         selection = ("--partitions", _listed(empty, ","), "--lost", _listed(lost_nodes, ","))
         yield (
-            f"no replica of partition {_listed(empty)} is left, unless another remaining node lists one."
-            " To discard all its events and restart it empty, run once:"
+            f"no replica of partition {_numbers(empty, cluster_map)} is left, unless another remaining node"
+            " lists one. To discard all its events and restart it empty, run once:"
             f" {to_type('unsafe-recover', file, '--id', first, *selection)}"
         )
 

@@ -32,7 +32,7 @@ from allsource.storage.model.deletion.views import state_at
 from allsource.storage.model.errors import STORE_ADVICE, Corrupt, StorageFault
 from allsource.storage.model.log import INCOMPLETE
 from allsource.storage.model.partition import is_system_stream
-from allsource.storage.model.printable import pluralize
+from allsource.storage.model.printable import name_control_partition, pluralize
 from allsource.storage.platform import require_rocksdb
 
 FAULTS_SHOWN = 20
@@ -282,10 +282,11 @@ def _print_report(subject: Subject, findings: list[Finding], store_faults: list[
     for sentence in store_faults:
         say(sentence)
     for finding in findings:
-        for sentence in finding.faults[:FAULTS_SHOWN]:
-            say(sentence)
-        if len(finding.faults) > FAULTS_SHOWN:
-            say(f"partition {finding.partition}: {len(finding.faults) - FAULTS_SHOWN} further faults")
+        shown = finding.faults[:FAULTS_SHOWN]
+        if further := len(finding.faults) - len(shown):
+            shown.append(f"partition {finding.partition}: {further} further faults")
+        for sentence in shown:
+            say(name_control_partition(sentence, subject.partitions))
     events = sum(finding.events for finding in findings if finding.partition < subject.partitions)
     verdict = f"{pluralize(faults, 'fault')}: {subject.if_broken}" if faults else "all is well"
     partitions = pluralize(subject.partitions, "partition")

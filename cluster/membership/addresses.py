@@ -140,7 +140,7 @@ def check_reachable(
     for partition in (before.control, *range(before.partitions)):
         row = set(voters.get(partition) or before.nodes_of(partition))
         if row.intersection(cut_off) and 2 * len(row & reachable) <= len(row):
-            what = "the cluster map" if partition == before.control else f"partition {partition}"
+            what = before.name_of(partition)
             faults = "; ".join(
                 f"{node} listens at {_written(listening[node])}, not at {_written(addresses[node])}"
                 for node in cut_off

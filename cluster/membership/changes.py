@@ -304,9 +304,8 @@ def renew(now: ClusterMap, partition: int, node: str, generation: int) -> Cluste
     if now.generation_at(partition, node) != generation:
         return now  # already renewed, or no longer assigned
     if len(now.replicas[partition]) == 1:
-        raise InvalidRequest(
-            f"{node} has the only replica of partition {partition}, so no other node can supply the data"
-        )
+        what = now.name_of(partition)
+        raise InvalidRequest(f"{node} has the only replica of {what}, so no other node can supply the data")
     return _renewed(_with_members(now, now.members), node, [partition])
 
 
@@ -526,6 +525,6 @@ def _check_dead(
         if member.id in row and 2 * len(down) >= len(row):
             others = ", ".join(node for node in down if node != member.id) or "it, with its data,"
             raise InvalidRequest(
-                f"without {member.id}, partition {partition} has no majority of live replicas: start "
+                f"without {member.id}, {now.name_of(partition)} has no majority of live replicas: start "
                 f"{others} first"
             )

@@ -104,6 +104,10 @@ class ClusterMap:
         """The number of the partition that holds `$cluster`."""
         return self.partitions
 
+    def name_of(self, partition: int) -> str:
+        """What a message about the members calls a partition."""
+        return "the cluster map" if partition == self.control else f"partition {partition}"
+
     def member(self, node: str) -> Member | None:
         """The member with this id, or None."""
         return next((member for member in self.members if member.id == node), None)

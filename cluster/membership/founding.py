@@ -78,7 +78,7 @@ def founded_without(founding: ClusterMap, missing: Collection[str]) -> ClusterMa
         row = founding.nodes_of(partition)
         absent = [node for node in row if node in missing]
         if 2 * len(absent) >= len(row):
-            what = "the cluster map" if partition == founding.control else f"partition {partition}"
+            what = founding.name_of(partition)
             raise InvalidRequest(
                 f"without {', '.join(absent)}, {what} has no majority of its replicas ({', '.join(row)}). "
                 "Start more nodes, or found the cluster from a file that lists only the available nodes "

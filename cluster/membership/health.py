@@ -368,11 +368,12 @@ def _loss(node: NodeView, view: ClusterView) -> Iterator[StatusCondition]:
 def _damage(node: NodeView, view: ClusterView) -> Iterator[StatusCondition]:
     found = [part.partition for part in view.partitions if part.damaged] if node.id == view.node else []
     if damaged := sorted({*node.damaged, *found}):
+        which = describe_partitions(damaged, len(view.partitions))
         yield StatusCondition(
             kind=_DAMAGED,
             level=WARN,
-            label=f"{_DAMAGED}: {describe_partitions(damaged)}",
-            reason=f"{node.id} is damaged: {describe_partitions(damaged)}",
+            label=f"{_DAMAGED}: {which}",
+            reason=f"{node.id} is damaged: {which}",
             steps=(
                 f"Keep {node.id} running: it fetches new replicas once the others are all up. Then look"
                 f" for a faulty disk or faulty memory. To follow the repair: {_WATCH}.",

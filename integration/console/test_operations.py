@@ -201,7 +201,7 @@ def test_the_button_asks_if_the_waiting_deletions_are_unknown(
     page.route("**/v1/backup/deletions", lambda route: route.fulfill(status=status, json=body))
     page.route("**/metrics", lambda route: route.fulfill(body="allsource_backup_age_seconds 60.0\n"))
     page.get_by_role("button", name="Scavenge now").click()
-    expect(page.get_by_role("dialog")).to_contain_text("an unknown number of deletions")
+    expect(page.get_by_role("dialog")).to_contain_text("may keep deleted events")
 
 
 def test_backups_show_the_newest_that_any_node_knows(page: Page, cluster: Nodes) -> None:

@@ -13,6 +13,7 @@
 * `reloads`: reports failed reloads, and users that differ between nodes.
 * `log_backoff`: limits how often a lasting condition or a repeated event is logged.
 * `leadership`: merges leadership changes into one log line.
+* `control_partition`: names that partition in errors and log lines.
 * `audit`: logs administrative actions and rejected credentials.
 
 `storage.process_log` writes the lines. Nothing here makes a decision, and no decision waits for it.

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 from allsource.cluster.budgets.request_inbox import RequestInbox
@@ -51,8 +52,10 @@ from allsource.cluster.protocol.requests import (
     ReadTag,
     ReadTimers,
     Request,
+    Result,
     parse_token,
 )
+from allsource.node.observe.control_partition import rename_in_error
 from allsource.node.observe.instruments import Instruments
 from allsource.node.requests.context import (
     AppendContext,
@@ -213,6 +216,8 @@ class Service:
             self._instruments.refused(error)
             respond(reply, request_id, error)
             return
+        if partition == self._partition_count:
+            reply = partial(self._respond_for_control_partition, reply, request_id)
         deadline = now_us + min(timeout_ms, TIMEOUT_MS_MAX) * 1000
         context: RequestContext
         if is_append:
@@ -228,6 +233,13 @@ class Service:
         if not self._sweeps_soon:
             self._schedule_sweep(SWEEP_S)
         self._start(context)
+
+    def _respond_for_control_partition(
+        self, reply: Reply | RequestInbox, request_id: int, result: Result | AllsourceError
+    ) -> None:
+        if isinstance(result, AllsourceError):
+            rename_in_error(self._partition_count, result)
+        respond(reply, request_id, result)
 
     def _partition_of_append(self, request: AppendRequest, is_trusted: bool) -> int:
         """The append's partition. Raises the reason if it may not write to its system stream, or use

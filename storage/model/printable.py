@@ -9,9 +9,12 @@ keeps its meaning.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 
 _SHORT = {"\n": "\\n", "\r": "\\r", "\t": "\\t"}
+_CONTROL_PARTITION = "the control partition (cluster map and audit log)"
+"""Its number is the count of the other partitions, which are the only ones that users know."""
 
 
 def printable(text: str) -> str:
@@ -45,9 +48,18 @@ def ranges(numbers: Sequence[int]) -> str:
     return ", ".join(parts) or "-"
 
 
-def describe_partitions(numbers: Sequence[int]) -> str:
-    """`3 partitions (0-1, 7)`."""
+def describe_partitions(numbers: Sequence[int], control: int | None = None) -> str:
+    """`3 partitions (0-1, 7)`. Pass the number of the `control` partition if it can be among them."""
+    if control in numbers:
+        others = [number for number in numbers if number != control]
+        return f"{describe_partitions(others)} and {_CONTROL_PARTITION}" if others else _CONTROL_PARTITION
     return f"{pluralize(len(numbers), 'partition')} ({ranges(numbers)})"
+
+
+def name_control_partition(text: str, control: int) -> str:
+    """`text` with a name for partition number `control`. Storage and consensus treat all partitions alike,
+    so their messages pass through here on the way to a user."""
+    return re.sub(rf"\bpartition {control}\b(?! is out of range)", _CONTROL_PARTITION, text)
 
 
 def _escaped(code: int) -> str:

@@ -277,7 +277,7 @@ async def test_the_commands_warn_of_an_incomplete_count_if_the_cluster_takes_bac
 
     async def warnings():
         commands = ("backup", "status"), ("scavenge", "--dry-run")
-        return ["unknown number" in await printed(capsys, *each, "--timeout", 60) for each in commands]
+        return ["may keep deleted" in await printed(capsys, *each, "--timeout", 60) for each in commands]
 
     with monkeypatch.context() as patch:
         patch.setattr("allsource.node.backups.Backups.waiting", unavailable)

@@ -298,7 +298,7 @@ def test_the_advice_names_the_former_voters_and_what_still_lacks_a_majority(
     told = capsys.readouterr().out
     assert all(f"cluster replace {n}" in told and f"remove {n} --dead" in told for n in ("n1", "n3"))
     assert run([*command, "2", "--lost", "n1,n3"]) == 0
-    assert f"partition {CONTROL} still has no quorum" in capsys.readouterr().out
+    assert f"partition {CONTROL} (the cluster map) still has no quorum" in capsys.readouterr().out
 
 
 def test_nodes_that_the_recovered_map_awaits_need_no_replace(

@@ -26,10 +26,10 @@ export function renderScavenging(root, params, signal) {
   async function start() {
     const { unnamed } = connection();
     if (unnamed.length) return update(skipped, notice("warn", `Nothing was started. Reload the page first, so that it can reach ${listed(unnamed)}.`));
-    const final = await waitingDeletions(signal);
-    const body = `Scavenging makes ${final} final, which no backup has yet. `
-      + "A restore cannot bring back their events since the last backup.";
-    if (final && !(await confirmTyped({ title: "Scavenge before the next backup?", body, name: "scavenge", action: "Scavenge" }))) return;
+    const kept = await keptForBackup(signal);
+    const body = `${kept}, so that a wrong deletion can be undone. Scavenging removes them: only events that are already in a backup `
+      + "can then be restored. If a deletion may be wrong, take a backup first.";
+    if (kept && !(await confirmTyped({ title: "Scavenge before the next backup?", body, name: "scavenge", action: "Scavenge" }))) return;
     const answers = await askMembers((node) => send("POST", "/v1/scavenge", { node }));
     const failed = answers.filter(({ value }) => !value);
     const reason = ({ node, error }) => h("p", null, error ? `${node.id}: ${error.message}` : `${node.conditions[0].reason}.`);
@@ -48,15 +48,15 @@ export function renderScavenging(root, params, signal) {
   poll(refresh, POLL_MS, signal);
 }
 
-/** The number of deletions that wait for a backup, in words; empty if there are certainly none. Each is on several replicas. */
-async function waitingDeletions(signal) {
+/** What the nodes keep for the next backup, in words; empty if certainly nothing. Each deletion is on several replicas. */
+async function keptForBackup(signal) {
   const answers = await askMembers((node) => get("/v1/backup/deletions", null, { node, signal }));
   const reports = answers.flatMap(({ value }) => value ?? []);
   const counts = reports[0]?.counts.map((_, partition) => Math.max(...reports.map((one) => one.counts[partition])));
   const total = (counts ?? []).reduce((sum, one) => sum + one, 0);
   const isComplete = reports.every((one) => one.is_complete) && (!answers.some(({ error }) => error) || await takesNoBackups(signal));
-  if (!total) return isComplete ? "" : "an unknown number of deletions";
-  return `${isComplete ? "" : "at least "}${plural(total, "deletion")}`;
+  if (!total) return isComplete ? "" : "The nodes may keep deleted events for the next backup (not every node could count them)";
+  return `The nodes keep the events of ${isComplete ? "" : "at least "}${plural(total, "deletion")} for the next backup`;
 }
 
 async function takesNoBackups(signal) {
