@@ -243,6 +243,9 @@ class Heartbeat(NativeStruct):
     removal needs a notice (`membership.departure`). The shell fills this in."""
     file_system_id: str = ""
     """Equal for nodes whose data directories share a file system. Empty if it is unknown."""
+    namespaces: bytes = b""
+    """The sizes of the namespaces in the sender's replicas (`node.namespaces.usage`), in about two
+    heartbeats a second. The shell fills this in."""
 
     @property
     def readiness(self) -> Readiness:

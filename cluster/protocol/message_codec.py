@@ -110,7 +110,7 @@ MESSAGES = (
     _layout(9, Echo),
     _layout(10, EchoReply),
 )
-BEAT = _layout(Kind.BEAT, Heartbeat, optional=("",))
+BEAT = _layout(Kind.BEAT, Heartbeat, optional=("", b""))
 
 _BEAT_INDEX = {name: index for index, name in enumerate(BEAT.fields, 1)}
 _FOR_NIL = {

@@ -144,6 +144,8 @@ class Replica:
         """What the heartbeats report about this node's traffic."""
         self.users_digest = 0
         """What the heartbeats report about this node's users."""
+        self.namespaces = b""
+        """What the next heartbeats report about the namespaces."""
         self.serves_http = False
         """What the heartbeats report about this node's HTTP clients."""
         self.backup_us = 0
@@ -339,7 +341,10 @@ class Replica:
             beat.backup_us = self.backup_us
             beat.serves_http = self.serves_http
             self.sent_groups = beat.groups
+            beat.namespaces = self.namespaces
             self._links.send_beat(peer, beat)
+        if beats:
+            self.namespaces = b""
 
     def _write(self, ready: Ready) -> bool:
         """Store the writes, leaving out partitions that turn out to be corrupt. False if the disk is

@@ -89,6 +89,8 @@ _REASONS = tuple(
 )
 
 _PARTITION, _FOLLOWER, _GROUP = ("partition",), ("partition", "follower"), ("group",)
+_NAMESPACE = ("namespace_name",)
+"""Kubernetes sets the label `namespace`."""
 
 Table = Mapping[str, Gauge | Counter | Latency]
 
@@ -223,6 +225,16 @@ METRICS: Table = {
     "retention_held_by_parked_events": Gauge(
         "Those of the held events that are parked, or follow a parked event.", _GROUP
     ),
+    "namespace_size_bytes": Gauge(
+        "A namespace's live events and pending timers, in the whole cluster.", _NAMESPACE
+    ),
+    "namespace_quota_bytes": Gauge("The quota of a namespace that has one.", _NAMESPACE),
+    "namespace_counting": Gauge("1 while a namespace's size is provisional.", _NAMESPACE),
+    "namespace_appended_events": Counter(
+        "Events that this node appended to a namespace as a leader.", _NAMESPACE
+    ),
+    "namespace_appended_bytes": Counter("The size of those events.", _NAMESPACE),
+    "namespace_rejections": Counter("Appends that this node rejected because of the quota.", _NAMESPACE),
     "timers_pending": Gauge("Timers in this node's replicas that have not fired."),
     "timers_overdue": Gauge(
         "Those that have been due for over a second; in a long backlog, only the first."

@@ -32,6 +32,8 @@ from allsource.config.resources import usable_cores, usable_memory, within_reque
 from allsource.config.schema import Settings
 from allsource.node.activity.recorder import ActivityRecorder
 from allsource.node.admission.users import Users
+from allsource.node.namespaces.counting import Counting
+from allsource.node.namespaces.service import NamespaceUsage
 from allsource.node.observe.audit import Audit
 from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.leadership import LeadershipLog
@@ -74,6 +76,7 @@ from allsource.node.requests.routing.wait_queue import WaitQueue
 from allsource.node.requests.service import NodeInfo, Service
 from allsource.node.requests.upgrade_gate import UpgradeGate
 from allsource.node.requests.write.batcher import Batcher
+from allsource.node.requests.write.namespace_quota import NamespaceQuotas
 from allsource.node.requests.write.policy import AppendPolicy
 from allsource.node.requests.write.run_clock import RunClock
 from allsource.node.retention.service import Retention
@@ -87,6 +90,7 @@ from allsource.storage.model.history import ORIGIN, history_id
 from allsource.storage.model.identity import FOUNDING_ID
 from allsource.storage.model.log import PartitionState
 from allsource.storage.model.recovery.forced import RESTORED, start_history
+from allsource.storage.model.stream_names.namespaces import Namespaces
 from allsource.storage.pause_gate import pause_gate_of
 from allsource.storage.reading.entries import RecentEntries
 
@@ -237,7 +241,8 @@ def build_member(context: ReplicaContext) -> ServingNode:
     reconciler = _build_reconciler(context, local, driver, pages, damage, copies)
     times = _ClusterTime(context, cluster_clock, reconciler)
     run_clock = RunClock(clocks.steady, timestamp_us, times.lag_us, window_us)
-    requests = _build_requests(context, driver, entries, pages, run_clock, times.earliest_us)
+    quotas = NamespaceQuotas()
+    requests = _build_requests(context, driver, entries, pages, run_clock, times.earliest_us, quotas)
     service, background = requests.service, Background(storage)
     base = _Base(
         context, driver, service, reconciler, cluster_clock, background, timestamp_us, times.earliest_us
@@ -260,7 +265,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
         passed_us=times.backup_time_us,
         log=log,
     )
-    pauses = PlannedPauses(pause_gate_of(storage), driver)
+    pauses, namespaces = PlannedPauses(pause_gate_of(storage), driver), _build_namespaces(base, quotas)
     polls = (
         inventory_watch.poll,
         disk.poll,
@@ -277,6 +282,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
         snapshots.poll,
         last_backup.poll,
         timers.poll,
+        namespaces.poll,
         activity.tick,
         moves.poll,
         lambda: map_store.poll(pages, driver.replica.commit_index(present.control)),
@@ -290,7 +296,10 @@ def build_member(context: ReplicaContext) -> ServingNode:
         stored_errors,
         snapshots,
         timers,
-        _build_scavenger(base, local, retention, stored_errors, snapshots, last_backup, copies),
+        namespaces,
+        _build_scavenger(
+            base, local, retention, stored_errors, snapshots, last_backup, copies, namespaces.counting
+        ),
         copies,
     )
     return ServingNode(
@@ -528,6 +537,26 @@ def _build_timers(base: _Base, suspension: Suspension) -> Timers:
     )
 
 
+def _build_namespaces(base: _Base, quotas: NamespaceQuotas) -> NamespaceUsage:
+    context, storage, steady_us = base.context, base.context.storage, base.context.clocks.steady
+
+    def current() -> Namespaces:
+        return context.users().namespaces
+
+    counting = Counting(
+        storage,
+        base.driver.replica,
+        current,
+        background=base.background,
+        quarantine=base.driver.quarantine,
+        steady_us=steady_us,
+        log=context.log,
+    )
+    return NamespaceUsage(
+        base.driver.replica, storage.partition_count, counting, quotas, current, steady_us
+    )
+
+
 def _build_activity(base: _Base, hung_disks: HungDisks) -> ActivityRecorder:
     context = base.context
 
@@ -580,6 +609,7 @@ def _build_scavenger(
     snapshots: Snapshots,
     last_backup: LastBackup,
     copies: Copies | None,
+    counting: Counting,
 ) -> Scavenger:
     context = base.context
     return Scavenger(
@@ -594,6 +624,7 @@ def _build_scavenger(
             "stored errors of consumer groups were not removed": errors.remove_now,
             "the snapshots of removed events were not removed": snapshots.remove_now,
         },
+        count_first=counting.before_scavenging,
         last_backup=last_backup,
         sender=copies.sender if copies else None,
         map_version=lambda: base.reconciler.map.version,
@@ -675,6 +706,7 @@ def _build_requests(
     pages: Pages,
     run_clock: RunClock,
     earliest_us: Callable[[], int],
+    quotas: NamespaceQuotas,
 ) -> RequestPaths:
     """Build the request paths: routing, writes and reads."""
     settings, instruments, clocks = context.settings, context.instruments, context.clocks
@@ -700,7 +732,7 @@ def _build_requests(
         context.storage,
         entries,
         context.queue,
-        AppendPolicy(settings.limits, context.upgrades, settings.partitions, context.tag_bytes_of),
+        AppendPolicy(settings.limits, context.upgrades, settings.partitions, context.tag_bytes_of, quotas),
         run_clock,
         instruments,
         retry=wait_queue.retry,

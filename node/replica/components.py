@@ -10,6 +10,7 @@ from allsource.cluster.membership.clocks import ClusterClock
 from allsource.cluster.membership.inventory import Inventory
 from allsource.cluster.protocol.incarnations import LogEnd
 from allsource.node.activity.recorder import ActivityRecorder
+from allsource.node.namespaces.service import NamespaceUsage
 from allsource.node.reconcile.controller import Controller
 from allsource.node.reconcile.local_replicas import DamagedPartitions
 from allsource.node.reconcile.reconciler import Reconciler
@@ -95,6 +96,7 @@ class BackgroundTasks:
     stored_errors: StoredErrors
     snapshots: Snapshots
     timers: Timers
+    namespaces: NamespaceUsage
     scavenger: Scavenger
     copies: Copies | None
     """None unless the backend is RocksDB."""
@@ -117,6 +119,7 @@ class BackgroundTasks:
         self.stored_errors.stop()
         self.snapshots.stop()
         self.timers.stop()
+        self.namespaces.counting.stop()
         self.scavenger.stop()
         if self.copies:
             self.copies.arrivals.stop()

@@ -102,6 +102,8 @@ class ServingNode:
             return
         self.driver.beat(peer, beat)
         self.users_digests[peer] = beat.users_digest
+        if beat.namespaces:
+            self.tasks.namespaces.record_report(peer, beat.namespaces)
         self.tasks.scavenger.last_backup.record_heartbeat(beat)
         machines = self.placement.reconciler.machines
         machine = machines.get(peer, peer)

@@ -25,6 +25,7 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from itertools import chain
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
@@ -209,6 +210,7 @@ class Scavenger:
         background: Background,
         submit: SubmitSystem,
         preparations: Mapping[str, Callable[[], Awaitable[None]]],
+        count_first: Callable[[int, int], Iterator[None]],
         last_backup: LastBackup,
         sender: Sender | None,
         map_version: Callable[[], int],
@@ -217,7 +219,8 @@ class Scavenger:
         log: FilteringBoundLogger,
     ) -> None:
         """`kept` has the number of each replica on disk, in service or not. `preparations` are the
-        deletions that a request makes first, each under the problem to report if it fails."""
+        deletions that a request makes first, each under the problem to report if it fails. `count_first`
+        returns the steps that must precede a partition's run up to an index (rule 147)."""
         self._storage = storage
         self._replica = driver.replica
         self._kept = kept
@@ -226,6 +229,7 @@ class Scavenger:
         self._submit = submit
         self._quarantine = driver.quarantine
         self._preparations = preparations
+        self._count_first = count_first
         self.last_backup = last_backup
         self._sender = sender
         self._examined: dict[int, tuple[int, int]] = {}
@@ -531,7 +535,7 @@ class Scavenger:
                 number, examined = self._examined.pop(partition, (0, 0))
                 examined = examined if number == group.replica_generation else 0
                 run, bound = await self.background.run(plan, partition, examined)
-                is_done = await self._follow(partition, group, run)
+                is_done = await self._follow(partition, group, run, bound)
                 if groups.get(partition) is not group:
                     continue
                 self._examined[partition] = group.replica_generation, run.examined
@@ -550,9 +554,9 @@ class Scavenger:
         self._round_began_us = began_us
         return unfinished
 
-    async def _follow(self, partition: int, group: object, run: Scavenge) -> bool:
+    async def _follow(self, partition: int, group: object, run: Scavenge, bound: int) -> bool:
         """Do the steps of a run. Returns False if it had to be abandoned, which only repeats work."""
-        groups, steps = self._replica.core.groups, run.steps()
+        groups, steps = self._replica.core.groups, chain(self._count_first(partition, bound), run.steps())
         entries = size = 0
         while True:
             if needs_purge(self._storage):

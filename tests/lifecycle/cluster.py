@@ -12,12 +12,14 @@ from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
+import aiohttp
 import asyncpg
 import yaml
 
 from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.control.ports import free_ports
 from allsource.client import Client
+from allsource.storage.model.stream_names.namespaces import Namespace
 from tests.lifecycle.machines import Kill, Machines
 from tests.node.users import grant, listed, token_of, write_users
 from tests.storage.postgres_server import PostgresServer
@@ -28,6 +30,7 @@ TIMEOUT_S = 60
 SECRET = "lifecycle-clients"
 TENANT, QUOTA_BYTES = "tenant", 1500
 """A user, and its `tag_bytes`."""
+NAMESPACES = Namespace("orders", ("order-",)), Namespace("logs", ("log-",))
 _PORTS = cycle(free_ports(200, span=2))
 
 
@@ -57,7 +60,9 @@ class Cluster:
         self._dsn = postgres and postgres.dsn.replace("/postgres?", f"/{self._database}?")
         self._added = 0
         tenant = listed(TENANT, [grant("append", streams="order-*", tags="shop")])
-        self._users = write_users(directory / "users.yaml", tenant | {"limits": {"tag_bytes": QUOTA_BYTES}})
+        tenant["limits"] = {"tag_bytes": QUOTA_BYTES}
+        namespaces = [{"namespace": each.name, "prefixes": list(each.prefixes)} for each in NAMESPACES]
+        self._users = write_users(directory / "users.yaml", tenant, *namespaces)
         for _ in range(self.founders):
             self.add_member()
 
@@ -140,6 +145,13 @@ class Cluster:
     def running_url(self) -> str:
         node = self.members[min(self.running.keys() - self.second_processes)]
         return f"http://{node['host']}:{node['http_port']}"
+
+    async def status(self) -> dict[str, Any]:
+        async with (
+            aiohttp.ClientSession() as http,
+            http.get(f"{self.running_url()}/v1/cluster") as response,
+        ):
+            return await response.json()
 
     async def found(self) -> None:
         """Start all nodes for the first time, on empty or restored stores."""

@@ -21,6 +21,7 @@ import pytest
 
 from allsource.storage.concurrency.event_loop import new_event_loop
 from tests.lifecycle import (  # noqa: F401 (they add to `STEPS`)
+    namespace_steps,
     oracle,
     read_model_steps,
     repair_steps,

@@ -31,15 +31,16 @@ EVERY_STEP = parse("""
     break_clock(0, -86400); kill_node(1); append_batch(); subscribe('ordered');
     scavenge(); fix_clock(); restart_node();
     toggle_cordon(1); pause_a_move(); toggle_cordon(1); relieve_machine(); lose_node(2);
+    measure_namespaces();
     purge_backups(False); set_policy('log-', 'count', False); append('order-4', 2);
     backup(False); restore(0, 1, True); replace_filter('search', 'orders'); reset_group('search', 'start');
-    relay_outbox(False); stop_member('search', True); subscribe('ordered');
+    measure_namespaces(); relay_outbox(False); stop_member('search', True); subscribe('ordered');
     resume_policies(); delete_group('search'); move_partitions(1); migrate(); subscribe('orders');
     react(); subscribe('ordered'); migrate(True); subscribe('ordered'); subscribe('ordered');
     schedule('order-2', 'set cancel', 5, False); cancel_timer('log-1'); run_schedule();
     take_seat('order-b-{hall}', 'delete'); remove_policy(0); import_overlap('log-2', False, False);
     apply_to_new_machines(); undo_deletion('order-4', 'delete', False); undo_prefix('log-', True);
-    erase_a_copied_event('order-1')
+    erase_a_copied_event('order-1'); measure_namespaces()
 """)
 
 
@@ -84,7 +85,7 @@ def test_a_run_begins_on_a_database_and_moves_to_a_cluster() -> None:
         run_schedule(); delete('log-2', False); erase_by_label(0, False); load_states('log-1', 2); export();
         scavenge(); move(); append_everywhere(); remove_policy(0); command('order-1', 'first');
         command('order-2', 'second'); relay_outbox(False);
-        run_schedule(); subscribe('orders')
+        run_schedule(); subscribe('orders'); measure_namespaces()
     """)
     outcome = run(0, steps, backend="database")
     assert not outcome.failure, outcome.report("scripts/lifecycle --backend database")

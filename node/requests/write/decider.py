@@ -78,6 +78,7 @@ class Decider:
         self._replica = replica
         self._store = store
         self._policy = policy
+        self._quotas = policy.quotas
         self._clock = clock
         self._large = large
 
@@ -143,6 +144,8 @@ class Decider:
         self, new: NewAppend, request: AppendRequest, context: AppendContext, view: LogView
     ) -> Verdict:
         """Apply the policy to an append that the log accepts, and find the versions that it skips."""
+        if self._quotas.exceeded and (error := self._quotas.refusal(request, new.append, view)):
+            return ExpectationFailed(error, 0)  # a newer leader may have stored an earlier attempt
         if context.user and (bytes_max := self._policy.tag_bytes_of(context.user)) is not None:
             new = charge_quota(new, context.user, bytes_max, view, request)
         skipped: list[NewAppend] | None = None

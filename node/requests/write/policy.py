@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from allsource.config.schema import Limits
 from allsource.node.requests.upgrade_gate import UpgradeGate
+from allsource.node.requests.write.namespace_quota import NamespaceQuotas
 
 
 @dataclass(frozen=True)
@@ -19,6 +20,7 @@ class AppendPolicy:
     """The partition of the system streams, to which only nodes append."""
     tag_bytes_of: Callable[[str], int | None]
     """How many bytes a user may store under one tag, or None for no limit."""
+    quotas: NamespaceQuotas = field(default_factory=NamespaceQuotas)
 
     @property
     def allows_reserved(self) -> bool:

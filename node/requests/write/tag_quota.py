@@ -43,7 +43,7 @@ def charge_quota(
     if request is None or request.parts or request.fired_timers or not new.append.timers:
         return _charged(new, user, bytes_max, marks, request)
     records = [record.content for record in new.append.timers]
-    if request.timers and any(_adds_timers(after, marks) for after in map(timers_in, records)):
+    if request.timers and any(adds_timers(after, marks) for after in map(timers_in, records)):
         return _charged(new, user, bytes_max, marks, request)
     if any(_removes_timers(after, marks) for after in map(timers_in, records)):
         return new
@@ -55,7 +55,8 @@ def charge_quota(
         return NewAppend(Append((), tuple(m for m in new.append.marks if not stream_mark_of(m.name))), ())
 
 
-def _adds_timers(after: StreamTimers, log: DecisionLog) -> bool:
+def adds_timers(after: StreamTimers, log: DecisionLog) -> bool:
+    """Whether a new timer record has a timer that the stream's newest one lacks."""
     before = {timer.event[0] for timer in log.timers(after.stream)[0].pending}
     return any(timer.event[0] not in before for timer in after.pending)
 

@@ -6,6 +6,7 @@ Modules
     retention_sizes  measures the streams under a prefix, for `max_bytes`
     retention_cursor which streams a round must examine
     retention_cache  stores the cursors and sizes
+    namespace_sizes  counts the live bytes of each namespace, for its quota
     backup_wait      which deletions scavenging leaves for the next backup
     scavenge         rewrites a log without its deleted data
     pace             lets a node pause these steps while its disk is slow

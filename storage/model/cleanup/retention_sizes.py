@@ -22,7 +22,7 @@ import msgspec
 from allsource.storage.model.chunks import unpack_chunk
 from allsource.storage.model.cleanup.pace import UNPACED, Pace
 from allsource.storage.model.cleanup.retention_cache import CacheStore, RetentionCache
-from allsource.storage.model.deletion.deletions import record_in
+from allsource.storage.model.deletion.deletions import DeletionState, record_in
 from allsource.storage.model.deletion.retention import Policies, RetentionPolicy, policy_for
 from allsource.storage.model.deletion.views import DeletionLookup, DeletionView
 from allsource.storage.model.entry import Entry, LocatedPart
@@ -252,21 +252,21 @@ class PrefixSize:
                 if located.part.chunks and policy_for(self._policies, stream) is self._policy:
                     if has_deletions and not view.is_cached(stream):
                         yield from self._read(view.state_of, stream)
-                    runs += [(at, *run) for run in _runs(entry, located, view)]
+                    runs += [(at, *run) for run in live_runs(entry, located, view.state_of(stream))]
         return runs
 
 
-def _runs(entry: Entry, located: LocatedPart, view: DeletionView) -> Iterator[tuple[int, int, int]]:
+def live_runs(entry: Entry, located: LocatedPart, state: DeletionState) -> Iterator[tuple[int, int, int]]:
     """The first position, count and size of each run of live events in a part."""
     part = located.part
-    state, version = view.state_of(part.stream), part.first_version
+    version = part.first_version
     offset = located.first_position - version  # converts a version to a position
     for number, head in enumerate(part.chunks):
         versions = range(version, version + head.count)
         version += head.count
         if not state.blanks(versions[0], versions[-1]):  # none of these is deleted or erased
             yield offset + versions[0], head.count, head.raw_size
-        elif versions[-1] >= state.first_version:
+        elif not state.blanks_all(versions[0], versions[-1]):
             # Measure each event. A share of the chunk would change when its other events are scavenged.
             events = unpack_chunk(entry.chunks(located)[number])
             for each, event in zip(versions, events, strict=True):

@@ -193,6 +193,15 @@ class _Undecoded(msgspec.Struct, array_like=True, gc=False):
 _skim = msgspec.msgpack.Decoder(_Undecoded).decode
 
 
+def pending_bytes(record: bytes) -> tuple[str, int]:
+    """A record's stream, and the packed size of its pending timers. Raises `Corrupt`."""
+    try:
+        fields = _skim(record)
+    except ValueError as error:
+        raise Corrupt(f"unreadable timer record: {error}") from error
+    return fields.stream, len(fields.pending) - 1  # an empty array has one byte
+
+
 def may_hold(record: bytes, names: Sequence[str]) -> bool:
     """`TimerLog.may_have_timers` for a record, without decoding its timers."""
     try:

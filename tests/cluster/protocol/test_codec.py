@@ -439,7 +439,7 @@ def test_peer_messages_may_have_more_fields_in_a_later_version() -> None:
     echo, reply = Echo(7), AppendReply(1, 2, True, 3, 0)
     frame = unpack(packed(Kind.MESSAGES, [9, 7, "new"], [4, 1, 2, True, 3, 0, 0, 0, {"new": 1}, 5]))
     assert decode_messages(frame) == [echo, reply]
-    beat = Heartbeat(5, [GroupStatus(0, 1, "n1", 2)], map_version=3, file_system_id="a")
+    beat = Heartbeat(5, [GroupStatus(0, 1, "n1", 2)], map_version=3, file_system_id="a", namespaces=b"a")
     listed = unpack(encode_beat(beat))
     listed[2][0].append("new")
     assert decode_beat([*listed, "new"]) == beat
@@ -480,7 +480,9 @@ report = ours.repair._replace(free_bytes=9, led=(LedPartition(0, 1, ("n1",)),))
 print(encode_beat(Heartbeat(1, [], repair=report)).hex())
 """
     beat = Heartbeat(1, [], repair=RepairReport(5, (("n3", 7),)))
-    with_nils = build_of(PREVIOUS).run("-c", script, encode_beat(replace(beat, file_system_id="a")).hex())
+    with_nils = build_of(PREVIOUS).run(
+        "-c", script, encode_beat(replace(beat, file_system_id="a", namespaces=b"a")).hex()
+    )
     assert decode_beat(unpack(bytes.fromhex(with_nils))) == beat
 
 

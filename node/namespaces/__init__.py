@@ -1,0 +1,9 @@
+"""namespaces: what each namespace stores in the whole cluster, and whether it is above its quota.
+
+Modules
+    counting  runs the count of each local replica (`storage.model.cleanup.namespace_sizes`)
+    usage     combines the nodes' reports into sizes and rates
+    service   exchanges the reports in heartbeats, and updates the quotas, the status and the metrics
+
+`usage` is pure. The write path enforces the quotas (`node.requests.write.namespace_quota`).
+"""

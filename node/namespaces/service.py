@@ -1,0 +1,143 @@
+"""Keeps the namespaces' sizes current on this node, for its quotas, its status and its metrics.
+
+Twice a second, it reports the local counts in a heartbeat, combines them with the peers' last reports, and
+starts the next round of counting. A write therefore reaches every quota within about two seconds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+
+import msgspec
+
+from allsource.cluster.membership.status import ClusterWarning, NamespaceView
+from allsource.cluster.shell.replica import Replica
+from allsource.node.namespaces.counting import Counting
+from allsource.node.namespaces.usage import ReplicaSizes, Report, Usage, totals
+from allsource.node.observe.prometheus import Sample
+from allsource.node.requests.write.namespace_quota import NamespaceQuotas
+from allsource.storage.model.cleanup.namespace_sizes import key_of
+from allsource.storage.model.stream_names.namespaces import NO_NAMESPACES, Namespace, Namespaces
+
+ROUND_US = 500_000
+RECENT_US = 3_000_000
+"""An older report counts only for the partitions that have no newer one."""
+WARNING_PERCENT = 80
+
+_decode = msgspec.msgpack.Decoder(Report).decode
+
+
+class NamespaceUsage:
+    """The namespaces of one node. `namespaces` returns the current ones."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        partitions: int,
+        counting: Counting,
+        quotas: NamespaceQuotas,
+        namespaces: Callable[[], Namespaces],
+        steady_us: Callable[[], int],
+    ) -> None:
+        self.counting = counting
+        self._replica, self._partitions = replica, partitions
+        self._quotas = quotas
+        self._current = namespaces
+        self._steady_us = steady_us
+        self._namespaces = NO_NAMESPACES
+        self._keys: list[bytes] = []
+        self._usage: dict[Namespace, Usage] = {}
+        """In the order of `_keys`."""
+        self._reports: dict[str, tuple[Report, int]] = {}
+        """By peer, its last report and when it came."""
+        self._round_at = 0
+
+    def record_report(self, peer: str, encoded: bytes) -> None:
+        """Take the report in a peer's heartbeat."""
+        with suppress(msgspec.DecodeError):  # the status then says that sizes are missing
+            self._reports[peer] = _decode(encoded), self._steady_us()
+
+    def poll(self) -> None:
+        """Run a round if one is due."""
+        namespaces = self._current()
+        if namespaces is not self._namespaces and (namespaces or self._namespaces):
+            known = {each.name: usage for each, usage in self._usage.items()}
+            self._usage = {each: known.get(each.name) or Usage() for each in namespaces}
+            self._namespaces, self._keys = namespaces, list(map(key_of, namespaces))
+        elif not namespaces or self._steady_us() < self._round_at:
+            return
+        now = self._steady_us()
+        self._round_at = now + ROUND_US
+        own = self._report(now)
+        self._replica.namespaces = msgspec.msgpack.encode(own)
+        reports = [(report, now - at < RECENT_US) for report, at in self._reports.values()]
+        found = totals(self._keys, [(own, True), *reports], self._partitions)
+        for usage, total in zip(self._usage.values(), found, strict=True):
+            usage.update(now, total)
+        self._quotas.update({each: usage.total.size for each, usage in self._usage.items()})
+        self.counting.start_round()
+
+    def _report(self, now: int) -> Report:
+        replicas = []
+        for partition, count in self.counting.counts.items():
+            row, is_leader = (
+                ReplicaSizes(partition, count.index, [], []),
+                self._replica.is_leader(partition),
+            )
+            for at, (key, usage) in enumerate(zip(self._keys, self._usage.values(), strict=True)):
+                tally = count.tallies.get(key)
+                row.sizes.append(0 if tally is None else tally.size)
+                if tally is None or count.is_provisional(tally):
+                    row.provisional.append(at)
+                if tally is not None and tally.new_events:
+                    events, size = tally.take_appended()
+                    usage.events += events * is_leader
+                    usage.bytes += size * is_leader
+            replicas.append(row)
+        for namespace, usage in self._usage.items():
+            usage.rejections += self._quotas.rejections.pop(namespace.name, 0)
+        return Report(self._keys, replicas, [usage.traffic(now) for usage in self._usage.values()])
+
+    def views(self) -> tuple[NamespaceView, ...]:
+        """The namespaces, for the status."""
+        return tuple(
+            NamespaceView(
+                name=namespace.name,
+                prefixes=namespace.prefixes,
+                size_bytes=usage.total.size,
+                quota_bytes=namespace.quota_bytes,
+                counting=usage.total.is_provisional,
+                growth_bytes_per_s=usage.growth.per_s,
+                **msgspec.structs.asdict(usage.total.traffic),
+            )
+            for namespace, usage in self._usage.items()
+        )
+
+    def warnings(self) -> Iterator[ClusterWarning]:
+        """For the namespaces that are being counted, or are near or above their quotas."""
+        if names := [each.name for each, usage in self._usage.items() if usage.total.is_provisional]:
+            yield ClusterWarning(
+                kind="namespace",
+                message=f"the nodes are counting the events of these namespaces: {', '.join(names)}",
+                advice="Nothing needs to be done. Their sizes are provisional until then.",
+            )
+        for (name, _, quota), usage in self._usage.items():
+            if quota is not None and (percent := 100 * usage.total.size // quota) >= WARNING_PERCENT:
+                effect = ", so its appends are rejected" if usage.total.size > quota else ""
+                yield ClusterWarning(
+                    kind="namespace",
+                    message=f"the namespace {name} uses {percent} % of its quota{effect}",
+                    advice="Delete some of its events, or raise the quota with `allsource namespaces set`.",
+                )
+
+    def samples(self) -> Iterator[Sample]:
+        """The metrics."""
+        for (name, _, quota), usage in self._usage.items():
+            yield "namespace_size_bytes", usage.total.size, name
+            if quota is not None:
+                yield "namespace_quota_bytes", quota, name
+            yield "namespace_counting", usage.total.is_provisional, name
+            yield "namespace_appended_events", usage.events, name
+            yield "namespace_appended_bytes", usage.bytes, name
+            yield "namespace_rejections", usage.rejections, name

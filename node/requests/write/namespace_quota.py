@@ -1,0 +1,57 @@
+"""Rejects the appends that would enlarge a namespace which is above its quota.
+
+The sizes lag by a second or two (`node.namespaces`). The check follows the decision on the append, so a
+retry of a stored append gets its result.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+
+from allsource.node.requests.write.tag_quota import adds_timers
+from allsource.storage.model.appends.append import AppendRequest
+from allsource.storage.model.appends.decision import DecisionLog
+from allsource.storage.model.entry import Append
+from allsource.storage.model.errors import QuotaExceeded
+from allsource.storage.model.stream_names.namespaces import NO_NAMESPACES, Namespace, Namespaces
+from allsource.storage.model.timer_state.timer_records import timers_in
+
+
+class NamespaceQuotas:
+    """The namespaces that are above their quotas."""
+
+    def __init__(self) -> None:
+        self.exceeded: dict[Namespace, int] = {}
+        """Each with its size."""
+        self.rejections: Counter[str] = Counter()
+        """By name. The reader removes them."""
+        self._namespaces = NO_NAMESPACES
+
+    def update(self, sizes: Mapping[Namespace, int]) -> None:
+        """Apply the newest sizes."""
+        self.exceeded = {each: size for each, size in sizes.items() if size > (each.quota_bytes or size)}
+        self._namespaces = Namespaces(self.exceeded)
+
+    def refusal(self, request: AppendRequest, append: Append, log: DecisionLog) -> QuotaExceeded | None:
+        """The error for a request that would store this `append`. A timer counts when it is set, so its
+        firing passes."""
+        if request.firing is not None or (namespace := next(self._enlarged(append, log), None)) is None:
+            return None
+        name, _, quota = namespace
+        size = self.exceeded[namespace]
+        self.rejections[name] += 1
+        return QuotaExceeded(
+            f"the namespace {name} holds {size} bytes, and its quota is {quota}; nothing was written."
+            " Delete some of its events, or ask an operator to raise the quota",
+            namespace=name,
+            size_bytes=size,
+            quota_bytes=quota,
+        )
+
+    def _enlarged(self, append: Append, log: DecisionLog) -> Iterator[Namespace]:
+        yield from filter(None, [self._namespaces.owning(part.stream) for part in append.parts])
+        for record in append.timers:
+            timers = timers_in(record.content)
+            if (namespace := self._namespaces.owning(timers.stream)) and adds_timers(timers, log):
+                yield namespace

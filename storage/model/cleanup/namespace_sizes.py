@@ -1,0 +1,346 @@
+"""Counts the bytes of each namespace's live events and pending timers in one partition's committed log.
+
+The count is exact as of one log index. Three kinds of work advance it, in this order of priority:
+
+1. **Following** reads the new entries. It adds their events, and replaces the size of each stream's timers.
+2. A **removal** subtracts what the deletion records of one page have removed. It finds the events through
+   the index, so it costs as much as was deleted, whatever the size of the log.
+3. **Filling** reads the entries from before a namespace was declared, once.
+
+A removal needs the events, so scavenging must not pass the saved count (rule 147). If it has, the saved
+count is ignored, and everything is counted again.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Generator, Iterator
+from contextlib import suppress
+from copy import replace
+from hashlib import blake2b
+from typing import NamedTuple, Protocol
+
+import msgspec
+
+from allsource.storage.model.cleanup.pace import UNPACED, Pace
+from allsource.storage.model.cleanup.retention_cache import CacheStore
+from allsource.storage.model.cleanup.retention_sizes import live_runs
+from allsource.storage.model.cleanup.scavenge import ScavengeStore, rewritten_as_of
+from allsource.storage.model.deletion.deletions import DeletionState, merged, record_in
+from allsource.storage.model.deletion.views import DeletionView
+from allsource.storage.model.entry import Entry, LocatedPart, with_deletions
+from allsource.storage.model.errors import Unavailable
+from allsource.storage.model.log import StreamSlice
+from allsource.storage.model.partition import DELETIONS
+from allsource.storage.model.recovery.forced import RESTORED
+from allsource.storage.model.stream_names.namespaces import NO_NAMESPACES, Namespace, Namespaces
+from allsource.storage.model.timer_state.timer_records import COUNT_MARK, pending_bytes
+
+SAVE_AFTER_BYTES = 4 << 20
+"""The count is saved once its loss would repeat the reading of this much of the log."""
+_PAGE_BYTES = 64 << 10
+_SLICES_AT_ONCE = 256
+_PARTS_MAX = 20_000
+"""How many parts a removal collects before it reads them. Many streams can share an entry."""
+
+
+class CountedLog(ScavengeStore, CacheStore, Protocol):
+    """The part of `Storage` that a count uses."""
+
+
+def key_of(namespace: Namespace) -> bytes:
+    """Identifies what a namespace covers. Its name and its quota do not change its size."""
+    return blake2b(msgspec.msgpack.encode(sorted(namespace.prefixes)), digest_size=8).digest()
+
+
+class Tally(msgspec.Struct, array_like=True):
+    """One namespace's `size` in the entries up to `filled` and after `declared`."""
+
+    declared: int
+    filled: int = 0
+    size: int = 0
+    removals: int = 0
+    """How many streams have removed events that are not yet subtracted."""
+    new_events: int = 0
+    new_bytes: int = 0
+    """What was appended since `take_appended`."""
+
+    def has(self, index: int) -> bool:
+        """Whether the entry at this index is counted."""
+        return not self.filled < index <= self.declared
+
+    def take_appended(self) -> tuple[int, int]:
+        """The events and bytes that were appended since the last call."""
+        appended, self.new_events, self.new_bytes = (self.new_events, self.new_bytes), 0, 0
+        return appended
+
+
+class _Saved(msgspec.Struct, array_like=True):
+    index: int
+    replica: tuple[int, bytes | None, list[int]]
+    """See `_identity`."""
+    tallies: dict[bytes, tuple[int, int, int]]
+
+
+class _Removed(NamedTuple):
+    """The versions of a stream that may be live in the state `before`, but not `after`."""
+
+    stream: str
+    versions: list[tuple[int, int]]
+    before: DeletionState
+    after: DeletionState
+    tally: Tally
+    counted: Tally
+    """The tally at that time. Filling counts later entries by the newer state."""
+
+
+class PartitionSizes:
+    """The count for the replica with this `number`, whose log is committed up to `bound`. It continues from
+    the saved one if it `may_load`. After an exception from `step`, it cannot be used."""
+
+    def __init__(
+        self,
+        store: CountedLog,
+        partition: int,
+        number: int,
+        bound: int,
+        pace: Pace = UNPACED,
+        *,
+        may_load: bool = True,
+    ) -> None:
+        self.bound = bound
+        """The caller raises it as entries are committed."""
+        self.namespaces = NO_NAMESPACES
+        """The caller sets them. `step` applies them."""
+        self.index = bound
+        """The log index as of which the sizes hold."""
+        self.tallies: dict[bytes, Tally] = {}
+        """By `key_of`."""
+        self.saved = 0
+        """The index up to which the log may be scavenged."""
+        self.save_at = 0
+        """The caller sets it to the `saved` that it waits for."""
+        self._store, self._partition, self._number = store, partition, number
+        self._read = pace.read
+        self._key = f"namespace-sizes/{partition}"
+        self._opened_at = bound
+        self._declared: Namespaces | None = None
+        self._by_name: dict[str, Tally] = {}
+        self._removals: deque[Iterator[None]] = deque()
+        self._unfilled: list[Tally] = []
+        self._unsaved_bytes = 0
+        self._steps = self._work()
+        if may_load:
+            self._load()
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether new entries are uncounted."""
+        return self.index < self.bound
+
+    def is_provisional(self, tally: Tally) -> bool:
+        """Whether the size may be far from the truth."""
+        return tally.filled < tally.declared or tally.removals > 0 or self.index < self._opened_at
+
+    def step(self) -> bool:
+        """Work for a short time. Returns False if nothing is left. Raises the errors of the store."""
+        return not next(self._steps)
+
+    def _work(self) -> Iterator[bool | None]:
+        """Yields True when idle. A page of following or filling ends before other work begins."""
+        while True:
+            if self._declared is not self.namespaces:
+                yield from self._declare(self.namespaces)
+            elif self.is_behind:
+                yield from self._follow()
+            elif self._removals:
+                self._removals.rotate()  # a small removal must not wait for a large one
+                if next(self._removals[0], True):
+                    self._removals.popleft()
+            elif self.saved < self.save_at <= self.index or self._unsaved_bytes >= SAVE_AFTER_BYTES:
+                yield from self._save()
+            elif self._unfilled:
+                yield from self._fill()
+            else:
+                yield True
+                continue
+            yield None
+
+    # -- the saved count
+
+    def _identity(self, index: int) -> tuple[int, bytes | None, list[int]]:
+        """An index and a term identify a log's beginning. Another replica may have received less of it."""
+        terms = [entry.term for entry in self._store.entries(self._partition, max(1, index), index, 0)]
+        return self._number, self._store.get_meta(RESTORED), terms
+
+    def _load(self) -> None:
+        with suppress(msgspec.DecodeError):  # none is saved
+            saved = msgspec.msgpack.decode(self._store.get_meta(self._key) or b"", type=_Saved)
+            is_current = rewritten_as_of(self._store, self._partition) <= saved.index
+            if is_current and saved.replica == self._identity(saved.index):
+                self.index = self.saved = saved.index
+                self.tallies = {key: Tally(*values) for key, values in saved.tallies.items()}
+
+    def _save(self) -> Iterator[None]:
+        tallies = {key: (each.declared, each.filled, each.size) for key, each in self.tallies.items()}
+        saved = _Saved(self.index, (yield from self._read(self._identity, self.index)), tallies)
+        with suppress(Unavailable):  # scavenging must continue on a full disk
+            self._store.stage_meta({self._key: msgspec.msgpack.encode(saved)})
+        self.saved, self._unsaved_bytes = self.index, 0
+
+    # -- the namespaces
+
+    def _declare(self, namespaces: Namespaces) -> Iterator[None]:
+        by_name, tallies = {}, {}
+        for namespace in namespaces:
+            if (tally := self.tallies.get(key := key_of(namespace))) is None:
+                is_new = yield from self._lacks(namespace)
+                tally = Tally(self.index, filled=self.index if is_new else 0)
+            by_name[namespace.name] = tallies[key] = tally
+        self._declared, self._by_name, self.tallies = namespaces, by_name, tallies
+        self._unfilled = [tally for tally in tallies.values() if tally.filled < tally.declared]
+
+    def _lacks(self, namespace: Namespace) -> Generator[None, None, bool]:
+        """Whether the indexes show that the partition has nothing of a namespace."""
+        store, partition = self._store, self._partition
+        for prefix in namespace.stream_prefixes:
+            if (yield from self._read(lambda each: store.streams(partition, prefix=each, limit=1), prefix)):
+                return False
+        timers = yield from self._read(lambda: store.mark(partition, COUNT_MARK, index_max=self.index))
+        return timers is None or not timers.position
+
+    def _tally_of(self, stream: str) -> Tally | None:
+        namespace = (self._declared or NO_NAMESPACES).owning(stream)
+        return None if namespace is None else self._by_name[namespace.name]
+
+    # -- reading the log
+
+    def _page(self, after: int, last: int) -> Generator[None, None, list[Entry]]:
+        entries = yield from self._read(self._store.entries, self._partition, after + 1, last, _PAGE_BYTES)
+        self._unsaved_bytes += sum([len(entry.record) for entry in entries])
+        return entries
+
+    def _follow(self) -> Iterator[None]:
+        bound = self.bound
+        entries = yield from self._page(self.index, bound)
+        last = min(bound, entries[-1].index)  # a gap can end later
+        for entry in entries:
+            is_new = entry.index > self._opened_at
+            for append in entry.appends:
+                for part in append.parts:
+                    if (tally := self._tally_of(part.stream)) is not None:
+                        for chunk in part.chunks:
+                            tally.size += chunk.raw_size
+                            if is_new:
+                                tally.new_events += chunk.count
+                                tally.new_bytes += chunk.raw_size
+        if special := with_deletions(entries):
+            yield from self._replace_timers(special)
+            if removed := (yield from self._removed_by(special, last)):
+                self._removals.append(self._subtract(removed))
+        self.index = last
+
+    def _replace_timers(self, entries: list[Entry]) -> Iterator[None]:
+        newest = {
+            name: record for entry in entries for each in entry.appends for name, record in each.timers
+        }
+        for name, record in newest.items():
+            stream, size = pending_bytes(record)
+            if (tally := self._tally_of(stream)) is not None:
+                replaced = yield from self._read(self._counted_timers, name, tally)
+                tally.size += size - replaced
+
+    def _counted_timers(self, name: str, tally: Tally) -> int:
+        mark = self._store.mark(self._partition, name, index_max=self.index)
+        if mark is None or not mark.position or not tally.has(mark.index):
+            return 0
+        (entry,) = self._store.entries_at(self._partition, [mark.index])
+        return pending_bytes(dict(entry.appends[mark.ordinal].timers)[name])[1]
+
+    def _removed_by(self, entries: list[Entry], last: int) -> Generator[None, None, list[_Removed]]:
+        erased: dict[str, list[tuple[int, int]]] = {}
+        for entry in entries:
+            for located in entry.located_parts():
+                if located.part.chunks and located.part.stream.startswith(DELETIONS):
+                    command, state = record_in(entry.chunks(located)[0])
+                    ranges = (command.versions or state.erased) if command.operation == "erase" else ()
+                    erased.setdefault(command.stream, []).extend(ranges)
+        views, removed = [DeletionView(self._store, self._partition, at) for at in (self.index, last)], []
+        for stream, versions in erased.items():
+            if (tally := self._tally_of(stream)) is not None:
+                before = yield from self._read(views[0].state_of, stream)
+                after = yield from self._read(views[1].state_of, stream)
+                versions.append((before.first_version, after.first_version - 1))
+                removed.append(_Removed(stream, versions, before, after, tally, replace(tally)))
+                tally.removals += 1
+        return removed
+
+    def _subtract(self, removed: list[_Removed]) -> Iterator[None]:
+        parts: dict[int, list[tuple[int, _Removed]]] = {}
+        collected = 0
+        for each in removed:
+            version = each.before.first_version
+            for low, high in merged(each.versions):
+                while (version := max(version, low)) <= high:
+                    slices = yield from self._read(self._slices, each.stream, version, high)
+                    version = slices[-1].first_version + slices[-1].count if slices else high + 1
+                    for piece in slices:
+                        if each.counted.has(piece.index):
+                            parts.setdefault(piece.index, []).append((piece.part, each))
+                    if (collected := collected + len(slices)) >= _PARTS_MAX:
+                        yield from self._subtract_parts(parts)
+                        parts, collected = {}, 0
+                    yield
+        yield from self._subtract_parts(parts)
+        for each in removed:
+            each.tally.removals -= 1
+
+    def _slices(self, stream: str, first: int, last: int) -> list[StreamSlice]:
+        most = min(_SLICES_AT_ONCE, last - first + 1)
+        slices = self._store.slices(self._partition, stream, first, forward=True, slices_max=most)
+        return [piece for piece in slices if piece.first_version <= last]
+
+    def _subtract_parts(self, parts: dict[int, list[tuple[int, _Removed]]]) -> Iterator[None]:
+        for index in sorted(parts):
+            (entry,) = yield from self._read(self._store.entries_at, self._partition, [index])
+            for number, each in parts[index]:
+                located = entry.located_parts()[number]
+                had = yield from self._read(_live_bytes, entry, located, each.before)
+                has = yield from self._read(_live_bytes, entry, located, each.after)
+                each.tally.size -= had - has
+
+    def _fill(self) -> Iterator[None]:
+        """Count a page for the tallies that have come least far. They join the others on the way."""
+        after = min(tally.filled for tally in self._unfilled)
+        ends = [each.filled if each.filled > after else each.declared for each in self._unfilled]
+        entries = yield from self._page(after, min(ends))
+        view = DeletionView(self._store, self._partition, self.index)
+        for entry in entries:
+            for located in entry.located_parts():
+                stream = located.part.stream
+                if (tally := self._tally_of(stream)) and tally.filled == after < tally.declared:
+                    state = yield from self._read(view.state_of, stream)
+                    size = yield from self._read(_live_bytes, entry, located, state)
+                    tally.size += size
+            yield from self._fill_timers(entry, after) if entry.has_format_4 else ()
+        for tally in self._unfilled:
+            if tally.filled == after:
+                tally.filled = min(*ends, entries[-1].index)
+        self._unfilled = [tally for tally in self._unfilled if tally.filled < tally.declared]
+        if not self._unfilled:
+            self._unsaved_bytes = SAVE_AFTER_BYTES
+
+    def _fill_timers(self, entry: Entry, after: int) -> Iterator[None]:
+        for name, record in dict([each for append in entry.appends for each in append.timers]).items():
+            stream, size = pending_bytes(record)
+            if size and (tally := self._tally_of(stream)) and tally.filled == after < tally.declared:
+                newest = yield from self._read(self._newest_index, name)
+                tally.size += size if newest == entry.index else 0
+
+    def _newest_index(self, name: str) -> int:
+        mark = self._store.mark(self._partition, name, index_max=self.index)
+        return 0 if mark is None else mark.index
+
+
+def _live_bytes(entry: Entry, located: LocatedPart, state: DeletionState) -> int:
+    return sum([size for _, _, size in live_runs(entry, located, state)])

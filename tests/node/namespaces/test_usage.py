@@ -1,0 +1,64 @@
+"""How the nodes' reports add up to a namespace's size and rates."""
+
+import msgspec
+import pytest
+
+from allsource.node.namespaces.usage import ReplicaSizes, Report, Total, Traffic, Usage, totals
+
+KEY = b"shop"
+
+
+def report(*replicas, key=KEY, provisional=(), events_per_s=0.0):
+    """Each replica is a partition, a log index and a size."""
+    rows = [
+        ReplicaSizes(partition, index, [size], list(provisional)) for partition, index, size in replicas
+    ]
+    return Report([key], rows, [Traffic(events_per_s)])
+
+
+def total(*recent, old=(), partitions=2):
+    reports = [(each, True) for each in recent] + [(each, False) for each in old]
+    return totals([KEY], reports, partitions)[0]
+
+
+def test_each_partition_counts_once_from_the_replica_that_has_come_furthest():
+    found = total(report((0, 9, 10), (1, 4, 200)), report((0, 7, 50), (1, 5, 100)), report((0, 0, 0)))
+    assert found[:2] == (110, False)
+
+
+def test_a_lost_node_counts_only_where_no_other_replica_reports():
+    lost = report((0, 99, 1000), (1, 5, 200), events_per_s=7.0)
+    found = total(report((0, 9, 10), events_per_s=1.0), report(events_per_s=2.0), old=[lost])
+    assert found == Total(210, False, Traffic(3.0))
+
+
+def test_a_new_replica_that_is_still_counting_does_not_lower_the_size():
+    new = report((0, 9, 1), provisional=[0])
+    assert total(new, report((0, 8, 500)), partitions=1)[:2] == (500, False)
+    assert total(new, partitions=1)[:2] == (1, True)
+
+
+def test_the_size_is_provisional_without_a_partition_or_with_other_prefixes():
+    assert total(report((0, 1, 10)), report((1, 1, 20), key=b"other"))[:2] == (10, True)
+
+
+def test_a_report_whose_rows_do_not_match_is_invalid():
+    encoded = msgspec.msgpack.encode([[KEY], [[0, 1, [], []]], [[]]])
+    with pytest.raises(msgspec.DecodeError):
+        msgspec.msgpack.decode(encoded, type=Report)
+
+
+def test_rates_cover_a_minute_and_growth_ten():
+    usage = Usage()
+    for second in range(700):
+        usage.events += 10 if second < 600 else 2
+        traffic = usage.traffic(second * 10**6)
+        usage.update(second * 10**6, Total(-3 * second if second > 90 else 10**9, False, traffic))
+    assert (traffic.events_per_s, usage.growth.per_s) == (2, -3)
+
+
+def test_counting_is_no_growth():
+    usage = Usage()
+    for second, is_provisional in enumerate([False, False, True, False]):
+        usage.update(second * 10**7, Total(10**second, is_provisional, Traffic()))
+    assert usage.growth.per_s is None

@@ -1,0 +1,191 @@
+"""A partition's count of the namespaces equals their live events and timers, however it is interleaved
+with writes, scavenging and restarts."""
+
+from unittest.mock import patch
+
+import pytest
+
+from allsource.storage.memory import MemoryStorage
+from allsource.storage.model.cleanup.namespace_sizes import PartitionSizes, key_of
+from allsource.storage.model.cleanup.scavenge import Scavenge
+from allsource.storage.model.deletion.deletions import deletion, erasure, truncation
+from allsource.storage.model.errors import DiskFull
+from allsource.storage.model.packing import pack
+from allsource.storage.model.stream_names.namespaces import Namespace, Namespaces
+from allsource.storage.reading.log_view import LogView
+from tests.storage import scavenge_contract, timer_log_contract
+from tests.storage.contract import PARTITIONS, P
+from tests.storage.scavenge_contract import ALWAYS, NEVER, TAG, Writer
+from tests.storage.timer_log_contract import TimerWriter
+
+A, B = Namespace("a", ("a",)), Namespace("b", ("b",))
+IN_A, IN_B = f"a{{{TAG}}}", f"b{{{TAG}}}"
+
+
+def opened(writer, *namespaces, number=0):
+    count = PartitionSizes(writer.storage, P, number, writer.last)
+    count.namespaces = Namespaces(namespaces)
+    return count
+
+
+def finish(count, writer):
+    count.bound = writer.last
+    while count.step():
+        pass
+
+
+def save(count, writer):
+    count.bound = count.save_at = writer.last
+    while count.saved < writer.last:
+        assert count.step()
+
+
+def size_of(count, namespace):
+    return count.tallies[key_of(namespace)].size
+
+
+def check(count, writer, namespace):
+    """Compare with the events and timers that readers get. A chunk's array adds one byte to its events."""
+    log, prefixes = LogView(writer.storage, P, lambda: NEVER, lambda _: ()), namespace.prefixes
+    events = [
+        event
+        for entry in writer.entries()
+        for event in entry.events()
+        if event.stream.startswith(prefixes)
+        and not log.deletion(event.stream).blanks(event.version, event.version)
+    ]
+    size = sum(len(pack((bytes(16), e.type, e.data, e.metadata, 0))) for e in events)
+    for stream in timer_log_contract.STREAMS:
+        size += sum(
+            len(pack(timer)) for timer in log.timers(stream)[0].pending if stream.startswith(prefixes)
+        )
+    assert size <= size_of(count, namespace) <= size + len(events)
+    assert not count.is_provisional(count.tallies[key_of(namespace)])
+
+
+@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize(
+    ("kind", "streams"), [(Writer, scavenge_contract.STREAMS), (TimerWriter, timer_log_contract.STREAMS)]
+)
+def test_the_count_is_exact_after_any_interleaving(kind, streams, seed, monkeypatch):
+    monkeypatch.setattr("allsource.storage.model.cleanup.namespace_sizes._PAGE_BYTES", 3000)
+    monkeypatch.setattr("allsource.storage.model.cleanup.namespace_sizes._PARTS_MAX", 3)
+    writer = kind(MemoryStorage(partition_count=PARTITIONS), seed)
+    every = [Namespace(name, (name.partition("{")[0],)) for name in streams[:1] + streams[-2:]]
+    count, random = opened(writer, every[0]), writer.random
+    for _ in range(200):
+        writer.act()
+        count.bound, roll = random.randint(count.bound, writer.last), random.random()
+        for _ in range(random.choice((0, 0, 1, 5))):
+            count.step()
+        if roll < 0.06:
+            count.namespaces = Namespaces(random.sample(every, random.randint(1, 3)))
+        elif roll < 0.12:
+            save(count, writer)
+            list(Scavenge(writer.storage, P, writer.last, random.choice((NEVER, ALWAYS))).steps())
+        elif roll < 0.16:
+            count = opened(writer, *count.namespaces)
+    count.namespaces = Namespaces(every)
+    finish(count, writer)
+    for namespace in every:
+        check(count, writer, namespace)
+
+
+@pytest.fixture
+def writer():
+    writer = Writer(MemoryStorage(partition_count=PARTITIONS))
+    for _ in range(100):
+        writer.write(writer.request(IN_A, 3), writer.request(IN_B))
+    return writer
+
+
+def entries_read(writer, action):
+    storage, read = writer.storage, []
+
+    def noting(method):
+        return lambda *arguments: read.extend(found := method(*arguments)) or found
+
+    with (
+        patch.object(storage, "entries", noting(storage.entries)),
+        patch.object(storage, "entries_at", noting(storage.entries_at)),
+    ):
+        action()
+    return len(read)
+
+
+def test_older_events_are_provisional_until_they_are_counted_once(writer):
+    count = opened(writer, A)
+    while not count.tallies:
+        count.step()
+    assert count.is_provisional(count.tallies[key_of(A)])
+    finish(count, writer)
+    check(count, writer, A)
+    assert entries_read(writer, lambda: finish(count, writer)) == 0
+
+    restarted = opened(writer, A._replace(name="renamed", quota_bytes=5))
+    assert entries_read(writer, lambda: finish(restarted, writer)) == 0
+    assert size_of(restarted, A) == size_of(count, A)
+
+
+def test_a_namespace_without_streams_needs_no_scan(writer):
+    count = opened(writer, new := Namespace("new", ("new-",)))
+    assert entries_read(writer, lambda: finish(count, writer)) == 0
+    check(count, writer, new)
+
+
+@pytest.mark.parametrize("command", [truncation(IN_A, 3), erasure(IN_A, [150])])
+def test_a_small_removal_reads_few_entries(writer, command):
+    finish(count := opened(writer, A, B), writer)
+    writer.remove(command)
+    assert entries_read(writer, lambda: finish(count, writer)) < 5
+    check(count, writer, A)
+
+
+def test_a_large_removal_delays_neither_new_entries_nor_a_small_one(writer, monkeypatch):
+    monkeypatch.setattr("allsource.storage.model.cleanup.namespace_sizes._SLICES_AT_ONCE", 1)
+    finish(count := opened(writer, A, B), writer)
+    for command in (deletion(IN_A), truncation(IN_B, 2)):
+        writer.remove(command)
+        writer.write(writer.request(IN_B))
+        count.bound = writer.last
+        for _ in range(10):
+            count.step()
+    assert count.is_provisional(count.tallies[key_of(A)])
+    check(count, writer, B)
+    finish(count, writer)
+    assert size_of(count, A) == 0
+
+
+def test_erasures_that_are_archived_are_subtracted_once():
+    writer = Writer(MemoryStorage(partition_count=PARTITIONS))
+    writer.write(writer.request(IN_A, 2400))
+    finish(count := opened(writer, A), writer)
+    for versions in (range(1, 1400, 2), range(1401, 2400, 2), [2], [1, 4]):
+        writer.remove(erasure(IN_A, versions))
+    finish(count, writer)
+    writer.remove(erasure(IN_A, [1, 3, 6]))
+    finish(count, writer)
+    assert writer.storage.has_format_5
+    live = writer.live().values()
+    assert size_of(count, A) == sum(len(pack((bytes(16), e.type, e.data, e.metadata, 0))) for e in live)
+
+
+def test_a_saved_count_is_ignored_once_scavenging_has_passed_it(writer):
+    finish(opened(writer, A), writer)
+    writer.remove(truncation(IN_A, 200))
+    writer.scavenge(NEVER)
+    finish(count := opened(writer, A), writer)
+    check(count, writer, A)
+
+
+def test_a_saved_count_is_of_one_replica(writer):
+    finish(opened(writer, A), writer)
+    assert opened(writer, A).tallies
+    assert not opened(writer, A, number=1).tallies
+
+
+def test_a_full_disk_does_not_keep_scavenging_waiting(writer):
+    count = opened(writer, A)
+    with patch.object(writer.storage, "stage_meta", side_effect=DiskFull("full")):
+        save(count, writer)
+    assert count.saved == writer.last

@@ -1,0 +1,30 @@
+"""Counts a namespace's size as a client can, to compare it with what the nodes report."""
+
+from __future__ import annotations
+
+from allsource.storage.model.packing import pack
+
+
+async def counted(client, namespace, timed_streams=()):
+    """The least and the most bytes that its live events and the timers of these streams can count."""
+    size = items = 0
+    for prefix in namespace.stream_prefixes:
+        for info in await client.list_streams(prefix=prefix):
+            events = [event async for event in client.stream(info.stream) if not event.erased]
+            size += sum(len(pack((bytes(16), e.type, e.data, e.metadata, 0))) for e in events)
+            items += len(events)
+    for stream in filter(lambda name: name.startswith(namespace.stream_prefixes), timed_streams):
+        for timer in await client.timers(stream):
+            size += len(pack((timer.name, timer.due_us, tuple(timer.event), timer.labels)))
+    return size, size + items  # the array of a chunk adds a byte or three
+
+
+def reported(status, name):
+    """A namespace in a cluster's status; None while it is missing or being counted."""
+    return next(
+        (each for each in status["namespaces"] if each["name"] == name and not each["counting"]), None
+    )
+
+
+def is_within(bounds, namespace):
+    return namespace is not None and bounds[0] <= namespace["size_bytes"] <= bounds[1]
