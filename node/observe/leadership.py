@@ -21,13 +21,9 @@ class _LogFunction(Protocol):
 
 
 class LeadershipLog:
-    """Batches leadership changes. `say` writes a log line; `later` schedules a callback in seconds.
-    `control` is the number of the control partition, which the lines do not count."""
+    """Batches leadership changes. `say` writes a log line; `later` schedules a callback in seconds."""
 
-    def __init__(
-        self, say: _LogFunction, later: Callable[[float, Callable[[], None]], object], control: int
-    ) -> None:
-        self._control = control
+    def __init__(self, say: _LogFunction, later: Callable[[float, Callable[[], None]], object]) -> None:
         self._say = say
         self._later = later
         self._gained = True
@@ -57,9 +53,8 @@ class LeadershipLog:
         terms, self._terms = self._terms, {}
         lowest, highest = min(terms.values()), max(terms.values())
         what = "leads" if self._gained else "no longer leads"
-        also = " and the control partition" if self._control in terms else ""
         self._say(
-            f"{what} {pluralize(len(terms) - bool(also), 'partition')}{also}",
+            f"{what} {pluralize(len(terms), 'partition')}",
             partitions=sorted(terms),
             terms=str(lowest) if lowest == highest else f"{lowest}-{highest}",
         )

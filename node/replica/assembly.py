@@ -309,12 +309,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
         tasks,
         Monitors(peers, disk, hung_disks, activity, moves, clock, cluster_clock, clocks.steady),
         Durability(log_ends_of(states), survives_power_cut=settings.durability == "fsync"),
-        Reporter(
-            log,
-            context.instruments,
-            LeadershipLog(log.info, context.loop.call_later, context.settings.partitions),
-            clocks.steady,
-        ),
+        Reporter(log, context.instruments, LeadershipLog(log.info, context.loop.call_later), clocks.steady),
         log,
     )
 

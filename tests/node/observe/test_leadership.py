@@ -18,7 +18,7 @@ class FakeLogAndClock:
     def __init__(self) -> None:
         self.lines: list[tuple[str, list[int], str]] = []
         self.timers: list[Callable[[], None]] = []
-        self.news = LeadershipLog(self._say, self._later, control=32)
+        self.news = LeadershipLog(self._say, self._later)
 
     def _say(self, event: str, /, *, partitions: list[int], terms: str) -> None:
         self.lines.append((event, partitions, terms))
@@ -41,14 +41,6 @@ def test_many_partitions_share_a_line() -> None:
     told.news.changed(9, 7, gained=True)
     told.pass_time()
     assert told.lines[1:] == [("leads 1 partition", [9], "7")]
-
-
-def test_the_control_partition_is_named_and_not_counted() -> None:
-    told = FakeLogAndClock()
-    for partition in (31, 32):
-        told.news.changed(partition, 2, gained=True)
-    told.pass_time()
-    assert [event for event, *_ in told.lines] == ["leads 1 partition and the control partition"]
 
 
 def test_gains_and_losses_are_logged_in_order() -> None:
