@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -14,6 +14,7 @@ from allsource.cli.extract.files import ExtractedStream
 from allsource.cli.transfer.destination import Destination, StreamMismatch
 from allsource.cli.transfer.export_format.lines import Stored, lines_of
 from allsource.cli.transfer.importer.known_deletions import KnownDeletions
+from allsource.cli.transfer.quotas import quotas_in
 from allsource.cli.transfer.records import DeletionRecord, DeletionRecords, read_timer_record
 from allsource.cli.transfer.stream_state.erasures import Erasures, NamedErasures
 from allsource.cli.transfer.stream_state.later_lines import LaterLines
@@ -26,6 +27,7 @@ from allsource.client import (
     NewEvent,
     NotFound,
     PendingTimer,
+    QuotaExceeded,
     StoredBatch,
     StreamDeleted,
     WrongExpectedVersion,
@@ -125,16 +127,21 @@ async def policies_since(client: Client, since_us: int) -> list[Policies]:
     return history
 
 
-def check_quota(view: Mapping[str, Any], streams: Iterable[str]) -> None:
-    """Raise `InvalidRequest` if a quota of the user, who sees this status, could stop the import."""
+def check_quota(view: Mapping[str, Any], streams: Collection[str], size: int = 0) -> None:
+    """Raise `InvalidRequest` if a quota could stop the import of `size` bytes by the user who sees this
+    status."""
+    for quota in quotas_in(view) if size else ():
+        if any(map(quota.covers, streams)) and (shortage := quota.shortage(size)):
+            raise InvalidRequest(f"nothing was changed, because {shortage}")
     if view.get("tag_bytes") and any(map(tag_of, streams)):
         raise InvalidRequest("the quota `tag_bytes` could stop the import. Use a user who has none")
 
 
 async def check_rights(cluster: Destination, name: str, stream: ExtractedStream) -> None:
     """Raise `AccessDenied` unless the user may import into the stream, and delete what it holds."""
-    client, probe, marks = cluster.client, NewEvent.json("Probe", 0), [Mark("import:probe", 1, 0)]
-    with suppress(WrongExpectedVersion, StreamDeleted):
+    client, probe = cluster.client, NewEvent.json("Probe", 0)
+    marks = [Mark(f"{await cluster.mark_prefix()}import:probe", 1, 0)]
+    with suppress(WrongExpectedVersion, StreamDeleted, QuotaExceeded):
         await cluster.retrying(client.append, name, probe, NEVER_MET, marks=marks)
     if stream.has_content:
         with suppress(WrongExpectedVersion, StreamDeleted):

@@ -169,7 +169,8 @@ async def _run(
         view = await client.cluster()
         if extraction.identity != (view["cluster_id"], view["founding_id"]):
             raise InvalidRequest(f"{directory} is from another cluster, or from before a restore")
-        check_quota(view, extraction.streams)
+        size = sum([(directory / name).stat().st_size for name in (EVENTS, TIMERS)])
+        check_quota(view, extraction.streams, 0 if extraction.runs else size)
         cluster = Destination(client, len(view["partitions"]))
         named = await _named_erasures(cluster, extraction, accepted.label_sets)
         if extraction.next_step == "delete":

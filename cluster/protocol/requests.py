@@ -58,12 +58,14 @@ type _Rows[T] = Annotated[tuple[T, ...], Meta(max_length=ROWS_MAX)]
 
 
 class ReadMark(NamedTuple):
-    """Read the position of a mark."""
+    """Read the position of a mark. An import's mark has only a digest of its `stream`, whose name lets a
+    grant on that stream cover it."""
 
     partition: Natural
     name: str
     local: bool = False
     token: str = ""
+    stream: str = ""
 
 
 class GroupHeartbeat(NamedTuple):

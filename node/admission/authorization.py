@@ -43,7 +43,7 @@ from allsource.node.admission.users import User
 from allsource.storage.model.appends.append import deletion_in
 from allsource.storage.model.appends.append_fields import Grant, options_in
 from allsource.storage.model.arguments import NUMBER_MAX
-from allsource.storage.model.deletion.deletions import ERASURE_MARKS
+from allsource.storage.model.deletion.deletions import ERASURE_MARKS, LABEL_ERASURE_MARK
 from allsource.storage.model.errors import AccessDenied, InvalidRequest
 from allsource.storage.model.partition import (
     DELETIONS,
@@ -57,6 +57,7 @@ from allsource.storage.model.partition import (
 )
 from allsource.storage.model.reads.finding import Scope
 from allsource.storage.model.stream_names.groups import group_owning, owner_of_mark
+from allsource.storage.model.stream_names.import_marks import is_mark_of
 
 
 class MissingGrant(NamedTuple):
@@ -98,6 +99,9 @@ def scoped(user: User, request: FindEvents) -> FindEvents:
 def denied(user: User, lack: MissingGrant) -> AccessDenied:
     """The error for a missing grant. It says what an operator would have to grant."""
     problem = f"user {user.name} may not do this: it needs {lack}, which the users file does not grant"
+    if lack.name and (namespaces := user.namespaces(lack.role)):
+        prefixes = " or ".join(repr(prefix) for each in namespaces for prefix in each.prefixes)
+        lack = lack._replace(advice=f"Use a name that begins with {prefixes}")
     return AccessDenied(f"{problem}. {lack.advice}" if lack.advice else problem, role=lack.role)
 
 
@@ -114,7 +118,22 @@ def _append(rights: Rights, request: AppendRequest) -> MissingGrant | None:
                 return MissingGrant("consume", "group", group)
         elif (lack := _append_to(rights, stream)) is not None:
             return lack
+    if request.marks and request.checks:
+        stream = request.checks[0].stream
+        marks = [mark for mark in request.marks if not _imports(rights, mark.name, stream)]
+        request = request._replace(marks=tuple(marks))
     return _options(rights, request)
+
+
+def _imports(rights: Rights, mark: str, stream: str) -> bool:
+    """Whether it is an import's mark of this stream, to which the user may append."""
+    return is_mark_of(mark, stream) and may_append(rights, stream)
+
+
+def _guards_erasures(rights: Rights, mark: str, *roles: Role) -> bool:
+    """Whether one of these roles covers the mark. In a namespace, it covers none of other streams."""
+    granted = rights.roles if mark == LABEL_ERASURE_MARK else rights.plain_roles
+    return mark.startswith(ERASURE_MARKS) and not granted.isdisjoint(roles)
 
 
 def _append_to(rights: Rights, stream: str) -> MissingGrant | None:
@@ -128,7 +147,7 @@ def _append_to(rights: Rights, stream: str) -> MissingGrant | None:
 def _move_mark(rights: Rights, name: str) -> MissingGrant | None:
     if name.startswith(RECEIPT_MARKS) and "admin" not in rights.roles:
         return MissingGrant("admin")
-    if name.startswith(ERASURE_MARKS) and "delete" in rights.roles:
+    if _guards_erasures(rights, name, "delete"):
         return None
     owner = owner_of_mark(name)
     return None if rights.consume.covers(owner) else MissingGrant("consume", "mark or group", owner)
@@ -294,7 +313,9 @@ def _read_tag(rights: Rights, request: ReadTag) -> MissingGrant | None:
 
 
 def _read_mark(rights: Rights, request: ReadMark) -> MissingGrant | None:
-    if request.name.startswith(ERASURE_MARKS) and rights.roles & {"append", "delete"}:
+    if _guards_erasures(rights, request.name, "append", "delete"):
+        return None
+    if request.stream and _imports(rights, request.name, request.stream):
         return None
     if request.name == KEPT_IDS_MARK and "read" in rights.roles:  # for `export`
         return None

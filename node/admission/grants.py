@@ -84,6 +84,8 @@ class Rights(NamedTuple):
 
     roles: frozenset[Role]
     """The roles that the user has on at least one name."""
+    plain_roles: frozenset[Role]
+    """Those of them that a grant without a namespace gives."""
     read_streams: Coverage
     read_tags: Coverage
     append_streams: Coverage
@@ -97,6 +99,7 @@ class Rights(NamedTuple):
         grants = tuple(grants)
         return cls(
             frozenset(role for grant in grants for role in grant.roles),
+            frozenset(role for grant in grants if grant.namespace is None for role in grant.roles),
             _reach(grants, "read", "streams"),
             _reach(grants, "read", "tags"),
             _reach(grants, "append", "streams"),
@@ -108,7 +111,7 @@ class Rights(NamedTuple):
     def include(self, others: Rights) -> bool:
         """Whether these rights cover all of `others`, however the grants were written."""
         return others.roles <= self.roles and all(
-            mine.includes(its) for mine, its in zip(self[1:], others[1:], strict=True)
+            mine.includes(its) for mine, its in zip(self[2:], others[2:], strict=True)
         )
 
 

@@ -78,8 +78,8 @@ def redacting(user: User, request: Request, reply: Reply) -> Reply:
         return lambda outcome: reply(_visible_appends(user.rights, stream, outcome))
     if type(request) is ReadTimers and not user.is_superuser:
         return lambda outcome: reply(_readable_timers(user.rights, outcome))
-    if type(request) is DescribeCluster and user.limits.tag_bytes is not None:
-        reply = partial(_reply_with_quota, user.limits.tag_bytes, reply)
+    if type(request) is DescribeCluster and (user.limits.tag_bytes is not None or user.namespaces()):
+        reply = partial(_reply_for_caller, user, reply)
     if type(request) not in _REDACTED or user.is_superuser or user.has("ops"):
         return reply
     if isinstance(request, DescribeCluster) and user.has("admin"):
@@ -112,10 +112,12 @@ def redact(outcome: Result | AllsourceError, user: User) -> Result | AllsourceEr
     return outcome
 
 
-def _reply_with_quota(tag_bytes: int, reply: Reply, outcome: Result | AllsourceError) -> None:
-    """A command that must not stop halfway learns of the user's quota from the status."""
+def _reply_for_caller(user: User, reply: Reply, outcome: Result | AllsourceError) -> None:
+    """From the status, a command that must not stop halfway learns of the user's quota, and an import or a
+    relay how to name its marks."""
     if isinstance(outcome, ClusterView):
-        outcome = ClusterView({**outcome.value, "tag_bytes": tag_bytes})
+        prefix = next((each.prefixes[0] for each in user.namespaces("consume")), "")
+        outcome = ClusterView({**outcome.value, "tag_bytes": user.limits.tag_bytes, "mark_prefix": prefix})
     reply(outcome)
 
 

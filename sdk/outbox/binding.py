@@ -6,23 +6,42 @@ the positions of a read model, a restore keeps that history, and a new store has
 belongs to a store that has its fence (`term`), which `allsource move` takes along. An identity without a
 stamp is bound by the fence alone.
 
+The identity that a namespace's user gives an outbox begins with that namespace's prefix, and so do its
+marks. Every later relay uses the same marks, whoever its user is.
+
 The node of a test ends with the test, so it binds no outbox.
 """
 
 from __future__ import annotations
 
 from allsource.client.client import Client
-from allsource.outbox.term import fence_of
-from allsource.storage.model.errors import InvalidRequest
+from allsource.outbox.term import FENCES, fence_of
+from allsource.storage.model.errors import AccessDenied, InvalidRequest
 from allsource.storage.model.history import current_history, founding_of
 from allsource.storage.model.reads.subscriptions import EventSource
 
 _TEST = "test"
 
 
-async def has_fence(client: Client, outbox: str) -> bool:
+async def prefix_of(client: Client) -> str:
+    """The beginning of the identities that the client's user gives. Empty unless it has a namespace."""
+    prefix = (await client.cluster()).get("mark_prefix")
+    return f"{prefix}{FENCES}" if prefix else ""
+
+
+async def has_fence(client: Client, outbox: str | None, prefix: str) -> bool:
     """Whether a relay has served the outbox with this identity in the client's store."""
-    return (await client.read_mark(0, fence_of(outbox))).generation > 0
+    try:
+        return (await client.read_mark(0, fence_of(outbox or prefix))).generation > 0
+    except AccessDenied as error:
+        if not prefix:
+            raise
+        raise AccessDenied(
+            f"the marks of this outbox, {fence_of(outbox or prefix)!r}, are outside the user's namespace."
+            " To bring them in, let a relay of the earlier user empty the outbox, stop that relay, and run"
+            " in the outbox's database: DELETE FROM allsource_outbox_relay",
+            **error.details,
+        ) from None
 
 
 async def stamp_of(client: Client) -> str:
@@ -35,7 +54,7 @@ async def stamp_of(client: Client) -> str:
 
 def is_of_a_test(outbox: str) -> bool:
     """Whether the outbox got this identity on a `MemoryNode`."""
-    return f"-{_TEST}-" in outbox
+    return f"-{_TEST}-" in outbox.rpartition(FENCES)[2]
 
 
 def another_store() -> InvalidRequest:

@@ -14,11 +14,11 @@ from contextlib import suppress
 from allsource.client.client import Client, uses_database
 from allsource.client.consuming.retry import pause
 from allsource.client.errors import ClientClosed, ConnectionRefused
-from allsource.outbox.binding import another_store, has_fence, is_of_a_test, stamp_of
+from allsource.outbox.binding import another_store, has_fence, is_of_a_test, prefix_of, stamp_of
 from allsource.outbox.databases import database_of
 from allsource.outbox.held import check_none_held
 from allsource.outbox.table import OutboxTable
-from allsource.outbox.term import LOG, Term
+from allsource.outbox.term import LOG, Term, fence_of
 from allsource.storage.model.arguments import flag
 from allsource.storage.model.backoff import IDLE_POLL_S, poll_interval_s
 from allsource.storage.model.entry import Mark
@@ -136,7 +136,8 @@ class Relay:
         """Whether the outbox with this identity belongs to the client's store. If not, it raises, or
         removes the identity that an earlier test has left."""
         # First, so that a user without grants is told of the one that a relay needs.
-        is_fenced = await has_fence(self._client, outbox or "")
+        self._table.prefix = await prefix_of(self._client)
+        is_fenced = await has_fence(self._client, outbox, self._table.prefix)
         stamp = await stamp_of(self._client)
         is_own = outbox is None or is_fenced or outbox.endswith(stamp)
         if outbox is not None and not is_own:
@@ -149,7 +150,8 @@ class Relay:
     async def _warn_if_recreated(self, outbox: str) -> None:
         """A running relay sees another identity. A starting one finds none, although a mark in the store
         says that a relay has served this location before."""
-        name = f"outbox:at:{hashlib.sha256(ascii(self._database.location).encode()).hexdigest()[:32]}"
+        digest = hashlib.sha256(ascii(self._database.location).encode()).hexdigest()
+        name = fence_of(f"{self._table.prefix}at:{digest[:32]}")
         was_served = (await self._client.read_mark(0, name)).generation > 0
         if outbox != self._outbox and (self._outbox or (was_served and outbox == self._table.created)):
             LOG.warning(

@@ -42,6 +42,8 @@ class OutboxTable:
         self._database = database
         self._holder = secrets.token_hex(8)
         self._proposed = secrets.token_hex(8)
+        self.prefix = ""
+        """What a new identity begins with (`binding`)."""
         self.created: str | None = None
         """The last identity that this relay has given to an outbox without one."""
 
@@ -61,14 +63,15 @@ class OutboxTable:
         held = f"SELECT 1 FROM allsource_outbox_relay WHERE holder <> ? AND {is_running}"
         if await self._database.run((held, [self._holder])):
             return None
+        proposed = self.prefix + self._proposed + stamp
         take = f"{extend}, holder = ? WHERE holder = ? OR NOT {is_running}"
         found = await self._database.run(
-            (_IDENTIFY, [self._proposed + stamp]),
+            (_IDENTIFY, [proposed]),
             (take, [self._holder, self._holder]),
             ("SELECT outbox FROM allsource_outbox_relay WHERE holder = ?", [self._holder]),
         )
         outbox = found[0][0] if found else None
-        if outbox == self._proposed + stamp:
+        if outbox == proposed:
             self.created, self._proposed = outbox, secrets.token_hex(8)
         return outbox
 

@@ -46,6 +46,7 @@ from allsource.storage.model.partition import partition_of
 
 LOG = logging.getLogger("allsource.relay")
 
+FENCES = "outbox:"
 SLOTS = 8
 """Receipts for each partition. Every relay of an outbox must have the same number."""
 _FENCED_TOGETHER = 64
@@ -179,8 +180,8 @@ class Term:
 
 
 def fence_of(outbox: str) -> str:
-    """The name of the fence of the outbox with this identity."""
-    return f"outbox:{outbox}"
+    """The name of the fence of the outbox with this identity. In a namespace, the two are the same."""
+    return outbox if FENCES in outbox else FENCES + outbox
 
 
 def _is_rejection(error: AllsourceError) -> bool:

@@ -47,9 +47,9 @@ class ExportMark:
     """The mark that records an import's progress. Its generation, which only increases, holds the restart
     count in the high bits and the byte offset in the low bits. Its position holds the checksum."""
 
-    def __init__(self, client: Client, export: str, partitions: int) -> None:
+    def __init__(self, client: Client, export: str, partitions: int, prefix: str = "") -> None:
         self._client = client
-        self._name = f"import:{export}"
+        self._name = f"{prefix}import:{export}"
         self._partition = partition_of(self._name, partitions)
         self._partitions = partitions
         self._restarts = 0

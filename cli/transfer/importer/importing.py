@@ -56,7 +56,7 @@ from allsource.cli.transfer.progress import ProgressLine
 from allsource.cli.transfer.stream_state.deletions import InputStreams, Removal
 from allsource.cli.transfer.stream_state.later_lines import LaterLines
 from allsource.cli.transfer.stream_state.timers import InputTimers
-from allsource.client import Client, InvalidRequest
+from allsource.client import Client, InvalidRequest, QuotaExceeded
 from allsource.client.client import limits_of
 from allsource.storage.model.printable import pluralize
 
@@ -136,6 +136,9 @@ class Import:
                     raise
                 can_sort = isinstance(error, TimeDecreases) and await self._first_pass.can_sort(client)
                 raise InvalidRequest(f"{error.message}. {advice(can_sort=can_sort)}") from None
+            except QuotaExceeded:
+                note("allsource: the import is incomplete. Once the namespace has room, repeat the command")
+                raise
 
     async def _import(self, client: Client, file: BufferedReader) -> None:
         limits = await limits_of(client)
@@ -328,7 +331,7 @@ class Import:
         is_verbatim = other_bytes(header) == record.text + b"\n"
         if options.uses_marks and is_verbatim:
             part.size = len(record.text) + 1
-            part.mark = ExportMark(client, header.export, partitions)
+            part.mark = ExportMark(client, header.export, partitions, view.get("mark_prefix", ""))
             part.resumes_after = await part.mark.read(again=options.again)
             if part.resumes_after:
                 await storing.deleted.load_all()

@@ -7,13 +7,12 @@ one has kept (`stream_state.stream_marks`).
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from typing import get_args
 
-from allsource.cli.transfer.stream_state.stream_marks import MarkKind, mark_prefix, stream_digest
 from allsource.client import Mark
 from allsource.database.store import Store
 from allsource.storage.model.deletion.deletions import LABEL_ERASURE_MARK
 from allsource.storage.model.partition import partition_of
+from allsource.storage.model.stream_names.import_marks import STREAM_MARKS, stream_digest
 from allsource.storage.model.times import as_microseconds
 
 _MARKS = "SELECT name, position, generation FROM marks WHERE name ^@ ANY ($1::text[])"
@@ -24,7 +23,7 @@ async def import_marks(store: Store, partitions: int) -> list[list[Mark]]:
     """For each of the cluster's partitions, the marks that it needs."""
     marks: list[list[Mark]] = [[] for _ in range(partitions)]
     by_digest: dict[str, list[Mark]] = {}
-    for mark in map(Mark._make, await store.fetch(_MARKS, list(map(mark_prefix, get_args(MarkKind))))):
+    for mark in map(Mark._make, await store.fetch(_MARKS, list(STREAM_MARKS))):
         if mark.name == LABEL_ERASURE_MARK:
             marks[0].append(await _after_all_deletions(store, mark))
         else:

@@ -34,6 +34,7 @@ from allsource.cli.transfer.move.groups import MovedGroup
 from allsource.cli.transfer.move.import_marks import import_marks
 from allsource.cli.transfer.move.preview import preview_copy
 from allsource.cli.transfer.move.source import Obstacle, Source
+from allsource.cli.transfer.quotas import quotas_in
 from allsource.client import Client
 from allsource.client.client import limits_of
 from allsource.database.store import Store
@@ -53,6 +54,14 @@ _UNFINISHED = (
 )
 _DRY_RUN_AHEAD_US = 10_000_000
 """How far in the future an event may be dated in a dry run. That time passes before the real move."""
+_SIZE = """
+    SELECT coalesce(sum(size), 0)::bigint FROM (
+        SELECT stream_id, octet_length(record) AS size FROM timers UNION ALL
+        SELECT stream_id, octet_length(data) + octet_length(metadata_bytes) + octet_length(event_type)
+            + coalesce(octet_length(labels::text), 0) + 64 FROM events
+    ) AS stored WHERE stream_id ^@ ANY ($1::text[])
+"""
+"""An upper bound on the size that a cluster counts for the streams with these prefixes."""
 
 
 async def move_store(url: str, target: Target, marks: str | None, *, dry_run: bool = False) -> None:
@@ -175,6 +184,9 @@ class _Moving:
                 f"{move.cluster} is not empty: it has {found}. If nobody needs its data, stop all its"
                 " nodes, delete their data directories, and start them again"
             )
+        for quota in quotas_in(await client.cluster()):
+            ((size,),) = await self.store.fetch(_SIZE, list(quota.namespace.stream_prefixes))
+            obstacles += filter(None, [quota.shortage(size)])
         return [*source.obstacles(self.cluster.partitions, move.marks), *map(Obstacle, obstacles)]
 
     async def _finish(self, move: Move) -> None:

@@ -81,7 +81,8 @@ async def _new_marks(
     for source, (timestamp_us, version, is_settled) in barriers.items():
         # A barrier counts as newer once it is settled: the export has then read the timers after it.
         position = 2 * version + (1 if is_settled else 0)
-        new = Mark(f"import:barrier/{key}/{source}", position=position, generation=timestamp_us)
+        name = f"{await destination.mark_prefix()}import:barrier/{key}/{source}"
+        new = Mark(name, position=position, generation=timestamp_us)
         with suppress(AccessDenied):
             old = await destination.mark(source % destination.partitions, new.name)
             if (old.generation, old.position) >= (new.generation, new.position):

@@ -14,8 +14,6 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
-from hashlib import blake2b
-from typing import Literal
 
 from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.stream_state.deletions import Removal
@@ -23,28 +21,18 @@ from allsource.client import AccessDenied, InvalidRequest, Mark
 from allsource.storage.model.deletion.deletions import Ranges
 from allsource.storage.model.deletion.erasure_archive import masks
 from allsource.storage.model.partition import partition_of
+from allsource.storage.model.stream_names.import_marks import MarkKind, mark_prefix, stream_digest
 
-MarkKind = Literal["kept", "spared", "erased"]
 LAST = "/last"
 _BLOCKS_MAX = 100
 """The most bitmaps for one removal. A larger one sets the `erased` mark of the whole stream."""
-
-
-def mark_prefix(kind: MarkKind) -> str:
-    """The beginning of the names of these marks."""
-    return f"import:{kind}/"
-
-
-def stream_digest(stream: str) -> str:
-    """What stands for the stream in a mark's name."""
-    return blake2b(stream.encode(), digest_size=12).hexdigest()
 
 
 async def stream_mark(destination: Destination, kind: MarkKind, stream: str, suffix: str = "") -> Mark:
     """Read a mark. Its `position` is the recorded version; 0 if there is none, or access is denied."""
     name = mark_prefix(kind) + stream_digest(stream) + suffix
     with suppress(AccessDenied):
-        return await destination.mark(partition_of(stream, destination.partitions), name)
+        return await destination.mark(partition_of(stream, destination.partitions), name, stream)
     return Mark(name, position=0, generation=0)
 
 
@@ -76,7 +64,7 @@ async def _advance(destination: Destination, removal: Removal, moves: list[tuple
     if moved := tuple(Mark(mark.name, to, mark.generation + 1) for mark, to in moves if mark.position < to):
         partition = partition_of(removal.stream, destination.partitions)
         try:
-            await destination.move_marks(partition, moved)
+            await destination.move_marks(partition, moved, removal.stream)
         except AccessDenied, InvalidRequest:
             return False
     return True

@@ -998,6 +998,11 @@ export interface components {
              * @default
              */
             error?: string;
+            /**
+             * @description For `retry`: a quota has rejected the output, so no attempt is used up.
+             * @default false
+             */
+            quota_exceeded?: boolean;
         };
         /**
          * FetchedBatch

@@ -8,6 +8,7 @@ import {
   HandlerFailedError,
   invalid,
   messageOf,
+  QuotaExceededError,
   UnavailableError,
 } from "./errors.js";
 import {
@@ -230,7 +231,7 @@ export class Worker<E extends EventType> {
       this.#overtakers.recorded(events.slice(0, count));
       this.#overtakers.expect(events, member.leaseMs);
       const { poison, attempts = ATTEMPTS, signal } = this.#options;
-      const isLastAttempt = isSettled && fetched.attempt >= attempts;
+      const isLastAttempt = isSettled && fetched.attempt >= attempts && !exceedsQuota(failure?.error);
       if (failure && !(failure.error instanceof Park || (poison === "park" && isLastAttempt))) {
         this.#overtakers.giveUp(signal?.aborted ? undefined : events[count]?.partition);
       }
@@ -291,11 +292,9 @@ export class Worker<E extends EventType> {
         ? "POST /v1/groups/{name}/members/{member}/park"
         : "POST /v1/groups/{name}/members/{member}/retry";
     const index = "perEvent" in this.#handler ? count : undefined;
-    return this.#transport.request(
-      route,
-      { path, body: { batch, index, error: describe(failure.error) } },
-      options,
-    );
+    const body = { batch, index, error: describe(failure.error) };
+    const waits = exceedsQuota(failure.error) ? { quota_exceeded: true } : {};
+    return this.#transport.request(route, { path, body: { ...body, ...waits } }, options);
   }
 
   /** Runs the handler. Throws if the batch is lost during a failure. */
@@ -451,6 +450,12 @@ function checkConcurrency({ concurrency = 1, ordered }: ConsumeOptions, takesBat
 
 function hasCode(error: unknown, code: ErrorCode): boolean {
   return error instanceof AllsourceError && error.code === code;
+}
+
+/** Whether a quota has rejected the handler's output. The handler may have wrapped that error. */
+function exceedsQuota(error: unknown, depth = 8): boolean {
+  if (error instanceof QuotaExceededError) return true;
+  return depth > 0 && error instanceof Error && exceedsQuota(error.cause, depth - 1);
 }
 
 /** The text that the group stores. A node rejects a lone surrogate, which the cut can also leave. */

@@ -22,10 +22,11 @@ from allsource.client.consuming.prefetch import size_of
 from allsource.client.consuming.retry import RetryAbandoned
 from allsource.node.http.errors import BatchLost
 from allsource.storage.model.deletion.stored_errors import WHOLE_BATCH
-from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.errors import InvalidRequest, QuotaExceeded
 from allsource.storage.model.events import Event
 
-type Outcome = Literal["ack", "retry", "park"]
+type Outcome = Literal["ack", "retry", "park", "wait"]
+"""`wait` is a retry after a quota has rejected the worker's output. It is no attempt."""
 
 JOINED_BYTES_MAX = 1 << 20
 """A batch of this size takes no further call."""
@@ -224,7 +225,7 @@ class Batches:
         elif index is not None:
             handled, failed = events[:index], [events[index]]
         else:
-            handled, failed = [], events if outcome == "park" or len(events) == 1 else []
+            handled, failed = [], events if outcome != "retry" or len(events) == 1 else []
         if len(failed) > 1:  # an error goes with its event, and this one may quote any of them
             reason = WHOLE_BATCH
         for call, event in handled:
@@ -232,8 +233,7 @@ class Batches:
             if event is call.events[-1]:
                 call.result.set_result(None)
         for call, event in failed:
-            error = self._count_failure(call, event, reason, parks=outcome == "park")
-            error.event = event
+            error = self._count_failure(call, event, reason, outcome)
             if not call.result.done():
                 call.result.set_exception(error)
         if not handled and not failed:
@@ -247,14 +247,17 @@ class Batches:
         if reports.is_divisible:
             self._advanced(event.partition, event.position)
 
-    def _count_failure(self, call: _Call, event: Event, reason: str, *, parks: bool) -> ReportedError:
-        reports = call.reports[event.partition]
+    def _count_failure(self, call: _Call, event: Event, reason: str, outcome: Outcome) -> Exception:
+        if outcome == "wait":
+            return QuotaExceeded("a quota has rejected the worker's output")
+        reports, parks = call.reports[event.partition], outcome == "park"
         count = reports.failures[event.position] = reports.failures.get(event.position, 0) + 1
-        if not parks and count < self._attempts:
-            return ReportedError(reason)
-        error = _WorkersLastAttempt(reason, count, parks=parks)
-        if not call.is_single:
-            reports.last_attempts[event.position] = error
+        error = ReportedError(reason)
+        if parks or count >= self._attempts:
+            error = _WorkersLastAttempt(reason, count, parks=parks)
+            if not call.is_single:
+                reports.last_attempts[event.position] = error
+        error.event = event
         return error
 
     def _fail_whole(self, calls: list[_Call], reason: str) -> None:

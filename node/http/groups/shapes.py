@@ -321,3 +321,6 @@ class FailedBatch(msgspec.Struct, forbid_unknown_fields=True):
         | UnsetType
     ) = UNSET
     error: Annotated[str, Meta(description="The group stores its first 1000 characters.")] = ""
+    quota_exceeded: Annotated[
+        bool, Meta(description="For `retry`: a quota has rejected the output, so no attempt is used up.")
+    ] = False

@@ -476,8 +476,11 @@ def _check_current(batches: Batches, body: shapes.CurrentBatch) -> None:
 
 
 def _fail(batches: Batches, body: shapes.FailedBatch, outcome: Outcome) -> None:
+    index = None if body.index is UNSET else body.index
+    if body.quota_exceeded and outcome == "retry":
+        outcome = "wait"
     reason = body.error[:ERROR_CHARACTERS_MAX] or f"the worker sent `{outcome}` without an error"
-    batches.settle(body.batch, outcome, None if body.index is UNSET else body.index, reason)
+    batches.settle(body.batch, outcome, index, reason)
 
 
 async def _stop(member: HostedMember, *, is_replaced: bool = False) -> None:

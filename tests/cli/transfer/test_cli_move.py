@@ -30,7 +30,6 @@ from allsource.cli.transfer.exporter import export
 from allsource.cli.transfer.importer.storing import Storing
 from allsource.cli.transfer.move import moving
 from allsource.cli.transfer.move.groups import MovedGroup
-from allsource.cli.transfer.stream_state.stream_marks import stream_digest
 from allsource.client.consuming.consumer import handled_position
 from allsource.outbox import Outbox, Relay
 from allsource.outbox.schema import CREATE
@@ -39,6 +38,7 @@ from allsource.storage.model.deletion.deletions import LABEL_ERASURE_MARK
 from allsource.storage.model.errors import HistoryChanged, Rejected
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.stream_names.groups import scope_mark, scope_of
+from allsource.storage.model.stream_names.import_marks import stream_digest
 from allsource.storage.postgres.target import parse_target
 from allsource.storage.repository import open_repository
 from allsource.typed import Aggregate, EventTypes, Typed

@@ -6,6 +6,7 @@ import {
   HandlerFailedError,
   InvalidRequestError,
   Park,
+  QuotaExceededError,
   UnavailableError,
 } from "../../src/index.js";
 import { busy, failure, hang, ok, type Reply, refusal, reset, scripted, stored } from "../fake.js";
@@ -62,6 +63,13 @@ test("a worker reports the event that failed, and handles none after it", async 
     "ack m1 3",
     "leave m1",
   ]);
+});
+
+test("a worker reports that a quota has rejected its output", async () => {
+  const { client, log, options } = cluster({ fetch: [batch(1, 1)] });
+  const cause = new QuotaExceededError("quota_exceeded", "full");
+  await client.consume("g", () => Promise.reject(new Error("no invoice", { cause })), options);
+  assert.equal(log[2], "retry m1 1 0 Error: no invoice true");
 });
 
 test("a batch handler's failure names no event, whatever it throws", async () => {

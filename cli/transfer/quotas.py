@@ -1,0 +1,36 @@
+"""The quotas of namespaces, for the commands that must not stop halfway."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from allsource.storage.model.stream_names.namespaces import Namespace
+
+
+class Quota(NamedTuple):
+    """How many more bytes a namespace takes."""
+
+    namespace: Namespace
+    free_bytes: int
+
+    def covers(self, stream: str) -> bool:
+        return stream.startswith(self.namespace.stream_prefixes)
+
+    def shortage(self, size: int) -> str:
+        """Why the namespace may not take this many bytes; empty if it does."""
+        if size <= self.free_bytes:
+            return ""
+        return (
+            f"the namespace {self.namespace.name} has {self.free_bytes:,} bytes of its quota left, and may"
+            f" need {size:,}: have the quota raised"
+        )
+
+
+def quotas_in(view: Mapping[str, Any]) -> list[Quota]:
+    """The quotas in a cluster's status."""
+    return [
+        Quota(Namespace(each["name"], tuple(each["prefixes"])), max(0, quota - each["size_bytes"]))
+        for each in view.get("namespaces", ())
+        if (quota := each["quota_bytes"]) is not None
+    ]
