@@ -227,6 +227,9 @@ def test_export_and_import(teams, tmp_path, capsys):
         assert kept.position == 1
         target.user = "bank"
         target.load("--new-times", status=1)
+    teams.db.delete("{shop-3}/cart")
+    teams.load("--undelete", "--new-times", "--handle-again", "*")  # others' groups are hidden
+    assert teams.data("{shop-3}/cart") == {3: 1, 4: 2}
 
 
 @pytest.mark.parametrize("kind", STREAM_MARKS)
