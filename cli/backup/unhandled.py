@@ -15,8 +15,8 @@ from allsource.storage.model.cleanup.retention_plan import position_in
 from allsource.storage.model.entry import GAP, Entry, Mark, is_filler
 from allsource.storage.model.events import Event
 from allsource.storage.model.recovery.restore_point import GroupRewind
+from allsource.storage.model.stream_names.group_filter import groups_within
 from allsource.storage.model.stream_names.groups import (
-    group_exists,
     group_of_stream,
     group_owning,
     mark_of_group,
@@ -25,20 +25,20 @@ from allsource.storage.model.stream_names.groups import (
 _GROUP_MARK_PREFIX = mark_of_group("")
 
 
-def groups_in(restored: Iterable[Entry]) -> set[str]:
-    """The consumer groups that exist at the end of these restored logs."""
-    # By group, the type of the last record in the group's own stream. A scavenged part has no chunks.
-    newest = {
-        group: entry.events_of(located)[-1].type
+def groups_in(restored: Iterable[Entry]) -> dict[str, tuple[str, ...]]:
+    """The consumer groups that exist at the end of these restored logs, with the prefixes that their
+    filters allow."""
+    return groups_within(
+        event
         for entry in restored
         for located in entry.located_parts()
-        if located.part.chunks and (group := group_of_stream(located.part.stream))
-    }
-    return {group for group, event_type in newest.items() if group_exists(event_type)}
+        if located.part.chunks and group_of_stream(located.part.stream)  # a scavenged part has no chunks
+        for event in entry.events_of(located)
+    )
 
 
 def groups_that_need(
-    groups: set[str],
+    groups: Mapping[str, tuple[str, ...]],
     missing: Mapping[str, tuple[int, int]],
     restored: Iterable[Entry],
     horizon_us: int | None,
@@ -53,7 +53,7 @@ def groups_that_need(
         rewind.read([entry])
         scan.read(entry)
     positions = rewind.positions()
-    return {group for group in groups if scan.lacks_events_for(group, positions.get(group, 0))}
+    return {name for name in groups if scan.lacks_events_for(name, groups[name], positions.get(name, 0))}
 
 
 class _PartitionScan:
@@ -98,12 +98,12 @@ class _PartitionScan:
         first, last = self._missing[event.stream]
         return first <= event.version <= last
 
-    def lacks_events_for(self, group: str, position: int) -> bool:
+    def lacks_events_for(self, group: str, within: tuple[str, ...], position: int) -> bool:
         """Whether a group that continues after `position` needs a missing event."""
         if any(self._parked.get(group, {}).values()):
             return True
         # The group's marks show which streams its filter may select.
-        reader = position_in(self._marks.get, group)
+        reader = position_in(self._marks.get, group, within)
         return any(
             reader.may_need(stream) and self._last_missing.get(stream, self._last_unattributed) > position
             for stream in self._missing

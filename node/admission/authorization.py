@@ -39,12 +39,13 @@ from allsource.cluster.protocol.requests import (
     Request,
 )
 from allsource.node.admission.grants import Rights, Role
+from allsource.node.admission.holds import held_by
 from allsource.node.admission.users import User
 from allsource.storage.model.appends.append import deletion_in
 from allsource.storage.model.appends.append_fields import Grant, options_in
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.deletion.deletions import ERASURE_MARKS, LABEL_ERASURE_MARK
-from allsource.storage.model.errors import AccessDenied, InvalidRequest
+from allsource.storage.model.errors import AccessDenied, Corrupt, InvalidRequest
 from allsource.storage.model.partition import (
     DELETIONS,
     GROUPS,
@@ -80,6 +81,8 @@ def refusal(user: User, request: Request) -> AccessDenied | None:
     if user.is_superuser:
         return None
     lack = CHECKS[type(request)](user.rights, request)
+    if lack is None and type(request) is AppendRequest and user.is_in_namespace:
+        lack = _hold(user.rights, request)
     return None if lack is None else denied(user, lack)
 
 
@@ -134,6 +137,16 @@ def _guards_erasures(rights: Rights, mark: str, *roles: Role) -> bool:
     """Whether one of these roles covers the mark. In a namespace, it covers none of other streams."""
     granted = rights.roles if mark == LABEL_ERASURE_MARK else rights.plain_roles
     return mark.startswith(ERASURE_MARKS) and not granted.isdisjoint(roles)
+
+
+def _hold(rights: Rights, request: AppendRequest) -> MissingGrant | None:
+    """Check that the user may read what the append makes retention keep."""
+    if rights.read_streams.covers_all():
+        return None
+    try:
+        return next(filter(None, (CHECKS[type(read)](rights, read) for read in held_by(request))), None)
+    except Corrupt:
+        return MissingGrant("read", "all streams", advice="The append has a malformed record of a group")
 
 
 def _append_to(rights: Rights, stream: str) -> MissingGrant | None:

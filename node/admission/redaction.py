@@ -40,10 +40,11 @@ from allsource.node.admission.grants import Rights
 from allsource.node.admission.users import User
 from allsource.storage.model.chunks import Chunk, pack_chunks, pack_events, unpack_chunk
 from allsource.storage.model.deletion.deletions import record_in
+from allsource.storage.model.deletion.retention import policy_chunks, stored_policies
 from allsource.storage.model.deletion.stored_errors import HIDDEN, error_in, without_error
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.events import NewEvent
-from allsource.storage.model.partition import DELETIONS, GROUPS, SYSTEM_PREFIX, tag_of
+from allsource.storage.model.partition import DELETIONS, GROUPS, POLICY_STREAM, SYSTEM_PREFIX, tag_of
 
 HIDDEN_STREAM, HIDDEN_TYPE = "$hidden", "Hidden"
 """The placeholders for a hidden stream's name and its event types."""
@@ -67,6 +68,8 @@ def redacting(user: User, request: Request, reply: Reply) -> Reply:
     """Wrap `reply` to redact the response, or return it unchanged if nothing needs hiding."""
     if not user.is_superuser and _may_have_errors(request) and not user.rights.read_streams.covers_all():
         reply = partial(_reply_without_errors, user.rights, reply)
+    if not user.sees_all_policies and _may_have_policies(request):
+        reply = partial(_reply_with_own_policies, user, reply)
     if type(request) is ReadStream and request.stream.startswith(DELETIONS):
         if user.is_superuser or user.has("ops"):
             return reply
@@ -119,6 +122,37 @@ def _reply_for_caller(user: User, reply: Reply, outcome: Result | AllsourceError
         prefix = next((each.prefixes[0] for each in user.namespaces("consume")), "")
         outcome = ClusterView({**outcome.value, "tag_bytes": user.limits.tag_bytes, "mark_prefix": prefix})
     reply(outcome)
+
+
+def _may_have_policies(request: Request) -> bool:
+    return type(request) is FindEventId or (type(request) is ReadStream and request.stream == POLICY_STREAM)
+
+
+def _reply_with_own_policies(user: User, reply: Reply, outcome: Result | AllsourceError) -> None:
+    if isinstance(outcome, StreamPage | PartitionPage):
+        outcome = outcome._replace(slices=tuple([_own_policies(user, each) for each in outcome.slices]))
+    reply(outcome)
+
+
+def _own_policies(user: User, piece: ChunkSlice) -> ChunkSlice:
+    if piece.stream != POLICY_STREAM or piece.chunk.count != 1:
+        return piece
+    [(event_id, kind, data, metadata, _)] = unpack_chunk(piece.chunk)
+    seen = tuple([each for each in stored_policies(kind, data) if user.sees_policy(each.prefix)])
+    return replace(piece, chunk=policy_chunks(seen, event_id, metadata)[0])
+
+
+def _own_retention(view: dict[str, Any], user: User) -> dict[str, Any]:
+    """What a namespace's user sees of retention in the status. Another's group stays unnamed."""
+    holds = []
+    for hold in view.get("retention_holds") or ():
+        if user.rights.consume.covers(hold["group"]) and user.sees_policy(hold["prefix"]):
+            holds.append(hold)
+        elif user.rights.delete_streams.covers_all(hold["prefix"]):
+            holds.append({**hold, "group": HIDDEN_STREAM})
+    if suspended := view.get("suspended_policies"):
+        suspended = [each for each in suspended if user.sees_policy(each["prefix"])]
+    return {"retention_holds": holds, "suspended_policies": suspended}
 
 
 def _may_have_errors(request: Request) -> bool:
@@ -251,6 +285,8 @@ def _public_status(view: dict[str, Any], user: User) -> dict[str, Any]:
     warnings = [each for each in view.get("warnings", ()) if each["kind"] not in ("settings", "namespace")]
     nodes = [{**each, "catch_up_bytes_per_s": None} for each in view.get("nodes", ())]
     public = {"warnings": warnings, "partitions": partitions, "moves": moves}
+    if user.is_in_namespace:
+        public |= _own_retention(view, user)
     if namespaces := view.get("namespaces"):
         public["namespaces"] = [
             each for each in namespaces if _may_see(user, each["name"], each["prefixes"])

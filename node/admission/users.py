@@ -79,6 +79,25 @@ class User:
         grants = [grant for grant in self.grants if role is None or role in grant.roles]
         return tuple(dict.fromkeys([grant.namespace for grant in grants if grant.namespace is not None]))
 
+    @cached_property
+    def is_in_namespace(self) -> bool:
+        """Whether a grant names a namespace."""
+        return bool(self.namespaces())
+
+    @cached_property
+    def sees_all_policies(self) -> bool:
+        """False for the user of a namespace, unless it has `ops` or a grant on all streams."""
+        streams = self.rights.read_streams, self.rights.delete_streams
+        return not self.is_in_namespace or self.has("ops") or any(each.covers_all() for each in streams)
+
+    def sees_policy(self, prefix: str) -> bool:
+        """Whether the user sees all retention policies, or may read or delete a stream with this prefix."""
+        return self.sees_all_policies or any(
+            streams.covers_all(prefix)
+            or any(name.startswith(prefix) for name in (*streams.beginnings, *streams.whole))
+            for streams in (self.rights.read_streams, self.rights.delete_streams)
+        )
+
     @property
     def credentials(self) -> tuple[str, ...]:
         """What authenticates as this user: the token digests, and `CERTIFICATE` if allowed."""

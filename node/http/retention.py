@@ -1,5 +1,7 @@
 """`/v1/retention`: read, replace and resume the retention policies.
 
+A namespace's user sees and replaces only a part of them (`node.retention.policies`).
+
 The version of the policies is the `ETag`. A change with `If-Match` does nothing unless it is current, and
 one without it can only add policies.
 
@@ -11,6 +13,7 @@ results for one partition can differ, and the largest counts.
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -32,8 +35,16 @@ from allsource.node.http.responses import respond
 from allsource.node.http.submission import ServiceRoutes
 from allsource.node.observe.audit import Audit
 from allsource.node.peer_requests import PeerRequests
-from allsource.node.requests.internal import within
-from allsource.node.retention.policies import affected_prefixes, authorize, change_policies, read_policies
+from allsource.node.requests.internal import SubmitSystem, within
+from allsource.node.retention.policies import (
+    affected_prefixes,
+    authorize,
+    change_policies,
+    looks_same,
+    merged,
+    read_policies,
+    seen_by,
+)
 from allsource.node.retention.service import Effect
 from allsource.storage.model.appends.append import AppendPart, AppendRequest
 from allsource.storage.model.arguments import NUMBER_MAX
@@ -224,32 +235,38 @@ class RetentionRoutes(ServiceRoutes):
                 and (stored := await stored_event(submit, [home], receipt_id(identity)))
             ):
                 return _repeated(request, StoredPolicies.of(stored), given)
-            if not _matches(request, old.version):
+            if not await _matches(request, submit, old):
                 raise PreconditionFailed(
                     f'If-Match is not the current ETag, "{old.version}" with its quotes; nothing was'
                     " changed. Read the policies again, and repeat the change"
                 )
-            policies = old.policies if given is None else given
+            seen = seen_by(caller.user, old)
+            policies = seen.policies if given is None else given
             new = StoredPolicies(policies, old.version, old.suspended and not resumes)
-            old.check_prefixes(policies)
+            seen.check_prefixes(policies)
             if is_dry:
-                prefixes = affected_prefixes(old, policies, resumes=resumes and old.suspended)
+                new = new._replace(policies=merged(caller.user, old, policies))
+                prefixes = affected_prefixes(
+                    caller.user, old, new.policies, resumes=resumes and old.suspended
+                )
                 authorize(caller.user, prefixes)
                 preview = self._preview(request, new, prefixes, is_local=is_local)
                 return _respond(request, new, **await _while_connected(request, preview))
             if "If-Match" not in request.headers:
                 with suppress(AccessDenied):  # `change_policies` raises and audits it
-                    authorize(caller.user, affected_prefixes(old, policies, resumes=False))
-                    old.check_none_replaced(policies, "send the ETag of GET /v1/retention as If-Match")
-            if new == old and not needs_receipt:  # else a late copy could undo the next change
+                    authorize(caller.user, affected_prefixes(caller.user, seen, policies, resumes=False))
+                    seen.check_none_replaced(policies, "send the ETag of GET /v1/retention as If-Match")
+            if new == seen and not needs_receipt:  # else a late copy could undo the next change
                 return _respond(request, old)
             chunks = policy_chunks(policies, receipt_id(identity), RESUMED if resumes else b"")
             append = AppendRequest((AppendPart(POLICY_STREAM, old.version, chunks),))
             try:
-                await change_policies(submit, self.audit, caller.user, request.remote or "", append)
+                result = await change_policies(
+                    submit, self.audit, caller.user, request.remote or "", append
+                )
             except WrongExpectedVersion:
                 continue
-            return _respond(request, new._replace(version=old.version + 1))
+            return _respond(request, new._replace(version=result.streams[0].last_version))
 
     async def _preview(
         self, request: web.Request, new: StoredPolicies, prefixes: list[str], *, is_local: bool
@@ -284,7 +301,7 @@ class RetentionRoutes(ServiceRoutes):
             "effects": [effect._asdict() for effect in sums.values()],
             "partitions_examined": len(by_partition),
             "is_upper_bound": overestimates or (is_partial and has_size and not is_local),
-            "warnings": scope_warnings(new.policies, prefixes),
+            "warnings": scope_warnings(seen_by(caller_of(request).user, new).policies, prefixes),
             **more,
         }
 
@@ -332,6 +349,7 @@ async def _policies_in(request: web.Request) -> Policies | None:
 
 def _repeated(request: web.Request, stored: StoredPolicies, given: Policies | None) -> web.Response:
     """The response to a request whose key has already stored policies."""
+    stored = seen_by(caller_of(request).user, stored)
     if given is not None and encode_policies(given) != encode_policies(stored.policies):
         raise EventIdConflict("this request's key was used for other policies; nothing was changed")
     return _respond(request, stored)
@@ -347,13 +365,20 @@ def _incomplete(unexamined: list[int], failures: list[str]) -> Unavailable:
     return Unavailable(f"the dry run cannot cover the whole cluster: {'; '.join(reasons)}")
 
 
-def _matches(request: web.Request, version: int) -> bool:
-    """Whether `If-Match` allows this version. A proxy that compresses responses makes the tag weak."""
+async def _matches(request: web.Request, submit: SubmitSystem, newest: StoredPolicies) -> bool:
+    """Whether `If-Match` allows these policies. A proxy that compresses responses makes the tag weak."""
     tags = ",".join(request.headers.getall("If-Match", ("*",))).split(",")
-    return any(tag.strip() in ("*", f'"{version}"', f'W/"{version}"') for tag in tags)
+    if any(tag.strip() in ("*", f'"{newest.version}"', f'W/"{newest.version}"') for tag in tags):
+        return True
+    match = re.fullmatch(r'(?:W/)?"([0-9]{1,18})"', tags[0].strip())
+    if match is None or (version := int(match[1])) > newest.version:
+        return False
+    earlier = await read_policies(submit, version) if version else StoredPolicies()
+    return looks_same(caller_of(request).user, earlier, newest)
 
 
 def _respond(request: web.Request, stored: StoredPolicies, **more: Any) -> web.Response:
+    stored = seen_by(caller_of(request).user, stored)
     body = {"policies": [policy.as_json() for policy in stored.policies], **more}
     if stored.suspended:
         body["suspended"] = True

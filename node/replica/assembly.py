@@ -484,6 +484,7 @@ def _build_retention(base: _Base, suspension: Suspension) -> Retention:
         earliest_us=base.earliest_us,
         timestamp_us=base.timestamp_us,
         log=context.log,
+        users=context.users,
     )
 
 

@@ -1,8 +1,9 @@
 """Reads and changes the cluster's retention policies, for both APIs.
 
-A change replaces all policies, and needs the role `delete` under each prefix where it can delete events.
-That depends on the stored policies, so `admission.authorization` cannot decide it. The change expects the
-version that it was compared with, and so cannot overwrite a policy that was not compared.
+A change replaces the policies that its user sees, and the node keeps the others. It needs the role `delete`
+under each prefix where it can delete events. That depends on the stored policies, so
+`admission.authorization` cannot decide it. The change expects the version that it was compared with, and so
+cannot overwrite a policy that was not compared. A later version will do if it looks the same to the user.
 
 Suspended policies stay suspended unless the change asks to resume them (rule 132). The node enforces that,
 so it holds for every client.
@@ -21,12 +22,19 @@ from allsource.node.requests.internal import SubmitSystem, call
 from allsource.storage.model.appends.append import policies_set_by, policy_request
 from allsource.storage.model.chunks import unpack_chunks
 from allsource.storage.model.deletion.retention import (
+    POLICIES_MAX,
     RESUMED,
     Policies,
     StoredPolicies,
     changed_prefixes,
 )
-from allsource.storage.model.errors import AllsourceError, NotFound, WrongExpectedVersion
+from allsource.storage.model.errors import (
+    AllsourceError,
+    EventIdConflict,
+    InvalidRequest,
+    NotFound,
+    WrongExpectedVersion,
+)
 from allsource.storage.model.expected import ANY
 from allsource.storage.model.partition import POLICY_STREAM
 
@@ -41,8 +49,41 @@ async def read_policies(submit: SubmitSystem, version: int = 0) -> StoredPolicie
     return StoredPolicies.of(events[0]) if events else StoredPolicies()
 
 
-def affected_prefixes(old: StoredPolicies, new: Policies, *, resumes: bool) -> list[str]:
-    """The prefixes under which a change can delete events."""
+def seen_by(user: User, stored: StoredPolicies) -> StoredPolicies:
+    """The part of the policies that the user sees."""
+    return stored._replace(
+        policies=tuple([each for each in stored.policies if user.sees_policy(each.prefix)])
+    )
+
+
+def looks_same(user: User, earlier: StoredPolicies, newest: StoredPolicies) -> bool:
+    """Whether a user who does not see all policies may take one version for the other."""
+    is_same = seen_by(user, earlier) == seen_by(user, newest)._replace(version=earlier.version)
+    return is_same and not user.sees_all_policies
+
+
+def merged(user: User, old: StoredPolicies, given: Policies) -> Policies:
+    """The `given` policies, and the stored ones that the user does not see. Raises `AccessDenied`, or
+    `InvalidRequest` if the user would take more than half of the room that the others have left."""
+    if user.sees_all_policies:
+        return given
+    authorize(user, [policy.prefix for policy in given if not user.sees_policy(policy.prefix)])
+    hidden = [policy for policy in old.policies if not user.sees_policy(policy.prefix)]
+    most = max(len(old.policies) - len(hidden), (POLICIES_MAX - len(hidden)) // 2)
+    if len(given) > most:
+        raise InvalidRequest(
+            f"user {user.name} can have at most {most} retention policies, because all namespaces share"
+            f" {POLICIES_MAX}; nothing was changed. Combine policies under a shorter prefix"
+        )
+    return (*hidden, *given)
+
+
+def affected_prefixes(user: User, old: StoredPolicies, new: Policies, *, resumes: bool) -> list[str]:
+    """The prefixes under which a change can delete events. Raises `AccessDenied` if it would resume the
+    policies and timers of other namespaces."""
+    if resumes and user.is_in_namespace and not user.rights.delete_streams.covers_all():
+        advice = "Resuming also fires the timers of other namespaces, so ask an operator"
+        raise denied(user, MissingGrant("delete", "all streams", advice=advice))
     resumed = [policy.prefix for policy in new] if resumes else []
     return sorted({*changed_prefixes(old.policies, new), *resumed})
 
@@ -82,20 +123,25 @@ async def change_policies(
 
 
 async def _store(
-    submit: SubmitSystem, user: User, new: Policies, event_id: bytes, expected: int, *, resumes: bool
+    submit: SubmitSystem, user: User, given: Policies, event_id: bytes, expected: int, *, resumes: bool
 ) -> tuple[AppendResult, list[str]]:
+    old = await read_policies(submit, max(expected, 0)) if expected else StoredPolicies()
+    if expected not in (ANY, old.version):
+        raise WrongExpectedVersion(POLICY_STREAM, expected, old.version)
     while True:
-        old = await read_policies(submit, max(expected, 0)) if expected else StoredPolicies()
-        if expected not in (ANY, old.version):
-            raise WrongExpectedVersion(POLICY_STREAM, expected, old.version)
-        prefixes = affected_prefixes(old, new, resumes=resumes)
+        new = merged(user, old, given)
+        prefixes = affected_prefixes(user, old, new, resumes=resumes)
         authorize(user, prefixes)
         request = policy_request(new, event_id, old.version, old.next_metadata(resumes=resumes))
         try:
             return await call(submit, request, AppendResult), prefixes
-        except WrongExpectedVersion:
-            if expected != ANY:
+        except (WrongExpectedVersion, EventIdConflict) as error:
+            earlier, old = old, await read_policies(submit)
+            # A retry has other content if its first attempt was merged with a later version.
+            if isinstance(error, EventIdConflict) and (user.sees_all_policies or old == earlier):
                 raise
+            if expected != ANY and not looks_same(user, earlier, old):
+                raise WrongExpectedVersion(POLICY_STREAM, expected, old.version) from None
 
 
 class NativeChanges:

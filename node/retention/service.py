@@ -2,11 +2,11 @@
 
 A round plans over this node's committed log (`model.cleanup.retention_plan`), and submits the truncations
 of the partitions that it leads as any client would. A truncation names a version, so it stays correct if
-the leader changes meanwhile. Before each batch, the round confirms that the policies are still the same,
+the leader changes meanwhile. Before each batch, the round confirms that its policy is still the same,
 and leaves out the streams that a consumer group may need again.
 
 Each policy has a *pass* of its own, and the passes take turns. A long one continues in the next rounds,
-which start new passes for the other policies.
+which start new passes for the other policies. A change restarts only the passes that it concerns.
 
 Until the first policy is set, a node with a replica of the policies' partition makes no request.
 """
@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -23,19 +23,17 @@ from structlog.typing import FilteringBoundLogger
 
 from allsource.cluster.protocol.requests import (
     AppendResult,
-    ListStreams,
     MarkState,
     PartitionPage,
     ReadMark,
     ReadPartition,
-    ReadStream,
-    StreamPage,
-    StreamsPage,
 )
 from allsource.cluster.shell.replica import Replica
+from allsource.node.admission.users import Users
 from allsource.node.observe.log_backoff import LogBackoff
 from allsource.node.requests.background import Background
 from allsource.node.requests.internal import SubmitSystem, call, gather_all
+from allsource.node.retention.groups import KnownGroups, default_prefixes, existing_groups
 from allsource.node.retention.suspension import Suspension
 from allsource.storage.groups.group_records import apply_link, parked_event
 from allsource.storage.interface import Storage
@@ -56,17 +54,21 @@ from allsource.storage.model.cleanup.retention_plan import (
 from allsource.storage.model.cleanup.retention_plan import Hold as Hold
 from allsource.storage.model.cleanup.retention_sizes import RetentionLog
 from allsource.storage.model.deletion.deletions import expiry
-from allsource.storage.model.deletion.retention import Policies, RetentionPolicy, StoredPolicies, policy_for
+from allsource.storage.model.deletion.retention import (
+    Policies,
+    RetentionPolicy,
+    StoredPolicies,
+    policy_for,
+    policy_scope,
+)
 from allsource.storage.model.entry import Entry, LocatedPart
 from allsource.storage.model.errors import AllsourceError, Unavailable
 from allsource.storage.model.events import new_event_id
 from allsource.storage.model.history import unstamped
-from allsource.storage.model.partition import GROUPS, POLICY_STREAM, partition_of, partition_of_tag
+from allsource.storage.model.partition import POLICY_STREAM, partition_of, partition_of_tag
 from allsource.storage.model.recovery.forced import RESTORED
 from allsource.storage.model.stream_names.groups import (
     DELETED,
-    group_exists,
-    group_of_stream,
     mark_of_group,
     parked_stream,
 )
@@ -91,26 +93,8 @@ _STEP = 1024
 """How many parked events are indexed in one step."""
 _REPLICA_DROPPED = "this node gave up a replica while it applied retention; try again"
 
-
-async def existing_groups(submit: SubmitSystem, partitions: int) -> list[str]:
-    """The names of all groups, by linearizable reads. Raises `Unavailable` if a partition is."""
-
-    async def in_partition(partition: int) -> list[str]:
-        names, request = [], ListStreams(partition, GROUPS, limit=500)
-        while True:
-            page = await call(submit, request, StreamsPage)
-            for info in page.streams:
-                if name := group_of_stream(info.stream):
-                    newest = await call(submit, ReadStream(info.stream, 0, 1, forward=False), StreamPage)
-                    if any(group_exists(event.type) for event in newest.events()):
-                        names.append(name)
-            if not page.next_after:
-                return names
-            request = request._replace(after=page.next_after)
-
-    return sorted(
-        name for names in await gather_all(map(in_partition, range(partitions))) for name in names
-    )
+Groups = Mapping[str, tuple[str, ...]]
+"""By name, the `GroupPosition.within` of each group."""
 
 
 class GroupPositions:
@@ -118,7 +102,7 @@ class GroupPositions:
 
     A group exists until it is deleted, with or without members. Each claim of a partition records the
     prefix that the member follows (`groups.scope_mark`). Without such a record for the current claim, the
-    group counts as following every stream: it was reset, or has not claimed the partition yet.
+    group follows all that its filter allows: it was reset, or has not claimed the partition yet.
     """
 
     def __init__(self, store: RetentionLog, pace: Pace) -> None:
@@ -127,7 +111,7 @@ class GroupPositions:
         self._parked: dict[int, dict[str, _Parked]] = {}
 
     def read(
-        self, partition: int, bound: int, groups: Sequence[str]
+        self, partition: int, bound: int, groups: Groups
     ) -> Generator[None, None, list[GroupPosition]]:
         """The groups as of the committed log index `bound`. Yields after each short step."""
         known = self._parked.get(partition, {})
@@ -135,22 +119,26 @@ class GroupPositions:
             name: known.get(name) or _Parked(self._store, partition, name) for name in groups
         }
         positions = []
-        for name in groups:
+        for name, within in groups.items():
             yield from parked[name].follow(bound, self._pace)
-            position = yield from self._pace.read(self._position, partition, name, bound)
+            position = yield from self._pace.read(self._position, partition, name, within, bound)
             positions.append(position._replace(parked=parked[name].versions))
         return positions
 
     def may_need_more(
-        self, partition: int, stream: str, planned: Sequence[GroupPosition], groups: Sequence[str]
+        self, partition: int, stream: str, planned: Sequence[GroupPosition], groups: Groups
     ) -> bool:
         """Whether a group that follows the stream was created, reset or claimed again since `read` returned
         `planned`. Uncommitted entries count, because they precede any truncation that is submitted now."""
-        current = (self._position(partition, name, NUMBER_MAX) for name in groups)
+        current = (
+            self._position(partition, name, within, NUMBER_MAX)
+            for name, within in groups.items()
+            if stream.startswith(within)
+        )
         return may_need_more(stream, planned, current)
 
-    def _position(self, partition: int, group: str, bound: int) -> GroupPosition:
-        return position_in(lambda name: self._store.mark(partition, name, index_max=bound), group)
+    def _position(self, partition: int, group: str, within: tuple[str, ...], bound: int) -> GroupPosition:
+        return position_in(lambda name: self._store.mark(partition, name, index_max=bound), group, within)
 
 
 class _Parked:
@@ -215,7 +203,7 @@ class _PlannerRun(NamedTuple):
     progress: GroupPositions
     hosted: Mapping[int, object]
     """The Raft groups whose logs it reads."""
-    names: Sequence[str]
+    names: Groups
     """The consumer groups that it waits for."""
     groups: dict[int, list[GroupPosition]]
     """Their progress by partition, which the run fills in."""
@@ -249,6 +237,7 @@ class Retention:
         earliest_us: Callable[[], int],
         timestamp_us: Callable[[], int],
         log: FilteringBoundLogger,
+        users: Callable[[], Users],
     ) -> None:
         """`hosted` is a live view of the Raft groups on this node. Rounds use `earliest_us`, a time that
         has certainly passed, or 0. A preview uses `timestamp_us`, the time of a new event, so that a slow
@@ -262,14 +251,16 @@ class Retention:
         self._earliest_us = earliest_us
         self._timestamp_us = timestamp_us
         self._log = log
+        self._users = users
+        self._known_groups: KnownGroups = {}
         self._failures = LogBackoff(steady_us)
         self._planner, self._positions = self._without_caches(())
         self._cached_groups: Mapping[int, object] = {}
         """The Raft groups whose logs these two may have read."""
         self._passes: deque[_Pass] = deque()
         """The unfinished passes, in the order of their turns."""
-        self._passes_version = 0
-        """The version of the policies that they apply."""
+        self._scopes: dict[str, object] = {}
+        """By prefix, the `policy_scope` that its pass applies."""
         self._pass_at: dict[str, int] = {}
         """By prefix, the earliest start of the next pass."""
         self._needs_exact: set[str] = set()
@@ -317,7 +308,7 @@ class Retention:
         self._is_awaited += 1
         try:
             async with self._lock:
-                self._passes_version = -1  # the running passes do not cover the newest events
+                self._scopes = {}  # the running passes do not cover the newest events
                 while not await self._round() or self._needs_exact:
                     pass
         finally:
@@ -375,8 +366,7 @@ class Retention:
         pause_us = PAUSE_US
         try:
             async with self._lock:
-                while not await self._round():
-                    pass
+                await self._round()
             pause_us = max(PAUSE_US, 3 * self._preparation_us)
             if self._passes:
                 pause_us = 0
@@ -393,38 +383,35 @@ class Retention:
             self._log.warning("retention is postponed", reason=error.message)
 
     async def _round(self) -> bool:
-        """Returns False if the policies changed meanwhile. A pass that fails does not end the others."""
+        """Returns False if a policy changed meanwhile. That, or a failure, ends only its own pass."""
         began_us = self._steady_us()
         await self._start_passes()
         self._preparation_us = self._steady_us() - began_us
         until_us = self._steady_us() + max(ROUND_US, 3 * self._preparation_us)
         failure: AllsourceError | None = None
+        is_current = True
         while self._passes and self._steady_us() < until_us:
             try:
-                if not await self._take_turn(self._passes.popleft()):
-                    return False
+                is_current &= await self._take_turn(self._passes.popleft())
             except AllsourceError as error:
                 failure = error
         if failure is not None:
             raise failure
-        return True
+        return is_current
 
     async def _start_passes(self) -> None:
-        """Start a pass for each policy that is due and has none. After a change, all start again."""
-        stored = self._learn(await self._suspension.policies())
-        policies = stored.in_effect
+        """Start a pass for each policy that is due and has none. A changed one starts again."""
+        policies = self._learn(await self._suspension.policies()).in_effect
         names, hosted = await self._groups_for(policies), self._data_groups()
         if any(policy.size for policy in policies):  # an outdated replica may count deleted events
             hosted = await self._current(hosted, ())
-        if policies != self._planner.policies or not self._still_hosts(self._cached_groups):
+        if not self._still_hosts(self._cached_groups):
             self._planner, self._positions = self._without_caches(policies)
             self._passes.clear()
+        if policies != self._planner.policies:
+            self._planner, _ = self._without_caches(policies)
         planner, self._cached_groups = self._planner, self._data_groups()
-        if stored.version != self._passes_version:
-            self._passes.clear()
-            self._passes_version, self._pass_at = stored.version, {}
-            self._needs_exact = {policy.prefix for policy in policies}
-            self.holds = [hold for hold in self.holds if hold.prefix in self._needs_exact]
+        self._forget_changed(policies)
         run = _PlannerRun(planner, self._positions, hosted, names, {})
         bounds = await self._read_groups(run)
         # Followers plan too if a group can hold events back, so that every node's status names the group.
@@ -443,6 +430,15 @@ class Retention:
                 )
                 self._passes.append(_Pass(policy, run, steps, now))
 
+    def _forget_changed(self, policies: Policies) -> None:
+        """End the passes of changed and removed policies. The next pass of a changed one is exact."""
+        scopes = {policy.prefix: policy_scope(policies, policy) for policy in policies}
+        same = {prefix for prefix, scope in scopes.items() if self._scopes.get(prefix) == scope}
+        self._passes = deque(each for each in self._passes if each.policy.prefix in same)
+        self._pass_at = {prefix: at for prefix, at in self._pass_at.items() if prefix in same}
+        self._needs_exact = scopes.keys() - (same - self._needs_exact)
+        self._scopes, self.holds = scopes, [hold for hold in self.holds if hold.prefix in scopes]
+
     async def _take_turn(self, current: _Pass) -> bool:
         """Advance a pass, and queue it again unless it has ended. Returns False as `_truncate` does."""
         batch, prefix = current.batch, current.policy.prefix
@@ -452,7 +448,7 @@ class Retention:
             if expired.events and self._replica.is_leader(expired.partition):
                 batch.append(expired)
         is_ready = len(batch) == BATCH or (is_done and batch)
-        if is_ready and not await self._truncate(current.run, batch, self._passes_version):
+        if is_ready and not await self._truncate(current.run, batch, current.policy):
             return False
         if is_done:
             now, others = self._steady_us(), [hold for hold in self.holds if hold.prefix != prefix]
@@ -463,16 +459,17 @@ class Retention:
             self._passes.append(current)
         return True
 
-    async def _truncate(self, run: _PlannerRun, batch: list[Expired], version: int) -> bool:
-        """Commit and clear the batch. Returns False instead if the policies no longer have this version."""
-        policies = run.planner.policies
-        names = await self._groups_for(policies)
-        if (await self._suspension.policies()).version != version:
+    async def _truncate(self, run: _PlannerRun, batch: list[Expired], policy: RetentionPolicy) -> bool:
+        """Commit and clear the batch. Returns False instead if its policy has changed."""
+        names = await self._groups_for((policy,))
+        newest = (await self._suspension.policies()).in_effect
+        if policy not in newest or policy_scope(newest, policy) != policy_scope(
+            run.planner.policies, policy
+        ):
             return False
 
         async def truncate(expired: Expired) -> None:
-            policy, planned = policy_for(policies, expired.stream), run.groups[expired.partition]
-            assert policy is not None
+            planned = run.groups[expired.partition]
             # Nothing is awaited between this check and the request, which is queued behind the log's end.
             is_needed = policy.wait_for_groups and await self._background.run(
                 run.progress.may_need_more, expired.partition, expired.stream, planned, names
@@ -487,12 +484,16 @@ class Retention:
         batch.clear()
         return True
 
-    async def _groups_for(self, policies: Policies) -> list[str]:
+    async def _groups_for(self, policies: Policies) -> Groups:
         if not any(policy.wait_for_groups for policy in policies):
-            return []
-        return await existing_groups(self._submit, self._storage.partition_count)
+            return {}
+        groups = await existing_groups(self._submit, self._storage.partition_count, self._known_groups)
+        return {
+            name: each.or_else(() if each.is_defined else default_prefixes(self._users(), name))
+            for name, each in groups.items()
+        }
 
-    async def _current(self, hosted: Mapping[int, object], names: Sequence[str]) -> dict[int, object]:
+    async def _current(self, hosted: Mapping[int, object], names: Iterable[str]) -> dict[int, object]:
         """Those replicas that soon have their leader's events, and its positions of these groups."""
 
         async def is_current(partition: int) -> bool:

@@ -10,9 +10,8 @@ from allsource.storage.model.cleanup.followers import MARKS, TAG_NUMBERS, Follow
 from allsource.storage.model.cleanup.retention_plan import GroupPosition, position_in
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.partition import GROUPS, PARTITION_COUNT, partition_of_tag
+from allsource.storage.model.stream_names.group_filter import DEFINITIONS_MAX, groups_within
 from allsource.storage.model.stream_names.groups import (
-    group_exists,
-    group_of_stream,
     mark_of_group,
     parked_stream,
 )
@@ -24,10 +23,11 @@ LINKS_AT_ONCE = 1000
 
 
 # `lookups` explains the form of the statements.
-_GROUPS = """
-    SELECT stream_id,
-           (SELECT event_type FROM events WHERE stream_id = s.stream_id ORDER BY version DESC LIMIT 1)
-    FROM event_streams s WHERE stream_id BETWEEN $1 AND $2 AND stream_id NOT LIKE '%/%/%' ORDER BY stream_id
+_GROUPS = f"""
+    SELECT found.* FROM event_streams s, LATERAL (
+        SELECT {EVENT_COLUMNS} FROM events WHERE stream_id = s.stream_id
+        ORDER BY version DESC LIMIT {DEFINITIONS_MAX}) AS found
+    WHERE s.stream_id BETWEEN $1 AND $2 AND s.stream_id NOT LIKE '%/%/%'
 """
 _MARKS = """
     SELECT found.* FROM unnest($1::integer[]) AS wanted, LATERAL (
@@ -45,14 +45,13 @@ _LINKS = f"""
 
 async def positions(fetch: Fetch, partitions: Sequence[int]) -> dict[int, list[GroupPosition]]:
     """The existing groups in each of these partitions, without their parked events."""
-    streams = await fetch(_GROUPS, GROUPS, prefix_end(GROUPS))
-    names = [group_of_stream(stream) for stream, newest in streams if group_exists(newest)]
+    within = groups_within(sorted(events_of(await fetch(_GROUPS, GROUPS, prefix_end(GROUPS)))))
     marks: dict[int, dict[str, Mark]] = {partition: {} for partition in partitions}
-    if names:
+    if within:
         prefix = mark_of_group("")
         for partition, name, *value in await fetch(_MARKS, list(partitions), prefix, prefix_end(prefix)):
             marks[partition][name] = Mark(name, *value)
-    return {each: [position_in(marks[each].get, name) for name in names] for each in partitions}
+    return {each: [position_in(marks[each].get, *group) for group in within.items()] for each in partitions}
 
 
 async def progress(fetch: Fetch, pause: Callable[[], Awaitable[None]]) -> dict[int, list[GroupPosition]]:

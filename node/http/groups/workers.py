@@ -285,6 +285,12 @@ class WorkerRoutes:
             raise ShuttingDown("this node is stopping; join the group at another node")
         if len(self._members) >= MEMBERS_MAX:
             raise Overloaded(f"this node runs {MEMBERS_MAX} members for HTTP workers; use another node")
+        if own := set(user.namespaces("consume")):
+            taken = sum(not own.isdisjoint(each.user.namespaces()) for _, each in self._members.values())
+            if taken >= MEMBERS_MAX - len(self._members):
+                raise Overloaded(
+                    "this namespace has its share of this node's HTTP workers; use another node"
+                )
         if not user.is_superuser and (refused := accounts.connected(name, user.name)) is not None:
             raise refused
         feed = MemberFeed(self.service, self.partitions, memory, admission, options)

@@ -68,17 +68,22 @@ class GroupPosition(NamedTuple):
     """By stream, the versions of its parked events, ascending."""
     prefixes: tuple[int, ...] = ()
     """If it has several prefixes, the scope of each."""
+    within: tuple[str, ...] = ("",)
+    """The prefixes that its filter allows, whatever its marks say (rule 148)."""
 
     def may_need(self, stream: str) -> bool:
         """Whether the group may need the events of this stream."""
-        return any(is_in_scope(stream, scope) for scope in self.prefixes or (self.scope,))
+        scopes = self.prefixes or (self.scope,)
+        return stream.startswith(self.within) and any(is_in_scope(stream, scope) for scope in scopes)
 
 
-def position_in(mark_named: Callable[[str], Mark | MarkAt | None], group: str) -> GroupPosition:
+def position_in(
+    mark_named: Callable[[str], Mark | MarkAt | None], group: str, within: tuple[str, ...]
+) -> GroupPosition:
     """A group as a partition's marks describe it, without its parked events."""
     mark = mark_named(mark_of_group(group))
     if mark is None:
-        return GroupPosition(group, 0)
+        return GroupPosition(group, 0, within=within)
 
     def scope_in(name: str) -> int | None:
         """A scope is stored as the position of a mark. One of another generation is outdated."""
@@ -91,7 +96,9 @@ def position_in(mark_named: Callable[[str], Mark | MarkAt | None], group: str) -
         if (prefix := scope_in(prefix_mark(group, number))) is None:
             break
         prefixes.append(prefix)
-    return GroupPosition(group, mark.position, scope, mark.generation, prefixes=tuple(prefixes))
+    return GroupPosition(
+        group, mark.position, scope, mark.generation, prefixes=tuple(prefixes), within=within
+    )
 
 
 class Expired(NamedTuple):
@@ -203,8 +210,8 @@ def held_back(expired: Expired, groups: Sequence[GroupPosition], unhandled: int)
 
 
 def may_need_more(stream: str, planned: Iterable[GroupPosition], current: Iterable[GroupPosition]) -> bool:
-    """Whether a group that follows the stream was created, reset or claimed again since the plan."""
-    generations = {position.group: position.generation for position in planned}
+    """Whether a group that follows the stream was created, reset, widened or claimed since the plan."""
+    generations = {each.group: each.generation for each in planned if stream.startswith(each.within)}
     return any(now.generation != generations.get(now.group) and now.may_need(stream) for now in current)
 
 

@@ -178,6 +178,11 @@ def policy_for(policies: Policies, stream: str) -> RetentionPolicy | None:
     return longest
 
 
+def policy_scope(policies: Policies, policy: RetentionPolicy) -> object:
+    """All that decides what one of the policies deletes: itself, and the longer prefixes that it lacks."""
+    return policy, {other.prefix for other in policies if other.prefix.startswith(policy.prefix)}
+
+
 def changed_prefixes(old: Policies, new: Policies) -> list[str]:
     """The prefixes under which a change can delete events: those whose policy is added, changed or removed.
     Removing the policy for `log-a` also affects one for `log-` whose `max_bytes` now counts more streams.

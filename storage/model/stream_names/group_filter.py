@@ -23,11 +23,13 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from allsource.storage.model.events import Event
-from allsource.storage.model.stream_names.groups import CREATED
-from allsource.storage.model.stream_names.prefixes import each_prefix
+from allsource.storage.model.stream_names.groups import CREATED, DELETED, group_exists, group_of_stream
+from allsource.storage.model.stream_names.prefixes import PREFIXES_MAX, each_prefix
 
 WIDENINGS_MAX = 16
 """How many narrower filters a definition remembers."""
+DEFINITIONS_MAX = 64
+"""How far retention looks back for a group's last filter."""
 
 
 class GroupFilter(msgspec.Struct, frozen=True):
@@ -112,9 +114,49 @@ def definition_in(events: Iterable[Event]) -> Definition:
     for event in events:
         try:
             return msgspec.json.decode(event.data if event.type == CREATED else b"{}", type=Definition)
-        except ValueError:  # any consumer of the group may append to its stream
+        except ValueError, RecursionError:  # any consumer of the group may append to its stream
             break
     return Definition()
+
+
+class Followed(NamedTuple):
+    """The streams that a group's definitions let it follow (rule 148)."""
+
+    prefixes: tuple[str, ...] = ()
+    is_defined: bool = False
+    """False if it has no filter now, so that its next member can choose any."""
+
+    def or_else(self, default: tuple[str, ...] = ("",)) -> tuple[str, ...]:
+        """The prefixes, and also `default` for a group without a filter."""
+        return self.prefixes if self.is_defined else self.prefixes + default
+
+
+def followed_in(newest_first: Iterable[Event]) -> Followed:
+    """The filters in a group's own stream, back to the newest one that is not on trial."""
+    prefixes: dict[str, None] = {}
+    was_reset = False
+    for event in takewhile(lambda event: event.type != DELETED, newest_first):
+        definition = definition_in([event])
+        if (selected := definition.filter) is None:
+            was_reset |= event.type == CREATED
+            continue
+        prefixes.update(dict.fromkeys(selected.prefixes[:PREFIXES_MAX] or (selected.prefix,)))
+        if definition.former is None:
+            return Followed(tuple(prefixes), not was_reset)
+    return Followed(tuple(prefixes))
+
+
+def groups_within(oldest_first: Iterable[Event]) -> dict[str, tuple[str, ...]]:
+    """The groups that exist after these events of their own streams, with the prefixes that they can follow
+    in a store without namespaces."""
+    records: dict[str, list[Event]] = {}
+    for event in oldest_first:
+        records.setdefault(group_of_stream(event.stream), []).append(event)
+    return {
+        group: followed_in(reversed(events)).or_else()
+        for group, events in records.items()
+        if group_exists(events[-1].type)
+    }
 
 
 class FilterDecision(NamedTuple):

@@ -670,13 +670,13 @@ async def test_retention_does_not_forbid_a_point_in_time(site):
     await check("--until", moment, "--undelete", lacks=["m-lost"])
 
 
-@pytest.mark.parametrize("state", ["behind", "parked", "done", "elsewhere"])
+@pytest.mark.parametrize("state", ["behind", "parked", "done", "reset elsewhere"])
 async def test_a_repeated_truncation_takes_no_event_that_a_restored_group_needs(site, state):
     client = site.client
     await client.set_retention([RetentionPolicy("m", max_count=100)])
 
     @client.consumer(
-        "g", prefix="x" if state == "elsewhere" else "m", retry=Backoff(attempts=1), poison="park"
+        "g", prefix="x" if state == "reset elsewhere" else "m", retry=Backoff(attempts=1), poison="park"
     )
     async def handle(event, context):
         if state == "parked":
@@ -690,6 +690,9 @@ async def test_a_repeated_truncation_takes_no_event_that_a_restored_group_needs(
                 await asyncio.sleep(0.02)
         handle.stop()
         await task
+    if state == "reset elsewhere":  # only its filter still says which streams it follows
+        mark = await client.read_mark(appended.partition, mark_of_group("g"))
+        await client.move_marks(appended.partition, [Mark(mark_of_group("g"), 0, mark.generation + 1)])
     await site.fill(2, "m")
     before, first = await events_of(client), await site.backup()
     await client.truncate("m", before=2 if state in ("parked", "done") else 3)

@@ -249,13 +249,13 @@ async def test_parked_events_and_those_after_them_stay_until_they_are_replayed()
         await settles_at(10, held=0)
 
 
-@pytest.mark.parametrize("change", ["reset", "wider prefix", "new group"])
+@pytest.mark.parametrize("change", ["reset", "wider prefix", "new group", "wider filter"])
 @pytest.mark.no_background_work
 async def test_a_group_that_changes_after_the_plan_loses_nothing(monkeypatch, change):
     truncate = service.Retention._truncate
 
     async def after_the_change(self, *arguments):
-        if change == "new group":
+        if change in ("new group", "wider filter"):
             await append(cluster, "$group/billing", kind=CREATED)
         else:
             await move_group(cluster, 0, 2)
@@ -263,7 +263,10 @@ async def test_a_group_that_changes_after_the_plan_loses_nothing(monkeypatch, ch
 
     async with Cluster(1) as cluster:
         await append(cluster, STREAMS[2], 10)
-        if change != "new group":
+        if change == "wider filter":
+            defined = NewEvent.json(CREATED, {"filter": {"prefix": "other"}})
+            await ask(cluster, AppendRequest((append_part("$group/billing", [defined], "any"),)))
+        elif change != "new group":
             await append(cluster, "$group/billing", kind=CREATED)
             await move_group(cluster, *((1000, 1) if change == "reset" else (0, 1, "other")))
         await set_policy(cluster, max_count=1)
@@ -285,3 +288,21 @@ async def test_a_preview_leaves_out_a_replica_that_lags(monkeypatch):
             assert 2 not in await node.tasks.retention.preview(policies, ("m",))
         monkeypatch.setattr(service, "CATCH_UP_US", 60_000_000)
         assert (await node.tasks.retention.preview(policies, ("m",)))[2] == [Effect("m", 1, 9)]
+
+
+@pytest.mark.no_background_work
+async def test_a_policy_applies_although_another_changes_before_every_batch(monkeypatch):
+    truncate, kept, changes = service.Retention._truncate, RetentionPolicy("m", max_count=1), []
+
+    async def after_a_change(self, *arguments):
+        changes.append(RetentionPolicy("other", max_count=len(changes) + 1))
+        assert len(changes) == 1
+        await ask(cluster, policy_request((changes[-1], kept), new_event_id(), len(changes)))
+        return await truncate(self, *arguments)
+
+    async with Cluster(1) as cluster:
+        await append(cluster, STREAMS[2], 10)
+        await set_policy(cluster, max_count=1)
+        monkeypatch.setattr(service.Retention, "_truncate", after_a_change)
+        await apply_now(cluster)
+        assert await first_versions(cluster, [STREAMS[2]]) == {10}

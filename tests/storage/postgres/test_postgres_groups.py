@@ -108,6 +108,14 @@ async def test_retention_waits_only_for_followers_and_only_if_the_policy_says_so
     assert await run(store) == 10
 
 
+async def test_a_group_without_a_claim_holds_only_the_streams_of_its_filter(store):
+    await write(store, OWN, NewEvent.json(groups.CREATED, {"filter": {"prefix": "order-"}}))
+    await store.set_retention([RetentionPolicy("order-", max_count=7)])
+    assert await run(store) == 1
+    await write(store, OWN, NewEvent.json(groups.CREATED, {"filter": {"prefix": "invoice-"}}))
+    assert await run(store) == 3
+
+
 @pytest.mark.parametrize("change", ["created", "reset"])
 async def test_retention_waits_for_a_group_that_changes_after_the_plan(store, monkeypatch, change):
     progress = group_positions.progress
