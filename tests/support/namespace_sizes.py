@@ -7,16 +7,18 @@ from allsource.storage.model.packing import pack
 
 async def counted(client, namespace, timed_streams=()):
     """The least and the most bytes that its live events and the timers of these streams can count."""
-    size = items = 0
+    size = slack = 0
     for prefix in namespace.stream_prefixes:
         for info in await client.list_streams(prefix=prefix):
-            events = [event async for event in client.stream(info.stream) if not event.erased]
-            size += sum(len(pack((bytes(16), e.type, e.data, e.metadata, 0))) for e in events)
-            items += len(events)
+            async for event in client.stream(info.stream):
+                packed = len(pack((bytes(16), event.type, event.data, event.metadata, 0)))
+                size += 0 if event.erased else packed
+                # A chunk's array adds a byte. An import can append an event that only looks erased.
+                slack += 1 + packed * event.erased
     for stream in filter(lambda name: name.startswith(namespace.stream_prefixes), timed_streams):
         for timer in await client.timers(stream):
             size += len(pack((timer.name, timer.due_us, tuple(timer.event), timer.labels)))
-    return size, size + items  # the array of a chunk adds a byte or three
+    return size, size + slack
 
 
 def reported(status, name):
