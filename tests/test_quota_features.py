@@ -42,9 +42,9 @@ async def shows_the_wait(client, name):
         await asyncio.sleep(0.05)
 
 
-def test_the_rejection_of_a_resent_append_is_definite():
+def test_the_rejection_of_a_resent_append_leaves_its_outcome_unknown():
     resent = Call(1, None, 0, False, 0, 0.0, None, may_have_happened=True)
-    assert judge(resent, QuotaExceeded("full"), "n1") is RetryAction.SETTLE
+    assert judge(resent, QuotaExceeded("full"), "n1") is RetryAction.UNKNOWN
 
 
 async def test_writers_in_the_background_wait_and_lose_nothing(teams, tmp_path):

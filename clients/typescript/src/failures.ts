@@ -98,7 +98,7 @@ function neverConnected(error: NetworkError): boolean {
 /**
  * Whether the rejection of an append with events also proves that no earlier attempt has succeeded, or ever
  * will. A node recognizes an attempt that did succeed by its ids, before any other check. A delayed attempt
- * cannot succeed if it expects something that the store has passed for good, or while the quota is exceeded.
+ * cannot succeed if it expects something that the store has passed for good.
  */
 export function settlesAppend({ code, details }: RejectedError): boolean {
   switch (code) {
@@ -108,7 +108,7 @@ export function settlesAppend({ code, details }: RejectedError): boolean {
     case "condition_failed":
       return "number" in details; // otherwise the tag can still reach the condition's `after`
     default:
-      return ["event_id_conflict", "mark_refused", "quota_exceeded", "stream_deleted"].includes(code);
+      return code === "event_id_conflict" || code === "mark_refused" || code === "stream_deleted";
   }
 }
 

@@ -79,13 +79,9 @@ for (const [name, reply] of Object.entries(NEVER_ARRIVED)) {
 }
 
 test("after a lost response, only a rejection that no attempt can get past is final", async () => {
-  const final = [
-    conflict(1, 2),
-    conflict("no_stream", 1),
-    refusal(409, "condition_failed", { number: 3 }),
-    refusal(403, "quota_exceeded"),
-  ];
+  const final = [conflict(1, 2), conflict("no_stream", 1), refusal(409, "condition_failed", { number: 3 })];
   const open = [
+    refusal(403, "quota_exceeded"),
     conflict(3, 2),
     conflict("exists", 0),
     refusal(409, "condition_failed"),
