@@ -88,7 +88,7 @@ async def test_a_team_is_served_beside_one_that_floods_while_a_node_is_killed(cl
         return Client(cluster.addresses, secret=token_of(team).text, timeout_s=DEADLINE_S)
 
     async def handle(event, connection):
-        connection.execute("INSERT INTO handled VALUES (?)", (event.id.hex,))
+        connection.execute("INSERT INTO handled VALUES (?)", (event.id,))
 
     async with client_of("shop") as shop, client_of("tele") as tele:
         neighbour = Neighbour(tele)
@@ -99,7 +99,7 @@ async def test_a_team_is_served_beside_one_that_floods_while_a_node_is_killed(cl
         await tele.append("tele-crm", NewEvent.json("Noted", "of tele"), labels=["customer:7"])
         await shop.set_retention([RetentionPolicy("shop-log", max_count=10)])
         with closing(sqlite3.connect(":memory:")) as database:
-            database.execute("CREATE TABLE handled (id TEXT PRIMARY KEY)")
+            database.execute("CREATE TABLE handled (id BLOB PRIMARY KEY)")
             model = shop.read_model("shop-totals", table=SqliteTable(database), prefix="shop-order-")(
                 handle
             )
