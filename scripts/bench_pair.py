@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
-"""Compares two clusters in alternating rounds: of two checkouts, or with different amounts of data.
+"""Compares two clusters in alternating rounds: of two checkouts, amounts of data or users files.
 
     scripts/bench_pair.py --against CHECKOUT [--rounds N] [--seconds S] [--workload NAME ...]
     scripts/bench_pair.py --stored 100000 10000000 [--rounds N] [--seconds S]
+    scripts/bench_pair.py --namespaces 8 [--rounds N] [--seconds S] [--workload NAME ...]
 
 On a shared machine, two runs of `allsource bench` differ by a third, which hides the effect of most
 changes. Here both clusters stay up and alternate many times. It prints the medians of each, and in brackets
@@ -11,6 +12,7 @@ the median of each round's ratio of the second cluster to the first. The idle cl
 `--against`: the first cluster and its client come from another checkout, which needs its own `.venv` and
 this script. `--stored`: both come from this checkout, filled as by `allsource bench --grow`. The last row
 is then the mean of all append rounds, because a median would omit the compactions that they cause.
+`--namespaces`: the second cluster has that many, with quotas, and all streams belong to one of them.
 """
 
 from __future__ import annotations
@@ -19,9 +21,11 @@ import argparse
 import asyncio
 import json
 import math
+import os
 import secrets
 import subprocess
 import sys
+import tempfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -74,11 +78,14 @@ async def serve(config: Path, seconds: float, stored: int) -> None:
 
 
 @contextmanager
-def side(checkout: Path, seconds: float, stored: int) -> Iterator[Side]:
+def side(checkout: Path, seconds: float, stored: int, users: Path | None) -> Iterator[Side]:
     """A cluster of that checkout, and its client."""
     script = checkout / "scripts/bench_pair.py"  # its own, because modules move between commits
     command = [checkout / ".venv/bin/python", script, "--serve", checkout, str(seconds), str(stored)]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+    env = os.environ | ({"ALLSOURCE__AUTH__USERS_FILE": str(users)} if users else {})
+    with subprocess.Popen(
+        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=env
+    ) as process:
 
         def answer() -> str:
             return process.stdout.readline() or sys.exit(f"the cluster of {checkout} has failed: see above")
@@ -120,13 +127,28 @@ def cell(before: float, after: float, ratio: float) -> str:
     return f"{shown[0]} > {shown[1]} ({ratio:.2f})"
 
 
+def users_file(directory: Path, namespaces: int) -> Path:
+    names = ["bench", *[f"team{'s' * number}" for number in range(namespaces)]][:namespaces]
+    path = directory / f"users-{namespaces}.yaml"
+    path.touch(0o600)
+    path.write_text(
+        json.dumps([{"namespace": name, "prefixes": [f"{name}-"], "bytes": "1TiB"} for name in names])
+    )
+    return path
+
+
 def main(options: argparse.Namespace) -> None:
     checkouts = (options.against or HERE).resolve(), HERE
     rows = []
     with ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        files = [
+            users_file(directory, count) if options.namespaces else None
+            for count in (0, options.namespaces)
+        ]
         first, second = [
-            stack.enter_context(side(checkout, options.seconds, stored))
-            for checkout, stored in zip(checkouts, options.stored or (0, 0), strict=True)
+            stack.enter_context(side(checkout, options.seconds, stored, users))
+            for checkout, stored, users in zip(checkouts, options.stored or (0, 0), files, strict=True)
         ]
         for workload in ("reread", "read", "append") if options.stored else options.workload:
             note(workload)
@@ -146,6 +168,7 @@ if __name__ == "__main__":
         which = parser.add_mutually_exclusive_group(required=True)
         which.add_argument("--against", type=Path, metavar="CHECKOUT")
         which.add_argument("--stored", type=int, nargs=2, metavar="EVENTS")
+        which.add_argument("--namespaces", type=int, metavar="N")
         parser.add_argument("--rounds", type=int, default=20)
         parser.add_argument("--seconds", type=float, default=1.0)
         parser.add_argument(
