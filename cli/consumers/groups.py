@@ -189,8 +189,8 @@ async def _states(target: Target, reads: PartitionReads, *, check: bool) -> list
 async def states_of_groups(
     client: Client, counting_s: float = COUNTING_S, reads: PartitionReads | None = None
 ) -> list[GroupState]:
-    """The state of every existing group, sorted by name. Lags are estimated after `counting_s`."""
-    found = map(client.group, await group_names(client, reads))
+    """The state of every group that the user may see, by name. Lags are estimated after `counting_s`."""
+    found = map(client.group, await group_names(client, reads, complete=False))
     return await states_of(found, at_once=_GROUPS_AT_ONCE, counting_s=counting_s, reads=reads)
 
 
@@ -202,14 +202,15 @@ async def states_of_groups(
 def stream_(target: Target, stream: str, names: tuple[str, ...], as_json: bool) -> int:
     """Show where each group stands with STREAM.
 
-    Name the groups to see only those, or if your grants do not cover all groups.
+    Name the groups to see only those.
     """
 
     async def ask() -> list[StreamStanding]:
         async with target.connect() as client:
             for name in names:
                 await _check_known(client, name, deleted=False)
-            return await standings_of(client, stream, map(client.group, names or await group_names(client)))
+            chosen = names or await group_names(client, complete=False)
+            return await standings_of(client, stream, map(client.group, chosen))
 
     standings = run_loop(ask())
     if as_json:

@@ -531,7 +531,7 @@ async def _first_versions(
 ) -> dict[str, int]:
     """The selected streams, each with its first version, or 0 if that is unknown."""
     if selection.prefix is not None:
-        infos = await client.list_streams(prefix=selection.prefix, limit=None)
+        infos = await client.list_streams(prefix=selection.prefix, limit=None, complete=True)
         return {info.stream: info.first_version for info in infos}
     if selection.tag is not None:
         return await _of_tag(client, selection.tag)
@@ -576,7 +576,9 @@ async def _of_tag(client: Client, tag: str) -> dict[str, int]:
     first_versions: dict[str, int] = {}
     try:
         after = ""
-        while infos := await client.list_streams(partition=partition, after=after, limit=_PAGE):
+        while infos := await client.list_streams(
+            partition=partition, after=after, limit=_PAGE, complete=True
+        ):
             first_versions |= {
                 info.stream: info.first_version for info in infos if tag_of(info.stream) == tag
             }

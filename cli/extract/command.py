@@ -180,7 +180,7 @@ class _Extraction:
             if stream:
                 await Destination(client, count).head(stream)
             else:
-                await client.list_streams(prefix=self._request.prefix or "", limit=1)
+                await client.list_streams(prefix=self._request.prefix or "", limit=1, complete=True)
             # So does this. The import's check would take an unreadable erasure for none.
             erased_us = await Erasures(Destination(client, count)).last_by_label_us()
             self._seen = Extraction(identity, erased_us, self._request.unverified)

@@ -10,6 +10,7 @@ from urllib.parse import urlencode
 import pytest
 from playwright.sync_api import expect
 
+from allsource.storage.model.partition import partition_of
 from allsource.storage.model.stream_names import groups
 from integration.console.events import (
     append,
@@ -23,6 +24,7 @@ from integration.console.events import (
     run,
     stored,
 )
+from integration.harness import PARTITIONS
 
 DELETED_GROUP = {"events": [{"type": groups.DELETED, "data": {}}]}
 MARKUP = "<img src=x onerror=alert(1)>"
@@ -416,8 +418,9 @@ def test_a_user_is_offered_only_what_is_granted(page, secured, sign_in):
         {"roles": ["append", "delete"], "streams": ["single"]},
     )
     sign_in(token, "/streams")
-    expect(page.get_by_label("Prefix")).to_have_value("ours-")
-    expect(page.get_by_role("table").get_by_role("link")).to_have_text(["ours-1", "ours-{shared}"])
+    expect(page.get_by_label("Prefix")).to_have_value("")
+    listed = page.get_by_role("table").locator(".stream-name").get_by_role("link")
+    expect(listed).to_have_text(["ours-1", "ours-{shared}", "single"])
     expect(page.get_by_label("Tag", exact=True)).to_have_count(0)
     page.get_by_label("Prefix").fill("other")
     expect(page.get_by_text("Your grants do not cover")).to_be_visible()
@@ -429,11 +432,17 @@ def test_a_user_is_offered_only_what_is_granted(page, secured, sign_in):
     open_view(page, secured, "/stream", id="ours-{shared}", open=1)  # an append needs the tag too
     expect(page.get_by_role("region", name="Data")).to_be_visible()
     expect(changes).to_have_count(0)
-    for route, name in [("/stream", "other-1"), ("/tag", "shared"), ("/partition", "0"), ("/live", "")]:
+    for route, name in [("/stream", "other-1"), ("/tag", "shared")]:
         open_view(page, secured, route, id=name)
-        expect(page.get_by_role("heading", level=1)).to_contain_text(name or "All events")
+        expect(page.get_by_role("heading", level=1)).to_contain_text(name)
         expect(page.get_by_text("Your grants do not cover")).to_be_visible()
-    link(page, "ours-").click()
+    open_view(page, secured, "/partition", id=partition_of("ours-1", PARTITIONS))
+    expect(rows(page).filter(has_text="ours-1")).to_have_count(1)
+    open_view(page, secured, "/events")
+    expect(rows(page)).to_contain_text(["ours-{shared}", "ours-1"])
+    expect(rows(page)).to_have_count(2)
+    expect(page.get_by_text("Only the prefixes granted to you")).to_be_visible()
+    link(page, "Follow live").click()
     expect(page.get_by_role("status", name="Live view")).to_have_text("Live")
     append(secured, "other-1", 1)
     append(secured, "ours-1", 1)

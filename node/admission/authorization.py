@@ -3,7 +3,8 @@
 A grant of the required role must cover everything that the request touches. An append touches its marks,
 the streams of its events and timers, and their tags. It reads the streams of its checks and the tag of its
 condition. A read touches its stream, its tag, or all streams with its prefix. A deletion touches the stream
-that it names. Nothing is looked up, so a denial does not reveal what exists.
+that it names. Nothing is looked up, so a denial does not reveal what exists. The denial of a prefix names
+the part of it that the grants cover, which a listing then asks for (`cluster.protocol.listing`).
 
 System streams begin with `$`. Those of a consumer group are open to its consumers. The role `ops` may read
 all of them and see each group's progress.
@@ -38,7 +39,7 @@ from allsource.cluster.protocol.requests import (
     ReadTimers,
     Request,
 )
-from allsource.node.admission.grants import Rights, Role
+from allsource.node.admission.grants import Coverage, Rights, Role
 from allsource.node.admission.holds import held_by
 from allsource.node.admission.users import User
 from allsource.storage.model.appends.append import deletion_in
@@ -57,8 +58,15 @@ from allsource.storage.model.partition import (
     tag_of,
 )
 from allsource.storage.model.reads.finding import Scope
-from allsource.storage.model.stream_names.groups import group_owning, owner_of_mark
+from allsource.storage.model.stream_names.groups import (
+    NAME_BYTES_MAX,
+    group_owning,
+    owner_of_mark,
+    stream_of_group,
+)
 from allsource.storage.model.stream_names.import_marks import is_mark_of
+
+_PREFIXES_SHOWN = 8
 
 
 class MissingGrant(NamedTuple):
@@ -70,6 +78,8 @@ class MissingGrant(NamedTuple):
     name: str = ""
     advice: str = ""
     """What to do, if the missing grant does not show it."""
+    granted: Coverage | None = None
+    """If it is about all streams with a prefix, those of them that the user may read."""
 
     def __str__(self) -> str:
         name = f" {self.name[:STREAM_ID_BYTES_MAX]!r}" if self.name else ""
@@ -105,7 +115,10 @@ def denied(user: User, lack: MissingGrant) -> AccessDenied:
     if lack.name and (namespaces := user.namespaces(lack.role)):
         prefixes = " or ".join(repr(prefix) for each in namespaces for prefix in each.prefixes)
         lack = lack._replace(advice=f"Use a name that begins with {prefixes}")
-    return AccessDenied(f"{problem}. {lack.advice}" if lack.advice else problem, role=lack.role)
+    details: dict[str, Any] = {"role": lack.role}
+    if (granted := lack.granted) is not None and not granted.is_empty:
+        details |= {"granted_prefixes": list(granted.beginnings), "granted_streams": sorted(granted.whole)}
+    return AccessDenied(f"{problem}. {lack.advice}" if lack.advice else problem, **details)
 
 
 def _append(rights: Rights, request: AppendRequest) -> MissingGrant | None:
@@ -257,9 +270,13 @@ def _read_prefix(rights: Rights, prefix: str) -> MissingGrant | None:
         return _read_all_own(rights, prefix)
     if rights.read_streams.covers_all(prefix):
         return None
-    if prefix:
-        return MissingGrant("read", "all streams that begin with", prefix, "Such a grant ends in *")
-    return MissingGrant("read", "all streams", advice="To need less, select the streams with a prefix")
+    granted = rights.read_streams.under(prefix)
+    advice = "Such a grant ends in *" if prefix else "To need less, select the streams with a prefix"
+    if usable := granted.beginnings:
+        more = ", ..." if usable[_PREFIXES_SHOWN:] else ""
+        advice = f"Select a prefix that it may read: {', '.join(map(repr, usable[:_PREFIXES_SHOWN]))}{more}"
+    what = "all streams that begin with" if prefix else "all streams"
+    return MissingGrant("read", what, prefix, advice, granted)
 
 
 def _read_all_own(rights: Rights, prefix: str) -> MissingGrant | None:
@@ -270,11 +287,22 @@ def _read_all_own(rights: Rights, prefix: str) -> MissingGrant | None:
     group, slash, _ = prefix[len(GROUPS) :].partition("/")
     if rights.consume.covers(group) if slash else rights.consume.covers_all(group):
         return None
-    return (
-        MissingGrant("consume", "all groups that begin with", group)
-        if group
-        else MissingGrant("consume", "all groups")
+    granted = None if slash else _streams_of_groups(rights.consume.under(group))
+    what = "all groups that begin with" if group else "all groups"
+    return MissingGrant("consume", what, group, granted=granted)
+
+
+def _streams_of_groups(groups: Coverage) -> Coverage:
+    """The groups' own streams. A grant can also name marks, whose names no group can have."""
+    whole, beginnings = (
+        [
+            stream_of_group(name)
+            for name in names
+            if "/" not in name and len(name.encode()) <= NAME_BYTES_MAX
+        ]
+        for names in groups
     )
+    return Coverage(frozenset(whole), tuple(beginnings))
 
 
 def _read_timers(rights: Rights, request: ReadTimers) -> MissingGrant | None:

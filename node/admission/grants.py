@@ -73,6 +73,16 @@ class Coverage(NamedTuple):
         """Whether this covers everything that `other` covers."""
         return all(map(self.covers, other.whole)) and all(map(self.covers_all, other.beginnings))
 
+    def under(self, beginning: str) -> Coverage:
+        """The patterns that begin with this, without those that another one covers."""
+        beginnings: list[str] = []
+        for each in self.beginnings:  # they are sorted
+            if each.startswith(beginning) and not (beginnings and each.startswith(beginnings[-1])):
+                beginnings.append(each)
+        kept = tuple(beginnings)
+        whole = [name for name in self.whole if name.startswith(beginning) and not name.startswith(kept)]
+        return Coverage(frozenset(whole), kept)
+
     @property
     def is_empty(self) -> bool:
         """Whether nothing is covered."""

@@ -18,10 +18,12 @@ from typing import Protocol
 from weakref import WeakValueDictionary
 
 from allsource.cluster.budgets.fair_share import FairShares, UserWindow
+from allsource.cluster.protocol.listing import granted_in
 from allsource.cluster.protocol.requests import (
     AppendRequest,
     ErasureReceipt,
     FindEvents,
+    ListStreams,
     ReadReceipt,
     Request,
     Result,
@@ -109,7 +111,8 @@ class Admission:
                     request = scoped(user, request)
                 reply = self.accounts.admit(name, request, redacting(user, request, reply))
             except AllsourceError as error:
-                self.refused(error)
+                if not (type(request) is ListStreams and granted_in(error)):  # else the listing continues
+                    self.refused(error)
                 reply(error)
                 return
         if type(request) is ReadReceipt and self._receipts is not None:

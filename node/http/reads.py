@@ -9,7 +9,7 @@ from typing import Any
 from aiohttp import web
 
 from allsource.cluster.membership import status
-from allsource.cluster.protocol.listing import MergedStreams
+from allsource.cluster.protocol.listing import MergedStreams, granted_streams
 from allsource.cluster.protocol.requests import (
     ClusterView,
     DescribeCluster,
@@ -53,6 +53,7 @@ from allsource.node.http.queries import (
 )
 from allsource.node.http.responses import respond
 from allsource.node.http.submission import ServiceRoutes, effort_of
+from allsource.storage.model.answers import StreamInfo
 from allsource.storage.model.errors import (
     HistoryChanged,
     InvalidRequest,
@@ -174,7 +175,7 @@ class ReadRoutes(ServiceRoutes):
         parameters=(*_LISTED, CONSISTENCY[0], *TIMEOUTS),
     )
     async def list_streams(self, request: web.Request) -> web.Response:
-        """List the streams of all partitions, ordered by id."""
+        """List the streams of all partitions that the caller may read, ordered by id."""
         query = Query(request)
         first = ListStreams(
             0,
@@ -183,18 +184,32 @@ class ReadRoutes(ServiceRoutes):
             limit=query.limit(STREAMS_MAX),
             local=query.is_local(),
         )
-        merged = MergedStreams(first, partitions_of(first.prefix, self.partitions))
         timer = self.timer(request)
-        while questions := merged.questions():
-            # A short list would look complete. So the default timeout applies to each round.
-            left_ms = timer() if query.has_timeout() else self.limits.request_timeout_ms
-            asked = (self.call(request, question, StreamsPage, left_ms) for question in questions)
-            merged.answered(await asyncio.gather(*asked))
-            if left_ms <= 1 and merged.questions():
-                raise Unavailable(
-                    "the listing timed out; raise or omit `timeout`, or lower `limit`", reason="timeout"
-                )
-        return respond(request, responses.stream_list(merged.streams, first.limit))
+
+        def left_ms() -> int:
+            """A short list would look complete. So the default timeout applies to each round."""
+            return timer() if query.has_timeout() else self.limits.request_timeout_ms
+
+        async def list_all(first: ListStreams) -> list[StreamInfo]:
+            merged = MergedStreams(first, partitions_of(first.prefix, self.partitions))
+            while questions := merged.questions():
+                round_ms = left_ms()
+                asked = (self.call(request, question, StreamsPage, round_ms) for question in questions)
+                merged.answered(await asyncio.gather(*asked))
+                if round_ms <= 1 and merged.questions():
+                    raise Unavailable(
+                        "the listing timed out; raise or omit `timeout`, or lower `limit`", reason="timeout"
+                    )
+            return merged.streams
+
+        async def look_up(stream: str) -> StreamInfo:
+            page = await self.call(
+                request, ReadStream(stream, limit=0, local=first.local), StreamPage, left_ms()
+            )
+            return StreamInfo._make(page[:5]).beginning_at(page.first_version)
+
+        streams = await granted_streams(first, list_all, look_up)
+        return respond(request, responses.stream_list(streams, first.limit))
 
     @Operation(
         "GET /v1/partitions/{partition}/events",

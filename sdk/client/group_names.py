@@ -12,11 +12,15 @@ from allsource.storage.model.partition import GROUPS
 from allsource.storage.model.stream_names.groups import group_exists, group_of_stream
 
 
-async def group_names(client: Client, reads: PartitionReads | None = None) -> list[str]:
-    """The names of all existing groups, sorted."""
+async def group_names(
+    client: Client, reads: PartitionReads | None = None, *, complete: bool = True
+) -> list[str]:
+    """The names of all existing groups, sorted. Unless `complete`, those that the user may see suffice."""
 
     async def names_in(partition: int) -> list[str]:
-        streams = await client.list_streams(partition=partition, prefix=GROUPS, limit=None)
+        streams = await client.list_streams(
+            partition=partition, prefix=GROUPS, limit=None, complete=complete
+        )
         names = [name for stream in streams if (name := group_of_stream(stream.stream))]
         return [name for name in names if group_exists(await newest_type(client, name))]
 

@@ -353,6 +353,7 @@ class ClusterRepository(EventStreamRepository):
             limit=None if wanted.limit == NO_LIMIT else wanted.limit,
             consistency=options.consistency,
             timeout_s=options.timeout_s(),
+            complete=wanted.complete,
         )
 
     async def count_streams(self) -> int:

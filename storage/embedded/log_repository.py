@@ -692,7 +692,7 @@ class LogRepository(EventStreamRepository):
     async def _streams_of(self, partition: int, wanted: StreamsRead) -> list[StreamInfo]:
         storage = self._storage
         self._end(partition)
-        _, prefix, after, most = wanted
+        _, prefix, after, most, _ = wanted
         listed: list[StreamInfo] = []
         while True:
             infos, after, index = self._reader.streams(partition, prefix, after, most, NUMBER_MAX)

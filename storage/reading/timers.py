@@ -289,10 +289,21 @@ def timer_page(
     if page.point != point:  # that page mixes several commits, but it has brought the records into memory
         fill(page := new)
     if (page.is_full and not stream) or page.examined == _PAGE_MARKS:
-        return page.streams, page.names[page.examined - 1].removeprefix(prefix)
+        last = page.names[page.examined - 1]
+        if following := page.names[page.examined :] or log.mark_names(partition, prefix, last, 1):
+            return page.streams, _between(last, following[0]).removeprefix(prefix)
     if ahead is not None:
         ahead.release(partition)
     return page.streams, ""
+
+
+def _between(last: str, following: str) -> str:
+    """The shortest cursor between two marks, such as `3a~` for `3a07` and `3c55`. A whole mark would let a
+    user test guesses at the name of a stream that it may not read."""
+    shared = 0
+    while last[shared] == following[shared]:
+        shared += 1
+    return f"{last[: shared + 1]}~"
 
 
 class _PageSoFar:

@@ -366,6 +366,7 @@ WRONG = {
     ),
     "consumer handler": Wrong(lambda c, v: c.consumer("g")(v), "BlockingClient", [print, lambda *_: None]),
     "subscribe on_deleted": Wrong(lambda c, v: c.subscribe(on_deleted=v), "on_deleted", [None, "stop", 1]),
+    "list_streams complete": Wrong(lambda c, v: c.list_streams(complete=v), "complete", [None, 1]),
     "scan ordered": Wrong(lambda c, v: c.scan(ordered=v), "ordered", [None, "yes", 1]),
     "scan prefetch_bytes": Wrong(
         lambda c, v: c.scan(ordered=True, prefetch_bytes=v), "prefetch_bytes", [0, "1MB", True]

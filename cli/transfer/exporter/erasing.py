@@ -88,7 +88,7 @@ class ExportedErasures:
             return
         prefixes = filters.get("prefix") or ""
         for prefix in [prefixes] if isinstance(prefixes, str) else prefixes:
-            await client.list_streams(prefix=prefix, partition=0, limit=1)
+            await client.list_streams(prefix=prefix, partition=0, limit=1, complete=True)
 
     async def holds_erased(self, client: Client) -> bool:
         """Whether it has the data of an erased event, or of a timer that may have been

@@ -16,6 +16,7 @@ from allsource.cli.event_text.show import event_json, event_line, partition_line
 from allsource.cli.loop import run_loop
 from allsource.cli.options import PREFIX, TAG, start_of
 from allsource.cli.output import echo, note
+from allsource.cli.readable import readable_prefix
 from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.exporter.newest import before_newest, newest_events
 from allsource.cli.transfer.exporter.selection import EndPositions, subscribed, type_options
@@ -141,6 +142,9 @@ class Tail:
         async with client, _until_output_closes():
             if self._selection.stream and not self._follow:
                 await client.stream_info(self._selection.stream)  # raises if the stream is missing
+            selection = self._selection
+            if not (selection.stream or selection.tag or selection.prefix or selection.partition >= 0):
+                self._selection = selection._replace(prefix=await readable_prefix(client))
             now = await EndPositions.of(client, self._selection)
             if begin.last is not None and self._selection.ordered:
                 begin = begin._replace(after=await before_newest(client, self._selection, now, begin.last))

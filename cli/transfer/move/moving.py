@@ -177,7 +177,7 @@ class _Moving:
         if await self.database.is_retention_suspended():
             obstacles.append("a restore has suspended retention: run `allsource retention resume` first")
         await client.retention()  # raises `AccessDenied` for an application's user
-        streams = await client.list_streams(limit=1)  # likewise for one who may not read all streams
+        streams = await client.list_streams(limit=1, complete=True)  # likewise for a restricted reader
         if not (await newest_of(self.cluster)).is_unused or [_ async for _ in client.scan_timers()]:
             found = f"the stream {streams[0].stream!r}" if streams else "groups, timers or deleted events"
             obstacles.append(

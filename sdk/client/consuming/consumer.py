@@ -56,7 +56,9 @@ from allsource.storage.model.errors import (
     WrongExpectedVersion,
 )
 from allsource.storage.model.events import Event
+from allsource.storage.model.partition import partition_of
 from allsource.storage.model.queries import MarksIn
+from allsource.storage.model.reads.pages import ReadPartition
 from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.model.stream_names.group_filter import (
     Activity,
@@ -440,6 +442,7 @@ class Consumer[H: Callable[..., Any]]:
             gap=FilterGap(self._access, options, self._shared.positions, self._stop),
         )
         try:
+            await persist(self._check_readable, self._stop)
             await persist(partial(self._shared.positions.check_new_group, self._access), self._stop)
             await self._store_start()
             share = await persist(lambda: self._beat(check), self._stop)
@@ -501,6 +504,17 @@ class Consumer[H: Callable[..., Any]]:
 
     def _owes_confirmation(self, share: MemberShare) -> bool:
         return share.paused and bool(self._worker_tasks) and not self._has_batch_out()
+
+    async def _check_readable(self) -> None:
+        """Raise `AccessDenied` if the group would get a new filter whose streams the user may not read. The
+        read finds no event, but unlike one from `NUMBER_MAX`, it needs the grant."""
+        store, group, wanted = self._access.store, self._options.group, self._options.filter
+        if (await read_definition(store, group)).filter != wanted:
+            partition = partition_of(stream_of_group(group), self._partition_count)
+            read = ReadPartition(
+                partition, NUMBER_MAX - 1, 1, prefix=wanted.prefix, prefixes=wanted.prefixes
+            )
+            await store._read_page(read)
 
     async def _store_start(self) -> None:
         """Store the end of every partition in which the group is new. The first assignment can take

@@ -29,6 +29,14 @@ async def test_a_failure_is_shown_until_the_group_is_changed(change):
 async def test_a_missing_grant_is_shown(tmp_path):
     users = write_users(tmp_path / "users.yaml", listed("billing", [grant("consume", groups="g")]))
     with MemoryNode(users_file=users, partitions=2) as node:
+        async with node.client() as operator:  # it creates the group
+            await operator.append("order-1", NewEvent.json("T", 1))
+
+            @operator.consumer("g")
+            async def first(event, context):
+                first.stop()
+
+            await first.run()
         async with Client(node.address, secret=token_of("billing").text, timeout_s=60) as client:
             with pytest.raises(AccessDenied) as denied:
                 await client.consumer("g")(fail).run()

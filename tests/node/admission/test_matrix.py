@@ -17,7 +17,8 @@ from aiohttp.test_utils import TestClient, TestServer
 from allsource.cluster.budgets.fair_share import FairShares
 from allsource.cluster.budgets.request_inbox import RequestInbox
 from allsource.cluster.budgets.time_slices import TimeSlices
-from allsource.cluster.protocol.requests import FindEvents, Pong, Request, Result
+from allsource.cluster.protocol.listing import granted_in
+from allsource.cluster.protocol.requests import FindEvents, ListStreams, Pong, Request, Result
 from allsource.config.admin_key import CLOCK_SKEW_MAX_S, signed_headers
 from allsource.config.schema import Limits
 from allsource.node.admission.accounts import Accounts
@@ -124,7 +125,9 @@ def test_a_request_follows_the_matrix(row: Row) -> None:
         entrance = NativeHandler(cast(Participation, behind), Admission(refused=counted.append), users.get)
         entrance.requests(connection.caller, [(1, 100, row.asked)], 0, False)
         [answer] = connection.told
-        assert counted == ([answer] if isinstance(answer, AccessDenied) else [])
+        is_refused = isinstance(answer, AccessDenied)
+        continues = is_refused and isinstance(row.asked, ListStreams) and granted_in(answer)
+        assert counted == ([answer] if is_refused and not continues else [])
         passed = scoped(users[name], row.asked) if isinstance(row.asked, FindEvents) else row.asked
         assert behind.seen == ([] if isinstance(answer, AccessDenied) else [passed])
         served |= {name} if behind.seen else set()

@@ -2,14 +2,15 @@
 import { h } from "../../lib/dom.js";
 import { go, href } from "../../lib/router.js";
 import { button, empty } from "../../lib/ui.js";
-import { denied, validSelection } from "../streams/events.js";
+import { denied, onlyGranted, validSelection } from "../streams/events.js";
 import { filterForm } from "../streams/filters.js";
-import { canReadAll } from "../streams/grants.js";
+import { readablePrefix } from "../streams/grants.js";
 import { appendPage } from "./parts.js";
 
 export function renderNewest(content, params, signal) {
   const prefix = params.get("prefix") || null;
-  if (!canReadAll(prefix ?? "")) return content.append(denied({}, "/events"));
+  const readable = readablePrefix(prefix ?? "");
+  if (readable === null) return content.append(denied({}, "/events"));
   const selection = validSelection(params, content, href("/events"));
   if (!selection) return;
   const { types, since, until } = selection;
@@ -20,6 +21,6 @@ export function renderNewest(content, params, signal) {
   ];
   const isFiltered = prefix || types.length || since || until;
   const nothing = isFiltered ? empty("No matching events", "Change the filters.") : empty("No events yet");
-  content.append(filterForm(params, { hasPrefix: true }));
-  return appendPage(content, "/v1/log", filters, { actions, nothing }, signal);
+  content.append(filterForm(params, { hasPrefix: true }), ...onlyGranted(readable));
+  return appendPage(content, "/v1/log", { ...filters, prefix: readable }, { actions, nothing }, signal);
 }

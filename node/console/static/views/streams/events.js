@@ -3,12 +3,12 @@ import { h, name } from "../../lib/dom.js";
 import { count } from "../../lib/format.js";
 import { href } from "../../lib/router.js";
 import { canChange } from "../../lib/session.js";
-import { button, card, empty, errorBox, loading, page, tabs } from "../../lib/ui.js";
+import { button, card, empty, errorBox, loading, notice, page, tabs } from "../../lib/ui.js";
 import { followStandings } from "../groups/standings.js";
 import { openAppend } from "./append.js";
 import { deleteStream, eraseStream } from "./deletions.js";
 import { filterForm, selectionOf } from "./filters.js";
-import { canAppend, canRead, canReadAll, granted, tagOf } from "./grants.js";
+import { canAppend, canRead, granted, readablePrefix, tagOf } from "./grants.js";
 import { sourceLink } from "./links.js";
 import { liveCard } from "./live.js";
 import { pageCard } from "./pages.js";
@@ -38,6 +38,7 @@ export function renderEvents(kind, root, params, signal) {
   if (!canRead(source)) return content.append(denied(kind === "partition" ? { id } : null, `/${kind}`));
   const selection = validSelection(params, content, href(`/${kind}`, { id }));
   if (!selection) return;
+  const prefix = kind === "partition" ? source.readable : "";
   const filters = { id, prefix: source.prefix || null, type: selection.types };
   if (kind === "stream" && !id.startsWith("$")) content.append(streamTimers(id, signal));
   content.append(
@@ -45,9 +46,10 @@ export function renderEvents(kind, root, params, signal) {
       { id: "pages", label: "Browse", href: href(`/${kind}`, filters) },
       { id: "live", label: "Follow live", href: href(`/${kind}`, { ...filters, live: 1 }) },
     ], isLive ? "live" : "pages"),
-    filterForm(params, { unit: source.unit, isLive, hasPrefix: kind === "partition" }));
+    filterForm(params, { unit: source.unit, isLive, hasPrefix: kind === "partition" }),
+    ...onlyGranted(prefix));
   if (isLive) {
-    const live = liveCard(source, source.prefix, selection.types, signal);
+    const live = liveCard(source, prefix, selection.types, signal);
     shown = live.newest;
     return content.append(live.element);
   }
@@ -84,10 +86,17 @@ export function renderLive(root, params, signal) {
   const content = h("div", { class: "stack" });
   const title = prefix ? [h("span", { class: "muted" }, "Streams that begin with"), " ", name(prefix)] : "All events";
   root.append(page(title, { subtitle: backLink(prefix) }, content));
-  if (!canReadAll(prefix)) return content.append(denied({}, "/live"));
+  const readable = readablePrefix(prefix);
+  if (readable === null) return content.append(denied({}, "/live"));
   const selection = validSelection(params, content, href("/live", { prefix }));
   if (!selection) return;
-  content.append(filterForm(params, { isLive: true, hasPrefix: true }), liveCard(null, prefix, selection.types, signal).element);
+  content.append(filterForm(params, { isLive: true, hasPrefix: true }), ...onlyGranted(readable),
+    liveCard(null, readable, selection.types, signal).element);
+}
+
+/** The notices for a result of `readablePrefix`. */
+export function onlyGranted(readable) {
+  return Array.isArray(readable) ? [notice("info", `Only the prefixes granted to you are shown: ${readable.join(", ")}`)] : [];
 }
 
 function backLink(prefix) {

@@ -11,9 +11,16 @@ export function canReadAll(prefix) {
   return can("read", `${prefix}*`);
 }
 
+/** What to read for a prefix: itself if it is granted, else the granted prefixes that begin with it, or null. */
+export function readablePrefix(prefix) {
+  if (canReadAll(prefix)) return prefix;
+  const prefixes = granted("read", "streams").prefixes.filter((one) => one.startsWith(prefix));
+  return prefixes.length ? prefixes : null;
+}
+
 /** @param {{kind: string, id: string, prefix?: string}} source */
 export function canRead({ kind, id, prefix = "" }) {
-  if (kind === "partition") return canReadAll(prefix);
+  if (kind === "partition") return readablePrefix(prefix) !== null;
   if (kind === "tag") return can("read", id, "tags");
   return can("read", id) || (id.startsWith("$") && can("consume")); // a consumer can read its group's streams
 }

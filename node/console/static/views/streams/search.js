@@ -7,7 +7,7 @@ import { go, href } from "../../lib/router.js";
 import { can, canChange, cluster } from "../../lib/session.js";
 import { button, card, empty, errorBox, field, loading, page, table } from "../../lib/ui.js";
 import { openAppend } from "./append.js";
-import { canReadAll, granted, tagOf } from "./grants.js";
+import { canReadAll, granted, readablePrefix, tagOf } from "./grants.js";
 import { pager, sourceLink } from "./links.js";
 
 const PAGE_STREAMS = 50;
@@ -24,7 +24,7 @@ export function renderSearch(root, params, signal) {
   const follow = h("a", { class: "button" }, "Follow live");
   const input = h("input", {
     type: "search",
-    value: params.get("prefix") ?? (canReadAll("") ? "" : (readable.prefixes[0] ?? "")),
+    value: params.get("prefix") ?? "",
     placeholder: "The beginning of a name",
     autocomplete: "off",
     autocapitalize: "off",
@@ -43,8 +43,8 @@ export function renderSearch(root, params, signal) {
     const wanted = AbortSignal.any([signal, latest.signal]);
     const prefix = input.value;
     follow.href = href("/live", { prefix: prefix || null });
-    follow.hidden = !canReadAll(prefix);
-    if (!canReadAll(prefix)) return results.replaceChildren(notGranted(prefix));
+    follow.hidden = readablePrefix(prefix) === null;
+    if (follow.hidden && !readable.names.some((one) => one.startsWith(prefix))) return results.replaceChildren(notGranted(prefix));
     try {
       await sleep(delayMs, wanted);
       const streams = await listStreams(prefix, after, wanted);
@@ -110,7 +110,7 @@ function grantedLinks({ prefixes, names }) {
 }
 
 function notGranted(prefix) {
-  if (prefix && (can("read", prefix) || can("delete", prefix))) {
+  if (prefix && can("delete", prefix)) {
     return empty("Your grants do not cover a search here", h("a", { href: href("/stream", { id: prefix }) }, "Open the stream ", name(prefix)));
   }
   if (!can("read") && !can("ops")) return empty("Your grants do not allow reading", "Ask an operator for the role read.");

@@ -38,7 +38,7 @@ export function pythonRead(source, { from, backward, limit, types = [], since, u
     from && `from_${source.unit}=${from}`,
     `limit=${limit}`,
     backward && "backward=True",
-    source.prefix && `prefix=${python(source.prefix)}`,
+    source.kind === "partition" && source.readable && `prefix=${python(source.readable)}`,
     types.length && `types=[${list(types.map(python))}]`,
     since && `since=${time(since)}`,
     until && `until=${time(until)}`,

@@ -3,6 +3,7 @@
  * decrease, so one implementation pages through all three.
  */
 import { request } from "../../lib/api.js";
+import { readablePrefix } from "./grants.js";
 import { parseEvents } from "./json.js";
 
 export const PAGE_EVENTS = 50;
@@ -34,7 +35,7 @@ export class Source {
    * @param {string} [prefix] Restricts a partition to the streams with this prefix.
    */
   constructor(kind, id, prefix = "") {
-    Object.assign(this, { kind, id, prefix, title: KINDS[kind].title, unit: KINDS[kind].unit });
+    Object.assign(this, { kind, id, prefix, readable: readablePrefix(prefix), title: KINDS[kind].title, unit: KINDS[kind].unit });
   }
 
   /** An event's version, tag number or position. */
@@ -49,7 +50,7 @@ export class Source {
   locate({ from, backward, limit, types = [], since, until }) {
     const isPartition = this.kind === "partition";
     const query = {
-      ...(isPartition ? { prefix: this.prefix, since, until } : { id: this.id, as_of: until }),
+      ...(isPartition ? { prefix: this.readable, since, until } : { id: this.id, as_of: until }),
       from,
       direction: backward && "backward",
       limit,
