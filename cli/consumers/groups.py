@@ -13,7 +13,7 @@ import msgspec
 
 from allsource.cli.consumers.group_waits import TIMEOUT_MAX_S, with_progress
 from allsource.cli.consumers.skips import Skip, read_skips, skip_lines
-from allsource.cli.consumers.stuck_work import MAX_AGE_S, check_groups
+from allsource.cli.consumers.stuck_work import check_groups
 from allsource.cli.loop import run_loop
 from allsource.cli.options import (
     NOTHING_CHANGED,
@@ -43,6 +43,7 @@ from allsource.storage.groups.group_records import newest_type, subjects_of
 from allsource.storage.groups.listing import COUNTING_S, standings_of, states_of
 from allsource.storage.groups.partition_reads import PartitionReads, naming_own_partition
 from allsource.storage.groups.pause_wait import unconfirmed_warning
+from allsource.storage.groups.stuck import MAX_AGE_S
 from allsource.storage.model.printable import pluralize, printable
 from allsource.storage.model.stream_names.groups import check_group, group_exists
 

@@ -1,26 +1,14 @@
-"""Decides which consumer groups need an operator, for `groups list --check` and `status`."""
+"""Fails a `--check` for the consumer groups that need an operator."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from typing import NamedTuple
+from collections.abc import Sequence
 
 import click
 
 from allsource.cli.output import note
 from allsource.client import GroupState
-from allsource.storage.model.printable import pluralize
-
-MAX_AGE_S = 300
-"""The threshold of the alert `AllsourceConsumerGroupStalled`."""
-
-
-class StuckWork(NamedTuple):
-    """A warning. Programs compare its `kind`."""
-
-    kind: str
-    message: str
-    group: str | None = None
+from allsource.storage.groups.stuck import MAX_AGE_S, stuck_in
 
 
 class GroupsStuck(click.ClickException):
@@ -29,21 +17,8 @@ class GroupsStuck(click.ClickException):
     exit_code = 3
 
 
-def stuck_in(states: Sequence[GroupState], max_age_s: float = MAX_AGE_S) -> Iterator[StuckWork]:
-    """The warnings about these groups. One without members has none until an event waits."""
-    for state in states:
-        age_s = state.oldest_unhandled_age_s or 0
-        for kind, applies, text in (
-            ("failed", state.failures, "has failed"),
-            ("parked", state.parked, f"has {pluralize(state.parked, 'parked event')}"),
-            ("unhandled", age_s > max_age_s, f"is {state.status}, and an event has waited {age_s:,.0f} s"),
-        ):
-            if applies:
-                yield StuckWork(kind, f"group {state.name!r} {text}", state.name)
-
-
-def check_groups(states: Sequence[GroupState], max_age_s: float) -> None:
-    """Raise `GroupsStuck` for any warning. Events of unknown age count as old if nobody handles them."""
+def problems_of(states: Sequence[GroupState], max_age_s: float = MAX_AGE_S) -> list[str]:
+    """The warnings. Events of unknown age count as old if nobody handles them."""
     problems = [each.message for each in stuck_in(states, max_age_s)]
     for state in states:
         if state.oldest_unhandled_age_s is None:
@@ -52,5 +27,10 @@ def check_groups(states: Sequence[GroupState], max_age_s: float) -> None:
             )
             if not state.members:
                 problems.append(f"group {state.name!r} is {state.status}, and may have unhandled events")
-    if problems:
+    return problems
+
+
+def check_groups(states: Sequence[GroupState], max_age_s: float) -> None:
+    """Raise `GroupsStuck` for any problem."""
+    if problems := problems_of(states, max_age_s):
         raise GroupsStuck(f"{'; '.join(problems)}. See `allsource groups show`")

@@ -43,6 +43,27 @@ def test_shows_each_disk_and_the_size_of_each_partition(page, cluster):
     expect(page.get_by_role("link", name="Partition 0,")).to_contain_text("3 GiB")
 
 
+def test_shows_the_figures_and_the_stuck_groups_of_each_namespace(page, cluster):
+    status = cluster.call("GET", "/v1/cluster")[1]
+    figures = {"size_bytes": 900 << 20, "events_per_s": 120, "bytes_per_s": 2048, "rejections_per_s": 0}
+    shop = {"quota_bytes": 1 << 30, "counting": False, "growth_bytes_per_s": -1024, "rejections": 7}
+    bank = {"quota_bytes": None, "counting": True, "growth_bytes_per_s": None, "rejections": 0}
+    status["namespaces"] = [
+        {"name": name, "prefixes": [f"{name}-"], **figures, **own}
+        for name, own in {"shop": shop, "bank": bank}.items()
+    ]
+    groups = [
+        {"group": name, "status": "running", "lag": 0, "retries": [], "stuck": name != "bank-fine"}
+        for name in ("bank-fine", "other", "shop-mailer")
+    ]
+    page.route("**/v1/cluster", lambda route: route.fulfill(json=status))
+    page.route("**/v1/groups?*", lambda route: route.fulfill(json={"groups": groups, "next_after": None}))
+    page.goto(cluster.url("/"))
+    expect(page.get_by_role("region", name="Namespaces").get_by_role("row")).to_contain_text(
+        [re.compile("87%900 MiB1 GiB.3.5 MiB1202 KiB7shop-mailer$"), re.compile("counting 900 MiB.*none$")]
+    )
+
+
 def test_shows_health_traffic_and_partitions_that_lead_to_their_events(page, cluster):
     ages = dict.fromkeys(cluster.process.ids, "NaN")  # a node never forgets a backup, so they are made up
     for node in ages:

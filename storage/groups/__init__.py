@@ -7,6 +7,7 @@ Modules
     stream_standing  where a group stands with one stream
     erasure_progress whether a read model has dealt with an erasure
     listing          the states and standings of many groups, with a bound on counting their lag
+    stuck            which groups need an operator
     parked_index     counts and pages parked events, without reading their links twice
     resolved_errors  finds the stored errors that a group no longer needs
     origin           where a group stood before `allsource move`

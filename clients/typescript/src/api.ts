@@ -1060,6 +1060,8 @@ export interface components {
             retries: components["schemas"]["RetryInProgress"][];
             /** @enum {unknown} */
             status: "failing" | "paused" | "running" | "stopped";
+            /** @description Whether it has a failure, or parked or old events. */
+            stuck: boolean;
         };
         /**
          * GroupProgress

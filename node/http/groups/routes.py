@@ -59,6 +59,7 @@ from allsource.storage.groups.group_records import (
 from allsource.storage.groups.listing import standings_of, states_of
 from allsource.storage.groups.parked_index import ParkedIndex
 from allsource.storage.groups.pause_wait import PauseWait
+from allsource.storage.groups.stuck import is_stuck
 from allsource.storage.model.answers import parse_token
 from allsource.storage.model.errors import (
     HistoryChanged,
@@ -501,6 +502,7 @@ def _summary(state: GroupState) -> shapes.GroupSummary:
         "parked": state.parked,
         "retries": list(map(_retry, state.retries)),
         "last_error": state.last_error or None,
+        "stuck": is_stuck(state),
     }
 
 

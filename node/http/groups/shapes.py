@@ -64,6 +64,7 @@ class GroupSummary(TypedDict):
     parked: _Count
     retries: Annotated[list[RetryInProgress], Meta(description="The longest of each partition.")]
     last_error: str | None
+    stuck: Annotated[bool, Meta(description="Whether it has a failure, or parked or old events.")]
 
 
 class GroupList(TypedDict):

@@ -20,9 +20,9 @@ from allsource import (
     SqliteTable,
     handler_time_left_s,
 )
-from allsource.cli.consumers.stuck_work import stuck_in
 from allsource.client.consuming import consumer, outages, retry_reports, running_calls, shared_state
 from allsource.cluster.consumer_groups import coordinator
+from allsource.storage.groups.stuck import stuck_in
 from tests.client.consuming.members import caught_up, running, until_state
 from tests.support.databases import InThread, projection
 from tests.support.stores import Database, on_a_node

@@ -160,6 +160,7 @@ async def test_a_group_is_shown_as_the_client_sees_it_and_skip_gets_past_its_fai
     failed = {"partition": place.partition, "position": place.first_position + 1}
     assert failure.items() >= {**failed, "stream": "s", "error": state.last_error}.items()
     assert "not today" in shown["last_error"]
+    assert shown["stuck"]
     [summary] = (await api.get(consistency=consistency))["groups"]
     assert min(summary.pop("oldest_unhandled_age_s"), shown.pop("oldest_unhandled_age_s")) >= 0
     assert summary == {key: shown[key] for key in shown.keys() - {"partitions", "failures"}}
@@ -169,7 +170,7 @@ async def test_a_group_is_shown_as_the_client_sees_it_and_skip_gets_past_its_fai
     async with Running() as running:
         running.start(member(client, {1}, handled))
         await until(lambda: 2 in handled)
-        shown = await api.until("/g", status="running", lag=0, last_error=None)
+        shown = await api.until("/g", status="running", lag=0, last_error=None, stuck=False)
         assert shown["members"] == list((await client.group("g").state()).members)
 
 

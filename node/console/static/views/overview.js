@@ -1,4 +1,4 @@
-/** The overview: health, warnings, charts, nodes, disks and partitions. `overview-health.js` adds to the server's verdict. */
+/** The overview: health, warnings, namespaces, charts, nodes, disks and partitions. `overview-health.js` adds to the server's verdict. */
 
 import { followHistory, rangeOf, rangePicker } from "../lib/activity.js";
 import { lineChart } from "../lib/chart.js";
@@ -15,6 +15,7 @@ import { movesSummary } from "./operations/moves.js";
 import { followChecks } from "./overview-checks.js";
 import { disksCard } from "./overview-disks.js";
 import { healthOf, LAG_MAX, lagOf, partitionsOf, stopReasonsOf, warningsOf } from "./overview-health.js";
+import { namespacesCard } from "./overview-namespaces.js";
 import { highest, latest, lowest, ofNode, total } from "./overview-traffic.js";
 
 export const routes = { "/": render };
@@ -81,6 +82,7 @@ function render(root, params, signal) {
   const warnings = warningsRegion();
   const [nodes, owners] = [h("div"), h("div", { class: "owners" })];
   const [moves, disks] = [h("div", { class: "moves" }), h("div", { class: "disks" })];
+  const namespaces = h("div", { class: "namespaces" });
   const detail = h("p", { class: "hint partition-detail", "aria-hidden": true });
   const traffic = trafficCharts(seconds);
   const picker = rangePicker("/", seconds);
@@ -90,6 +92,7 @@ function render(root, params, signal) {
     h("div", { class: "card health" }, health, lastIncident),
     warnings,
     moves,
+    namespaces,
     traffic.element,
     card("Nodes", nodes),
     disks,
@@ -104,6 +107,7 @@ function render(root, params, signal) {
     update(warnings, warningBoxes(warnings, found));
     update(moves, movesSummary(status));
     update(nodes, nodeTable(status, partitions, history, checks));
+    update(namespaces, namespacesCard(status, checks));
     update(disks, disksCard(status));
     drawOwners(owners, status, partitions);
   };
