@@ -20,6 +20,7 @@ from allsource.node.requests.internal import SubmitSystem, call
 from allsource.storage.groups.group_control import GroupControl, GroupState
 from allsource.storage.groups.group_records import newest_type
 from allsource.storage.groups.parked_index import ParkedIndex
+from allsource.storage.groups.stuck import is_stuck
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.stream_names.groups import group_exists, stream_of_group
@@ -38,11 +39,13 @@ class GroupFigures(NamedTuple):
     oldest_unhandled_age_s: float | None
     retry_age_s: float
     members: int
+    is_stuck: bool
 
     @classmethod
     def of(cls, state: GroupState) -> GroupFigures:
         retry_age_s = max(0.0, time.time() - state.retries[0].since.timestamp()) if state.retries else 0.0
-        return cls(state.lag, state.parked, state.oldest_unhandled_age_s, retry_age_s, len(state.members))
+        age_s, members = state.oldest_unhandled_age_s, len(state.members)
+        return cls(state.lag, state.parked, age_s, retry_age_s, members, is_stuck(state))
 
     def samples(self, group: str) -> Iterator[Sample]:
         """The metrics, except for the lag and the members, which a coordinator also has from heartbeats."""

@@ -3,6 +3,40 @@ rule_files: [alerts.yaml]
 evaluation_interval: 1m
 
 tests:
+  - name: a namespace alerts once at 80 % of its quota, and while it rejects appends
+    interval: 1m
+    input_series:
+      - series: 'allsource_node_info{job="allsource", instance="n1", cluster="main"}'
+        values: 1+0x10
+      - series: 'allsource_namespace_size_bytes{job="allsource", instance="n1", namespace_name="near"}'
+        values: 80+0x10
+      - series: 'allsource_namespace_quota_bytes{job="allsource", instance="n1", namespace_name="near"}'
+        values: 100+0x10
+      - series: 'allsource_node_info{job="allsource", instance="n2", cluster="main"}'
+        values: 1+0x10
+      - series: 'allsource_namespace_size_bytes{job="allsource", instance="n2", namespace_name="near"}'
+        values: 80+0x10
+      - series: 'allsource_namespace_quota_bytes{job="allsource", instance="n2", namespace_name="near"}'
+        values: 100+0x10
+      - series: 'allsource_namespace_size_bytes{job="allsource", instance="n1", namespace_name="below"}'
+        values: 79+0x10
+      - series: 'allsource_namespace_quota_bytes{job="allsource", instance="n1", namespace_name="below"}'
+        values: 100+0x10
+      - series: 'allsource_namespace_size_bytes{job="allsource", instance="n1", namespace_name="unlimited"}'
+        values: 900+0x10
+      - series: 'allsource_namespace_rejections_total{job="allsource", instance="n1", namespace_name="full"}'
+        values: 0+1x10
+      - series: 'allsource_namespace_rejections_total{job="allsource", instance="n2", namespace_name="full"}'
+        values: 0+1x10
+      - series: 'allsource_namespace_rejections_total{job="allsource", instance="n1", namespace_name="below"}'
+        values: 0 7+0x9
+    promql_expr_test:
+      - expr: count by (alertname, cluster, namespace_name) (ALERTS{alertstate="firing", alertname=~".*Namespace.*"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="AllsourceNamespaceNearQuota", cluster="main", namespace_name="near"}', value: 1}
+          - {labels: '{alertname="AllsourceNamespaceRejecting", cluster="main", namespace_name="full"}', value: 1}
+
   - name: a schedule is late if none of its workers keeps up
     interval: 1m
     input_series:

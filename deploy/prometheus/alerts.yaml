@@ -355,6 +355,24 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} and a peer have different users."
           description: "A revoked token may still work. Copy the current users file to every machine."
+      - alert: AllsourceNamespaceNearQuota
+        # Every node reports the size in the whole cluster.
+        expr: >-
+          max by (job, cluster, namespace_name) (allsource_namespace_size_bytes / allsource_namespace_quota_bytes
+          * on (job, instance) group_left (cluster) allsource_node_info) >= 0.8
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The namespace {{ $labels.namespace_name }} of {{ $labels.cluster }} uses {{ $value | humanizePercentage }} of its quota."
+          description: "Run allsource namespaces list. Let its team delete events, or raise the quota."
+      - alert: AllsourceNamespaceRejecting
+        expr: >-
+          sum by (job, cluster, namespace_name) (increase(allsource_namespace_rejections_total[5m])
+          * on (job, instance) group_left (cluster) allsource_node_info) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "The quota of the namespace {{ $labels.namespace_name }} of {{ $labels.cluster }} rejects appends."
+          description: "Let its team delete events, or raise the quota with allsource namespaces set."
       - alert: AllsourceInternalErrors
         expr: increase(allsource_errors_total[5m]) > 0
         labels: {severity: warning}

@@ -18,12 +18,16 @@ from allsource.node.namespaces.usage import ReplicaSizes, Report, Usage, totals
 from allsource.node.observe.prometheus import Sample
 from allsource.node.requests.write.namespace_quota import NamespaceQuotas
 from allsource.storage.model.cleanup.namespace_sizes import key_of
-from allsource.storage.model.stream_names.namespaces import NO_NAMESPACES, Namespace, Namespaces
+from allsource.storage.model.stream_names.namespaces import (
+    NO_NAMESPACES,
+    QUOTA_WARNING_PERCENT,
+    Namespace,
+    Namespaces,
+)
 
 ROUND_US = 500_000
 RECENT_US = 3_000_000
 """An older report counts only for the partitions that have no newer one."""
-WARNING_PERCENT = 80
 
 _decode = msgspec.msgpack.Decoder(Report).decode
 
@@ -123,7 +127,7 @@ class NamespaceUsage:
                 advice="Nothing needs to be done. Their sizes are provisional until then.",
             )
         for (name, _, quota), usage in self._usage.items():
-            if quota is not None and (percent := 100 * usage.total.size // quota) >= WARNING_PERCENT:
+            if quota is not None and (percent := 100 * usage.total.size // quota) >= QUOTA_WARNING_PERCENT:
                 effect = ", so its appends are rejected" if usage.total.size > quota else ""
                 yield ClusterWarning(
                     kind="namespace",

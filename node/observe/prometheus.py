@@ -235,6 +235,9 @@ METRICS: Table = {
     ),
     "namespace_appended_bytes": Counter("The size of those events.", _NAMESPACE),
     "namespace_rejections": Counter("Appends that this node rejected because of the quota.", _NAMESPACE),
+    "namespace_stuck_groups": Gauge(
+        "A namespace's stuck consumer groups, among those that this node coordinates.", _NAMESPACE
+    ),
     "timers_pending": Gauge("Timers in this node's replicas that have not fired."),
     "timers_overdue": Gauge(
         "Those that have been due for over a second; in a long backlog, only the first."

@@ -11,10 +11,12 @@ import pytest
 import structlog
 
 from allsource.cli.serve.status import SERVER_METRICS
+from allsource.config.schema import AuthSettings
 from allsource.node.observe.prometheus import METRICS
 from allsource.storage.model.events import NewEvent
 from tests.node.observe.exposition import families_of
 from tests.node.observe.promql import labels_in, metrics_in
+from tests.node.users import write_users
 from tests.support.nodes import Nodes, settings_in
 from tests.support.worker_metrics import SCHEDULE_GAUGES, WORKER_GAUGES
 
@@ -23,6 +25,9 @@ PATH = ROOT / "config" / "grafana-dashboard.json"
 
 OF_THE_TARGET = {"instance", "job"}
 """Labels that Prometheus itself gives each series."""
+
+_LATE = ("held_events{group=", "unhandled_age_seconds{", "namespace_quota_bytes{")
+"""Series that appear after some work in the background."""
 
 Labels = dict[str, set[str]]
 """Label names by series name."""
@@ -49,7 +54,8 @@ def shown(tmp_path_factory: pytest.TempPathFactory) -> Labels:
 
 async def page_of_a_node(directory: Path) -> str:
     """`/metrics` of one of three running nodes, as Prometheus receives it."""
-    nodes = Nodes(settings_in(directory, 3))
+    users = write_users(directory / "users.yaml", {"namespace": "s", "prefixes": ["s-"], "bytes": "1GiB"})
+    nodes = Nodes(settings_in(directory, 3, auth=AuthSettings(users_file=str(users), anonymous="allow")))
     await nodes.start()
     try:
         await nodes.ready()
@@ -68,7 +74,7 @@ async def page_of_a_node(directory: Path) -> str:
                 while True:
                     async with session.get(url) as answer:
                         page = await answer.text()
-                        if "held_events{group=" in page and "unhandled_age_seconds{" in page:
+                        if all(text in page for text in _LATE):
                             return page
                     await asyncio.sleep(0.05)
     finally:

@@ -18,6 +18,7 @@ PREFIX_BYTES_MAX = 48
 """It leaves room for a group's name, and survives the shortening of a snapshot stream's name."""
 SCHEDULES = "schedule-"
 """What precedes a schedule's name in that of its stream."""
+QUOTA_WARNING_PERCENT = 80
 RESERVED = (SYSTEM_PREFIX, "(", USUAL, SCHEDULES, "allsource:", "erasure:", "import:", "outbox:", "group/")
 """What the names of the store's own streams and marks begin with. A snapshot stream has `(` for `{`."""
 
