@@ -20,7 +20,7 @@ ONLY_READ = frozenset(
 )
 """These commands, and all with `--dry-run`, get read-only sessions."""
 _ONLY_READ_NODES = frozenset(
-    {"backup", "backup create", "backup status", "checkpoint list", "extract", "top"}
+    {"backup", "backup create", "backup status", "checkpoint list", "extract", "namespaces list", "top"}
 )
 
 _NO_PROCESS = "A database needs no node: pass its address to `Client`, or to `allsource serve`"

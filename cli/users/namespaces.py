@@ -12,6 +12,7 @@ from allsource.cli.output import note, to_type
 from allsource.cli.users.edit import UsersDocument
 from allsource.cli.users.files import UsersFiles, check_allowed, users_files_of
 from allsource.cli.users.grants import LimitValue
+from allsource.cli.users.usage import list_
 from allsource.config.server import is_server_file
 from allsource.config.values import written_size
 from allsource.node.admission.users import QUOTA
@@ -29,6 +30,9 @@ def namespaces() -> None:
     A namespace is the streams, tags and groups whose names begin with its prefixes. The users file declares
     it. If the nodes run on other machines, copy that file there after a change.
     """
+
+
+namespaces.add_command(list_)
 
 
 @namespaces.command(cls=FileFirstCommand)

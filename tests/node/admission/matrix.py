@@ -478,6 +478,7 @@ COMMANDS = [
     Command("checkpoint create monday", OPS),
     Command("checkpoint remove monday", OPS),
     Command("backup status", OPS),
+    Command("namespaces list", EVERYBODY),
     Command("top", OPS | ADMIN),
     Command("cluster status --config FILE", EVERYBODY),
     Command("cluster cordon test --config FILE --no-wait", ADMIN),
