@@ -21,7 +21,7 @@ from allsource.testing.node import MemoryNode
 from tests.examples import README, fenced, page, replaced
 
 ROOT = README.parent
-SECTION = page("operating/users").partition("\n## Migrate from the client secret\n")[0]
+TASKS, REFERENCE = page("operating/users"), page("reference/users")
 
 
 def shell(lines: str, folder: Path) -> str:
@@ -43,26 +43,26 @@ def shell(lines: str, folder: Path) -> str:
 def test_the_sections_can_be_followed(tmp_path: Path) -> None:
     (tmp_path / "config").mkdir()
     file = Path(shutil.copy(ROOT / "config/three-nodes.yaml", tmp_path / "config"))
-    first, *others = fenced(SECTION, "sh")
-    lines, made = fenced(SECTION, "yaml")
-    assert lines in shell(first, tmp_path)
+    declared, added, changed, used, *changes = fenced(TASKS, "sh")
+    (lines,) = fenced(TASKS, "yaml")
+    assert lines in shell(declared, tmp_path)
     file.write_text(re.sub(r"(?m)^auth:\n(  .*\n)+", lines, file.read_text()))
+    shell(added + changed, tmp_path)
     users = Path(load_settings(file).auth.users_file)
-    digests = re.compile("sha256:[0-9a-f]+")
-    assert made in digests.sub("sha256:...", users.read_text())
+    written = yaml.safe_load(re.sub("sha256:[0-9a-f]+", "sha256:...", users.read_text()))
+    assert all(entry in written for entry in yaml.safe_load(fenced(REFERENCE, "yaml")[0]))
     with MemoryNode(users_file=users) as node:
         here = {"127.0.0.1:7101": node.address, "http://127.0.0.1:8101": node.http}
-        used, *changes = others
         assert '"total":42' in shell(replaced(used, here), tmp_path).replace(" ", "")
-    for block in changes:
-        shell(block, tmp_path)
-    (user,) = yaml.safe_load(users.read_text())
-    assert (user["name"], len(user["tokens"])) == ("orders", 1)
+    shell("".join(changes), tmp_path)
+    shop, orders, _ = yaml.safe_load(users.read_text())
+    assert (shop["bytes"], orders["name"], len(orders["tokens"])) == ("20GiB", "orders", 1)
 
 
 @pytest.mark.completeness
 def test_the_table_has_every_role() -> None:
-    rows = re.findall(r"^\| `(\w+)` \|.*\|(.*)\|$", SECTION, re.MULTILINE)
+    section = REFERENCE.partition("\n## Roles and grants\n")[2].partition("\n## ")[0]
+    rows = re.findall(r"^\| `(\w+)` \|.*\|(.*)\|$", section, re.MULTILINE)
     assert {role: re.findall(r"`(\w+)`", names) for role, names in rows} == {
         role: list(NAMES_OF[role]) for role in ROLES
     }
